@@ -50,7 +50,7 @@ pub struct Reply {
 pub enum FetchError {
     /// The URL is invalid.
     #[error("{url:?} is not an http or https address")]
-    Url {
+    InvalidUrl {
         /// The URL.
         url: String,
     },
@@ -74,7 +74,7 @@ pub enum FetchError {
     },
     /// A header is invalid.
     #[error("make a request to {url}")]
-    Build {
+    InvalidHeader {
         /// The URL.
         url: String,
         /// The cause.
@@ -83,7 +83,7 @@ pub enum FetchError {
     },
     /// The response is incomplete or too long.
     #[error("read the response from {url}")]
-    Read {
+    ReadResponse {
         /// The URL.
         url: String,
         /// The cause.
@@ -94,7 +94,7 @@ pub enum FetchError {
 
 /// Sends a request and reads the complete response, whose body may have at most `bytes_max` bytes.
 pub async fn send(request: Request, trust: ServerTrust, bytes_max: usize) -> Result<Reply, FetchError> {
-    let bad = || FetchError::Url { url: request.url.clone() };
+    let bad = || FetchError::InvalidUrl { url: request.url.clone() };
     let uri: Uri = request.url.parse().map_err(|_no_uri| bad())?;
     let host = uri.host().ok_or_else(bad)?.to_owned();
     let (default_port, is_encrypted) = match uri.scheme_str() {
@@ -107,13 +107,13 @@ pub async fn send(request: Request, trust: ServerTrust, bytes_max: usize) -> Res
     let stream = TcpStream::connect((bare, uri.port_u16().unwrap_or(default_port))).await.map_err(failed)?;
     if is_encrypted {
         let stream = tls::connect_to_server(bare, stream, trust, b"http/1.1").await.map_err(failed)?;
-        send_over(stream, &uri, request, bytes_max).await
+        send_over_stream(stream, &uri, request, bytes_max).await
     } else {
-        send_over(stream, &uri, request, bytes_max).await
+        send_over_stream(stream, &uri, request, bytes_max).await
     }
 }
 
-async fn send_over<S>(stream: S, uri: &Uri, request: Request, bytes_max: usize) -> Result<Reply, FetchError>
+async fn send_over_stream<S>(stream: S, uri: &Uri, request: Request, bytes_max: usize) -> Result<Reply, FetchError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -125,14 +125,14 @@ where
         message = message.header(name, value);
     }
     let message = message.body(Full::new(request.body));
-    let message = message.map_err(|source| FetchError::Build { url: url.clone(), source })?;
+    let message = message.map_err(|source| FetchError::InvalidHeader { url: url.clone(), source })?;
     let read = |reply: Response<Incoming>| async move {
         let status = reply.status().as_u16();
         let body = Limited::new(reply.into_body(), bytes_max).collect().await;
         body.map(|body| Reply { status, body: body.to_bytes() })
     };
     match exchange(&http1::Builder::new(), stream, message, read).await {
-        Ok(reply) => reply.map_err(|source| FetchError::Read { url, source }),
+        Ok(reply) => reply.map_err(|source| FetchError::ReadResponse { url, source }),
         Err(source) => Err(FetchError::Send { url, source }),
     }
 }
@@ -152,7 +152,7 @@ where
     if matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH) && request.body().is_end_stream() {
         request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
-    let stream = WriteFirst { stream, has_written: false, reader: None };
+    let stream = WriteBeforeReadStream { stream, has_written: false, read_waker: None };
     let (mut sender, connection) = client.handshake(TokioIo::new(stream)).await?;
     let reply = async { Ok(read(sender.send_request(request).await?).await) };
     // The connection is polled here and dropped with this future, so no task is left behind.
@@ -168,28 +168,28 @@ where
 
 /// A stream that returns no data before the first write. Some status ports respond as soon as a client connects, and the HTTP library
 /// rejects a response that it reads before it has sent the request.
-struct WriteFirst<S> {
+struct WriteBeforeReadStream<S> {
     stream: S,
     has_written: bool,
     /// The task that waits to read.
-    reader: Option<Waker>,
+    read_waker: Option<Waker>,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for WriteFirst<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteBeforeReadStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.has_written {
-            self.reader = Some(context.waker().clone());
+            self.read_waker = Some(context.waker().clone());
             return Poll::Pending;
         }
         Pin::new(&mut self.stream).poll_read(context, to)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteFirst<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteBeforeReadStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
         self.has_written = true;
-        if let Some(reader) = self.reader.take() {
+        if let Some(reader) = self.read_waker.take() {
             reader.wake();
         }
         Poll::Ready(written)
@@ -210,7 +210,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     /// Returns the request that a server receives which has responded before the client began.
-    async fn sent(method: &str, body: &'static str) -> String {
+    async fn request_seen_by_server(method: &str, body: &'static str) -> String {
         let (stream, mut server) = tokio::io::duplex(4096);
         server.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         let request = hyper::Request::builder().method(method).body(Full::from(body)).unwrap();
@@ -223,14 +223,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_may_respond_before_it_reads_the_request() {
-        assert_eq!(sent("GET", "").await, "GET / HTTP/1.1\r\n\r\n");
+        assert_eq!(request_seen_by_server("GET", "").await, "GET / HTTP/1.1\r\n\r\n");
     }
 
     #[tokio::test]
     async fn a_method_with_a_body_names_its_length_even_if_it_is_empty() {
         for (method, body) in [("POST", ""), ("PUT", ""), ("PATCH", ""), ("POST", "ab")] {
             let expected = format!("{method} / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            assert_eq!(sent(method, body).await, expected);
+            assert_eq!(request_seen_by_server(method, body).await, expected);
         }
     }
 }

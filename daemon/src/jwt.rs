@@ -32,10 +32,10 @@ pub enum JwtError {
     Malformed,
     /// The algorithm of the token is not allowed.
     #[error("it is signed with {0}, which is not allowed here")]
-    Algorithm(String),
+    AlgorithmNotAllowed(String),
     /// The signature is from another issuer, or the token was changed.
     #[error("none of the issuer's keys made its signature")]
-    Signature,
+    InvalidSignature,
     /// The token has expired.
     #[error("it has expired")]
     Expired,
@@ -44,22 +44,22 @@ pub enum JwtError {
     NotYetValid,
     /// The token has another issuer.
     #[error("another issuer made it (claim iss)")]
-    Issuer,
+    WrongIssuer,
     /// The token is for another audience.
     #[error("it is for another audience (claim aud)")]
-    Audience,
+    WrongAudience,
     /// This required claim is missing or invalid.
     #[error("it has no valid claim {0}")]
-    Claim(String),
+    InvalidClaim(String),
     /// The text is not a valid JWKS.
     #[error("the key set cannot be read: {0}")]
-    KeySet(String),
+    InvalidJwks(String),
     /// The private key cannot be used.
     #[error("the private key cannot be used: {0}")]
-    PrivateKey(String),
+    InvalidPrivateKey(String),
     /// The text is not a public key.
     #[error("a public key is PEM text that begins with -----BEGIN PUBLIC KEY-----")]
-    Pem,
+    InvalidPem,
 }
 
 /// The keys that an issuer publishes, as they are.
@@ -88,8 +88,8 @@ pub struct Requirements {
 impl PublicKeys {
     /// Reads the JWKS document that issuers publish. Keys of unknown types, and those with invalid fields, are ignored, as RFC 7517 demands
     /// in section 5.
-    pub fn of_jwks(text: &[u8]) -> Result<PublicKeys, JwtError> {
-        let set: KeySet = serde_json::from_slice(text).map_err(|error| JwtError::KeySet(error.to_string()))?;
+    pub fn from_jwks(text: &[u8]) -> Result<PublicKeys, JwtError> {
+        let set: KeySet = serde_json::from_slice(text).map_err(|error| JwtError::InvalidJwks(error.to_string()))?;
         let keys: Vec<Jwk> = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect();
         // RFC 7517, section 4.2: an encryption key cannot verify a signature.
         let signs = |jwk: &&Jwk| matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
@@ -101,18 +101,18 @@ impl PublicKeys {
     }
 
     /// Reads keys in PEM, which begin with `-----BEGIN PUBLIC KEY-----`.
-    pub fn of_pem(texts: &[String]) -> Result<PublicKeys, JwtError> {
+    pub fn from_pem(texts: &[String]) -> Result<PublicKeys, JwtError> {
         let key = |text: &String| {
-            let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).map_err(|_| JwtError::Pem)?;
-            let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref()).map_err(|_| JwtError::Pem)?;
+            let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).map_err(|_| JwtError::InvalidPem)?;
+            let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref()).map_err(|_| JwtError::InvalidPem)?;
             let bytes = &info.subject_public_key.data;
             Ok((
                 None,
-                match info.parsed().map_err(|_| JwtError::Pem)? {
+                match info.parsed().map_err(|_| JwtError::InvalidPem)? {
                     PublicKey::RSA(_) => DecodingKey::from_rsa_der(bytes),
                     PublicKey::EC(_) => DecodingKey::from_ec_der(bytes),
                     _ if bytes.len() == 32 => DecodingKey::from_ed_der(bytes),
-                    _ => return Err(JwtError::Pem),
+                    _ => return Err(JwtError::InvalidPem),
                 },
             ))
         };
@@ -120,7 +120,7 @@ impl PublicKeys {
     }
 
     /// Returns whether there is a key with this id.
-    pub fn has(&self, id: &str) -> bool {
+    pub fn has_key_id(&self, id: &str) -> bool {
         self.0.iter().any(|(known, _)| known.as_deref() == Some(id))
     }
 
@@ -141,7 +141,7 @@ pub fn verify(token: &str, keys: &PublicKeys, expected: &Requirements) -> Result
     let Header { alg, kid, .. } = jsonwebtoken::decode_header(token).map_err(|_| JwtError::Malformed)?;
     let is_allowed = expected.algorithms.is_empty() || expected.algorithms.contains(&alg);
     if alg.family() == AlgorithmFamily::Hmac || !is_allowed {
-        return Err(JwtError::Algorithm(format!("{alg:?}")));
+        return Err(JwtError::AlgorithmNotAllowed(format!("{alg:?}")));
     }
     let mut validation = Validation::new(alg);
     validation.leeway = expected.leeway.as_secs();
@@ -154,9 +154,9 @@ pub fn verify(token: &str, keys: &PublicKeys, expected: &Requirements) -> Result
         validation.set_audience(&expected.audiences);
         validation.required_spec_claims.insert("aud".to_owned());
     }
-    let is_named = kid.as_deref().is_some_and(|kid| keys.has(kid));
+    let is_named = kid.as_deref().is_some_and(|kid| keys.has_key_id(kid));
     let fitting = keys.0.iter().filter(|(known, key)| (!is_named || *known == kid) && key.family() == alg.family());
-    let mut refused = JwtError::Signature;
+    let mut refused = JwtError::InvalidSignature;
     for (_, key) in fitting {
         match jsonwebtoken::decode::<Map<String, Value>>(token, key, &validation) {
             Ok(found) => return Ok(found.claims),
@@ -171,9 +171,11 @@ fn convert_error(error: &Error) -> JwtError {
     match error.kind() {
         ErrorKind::ExpiredSignature => JwtError::Expired,
         ErrorKind::ImmatureSignature => JwtError::NotYetValid,
-        ErrorKind::InvalidIssuer => JwtError::Issuer,
-        ErrorKind::InvalidAudience => JwtError::Audience,
-        ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => JwtError::Claim(claim.clone()),
+        ErrorKind::InvalidIssuer => JwtError::WrongIssuer,
+        ErrorKind::InvalidAudience => JwtError::WrongAudience,
+        ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => {
+            JwtError::InvalidClaim(claim.clone())
+        }
         _ => JwtError::Malformed,
     }
 }

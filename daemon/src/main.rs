@@ -21,17 +21,17 @@ use tokio_util::sync::CancellationToken;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The node could not start, or a part of it failed. systemd restarts it.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 /// The configuration is invalid, another program uses a configured port, or the host has unsupported memory pages. A restart would not
 /// help.
-const BAD_CONFIG: u8 = 2;
+const EXIT_BAD_CONFIG: u8 = 2;
 /// The node or host was removed from its cluster, the cluster was recovered without it, or another process has its identity. A restart
 /// would not help.
-const REMOVED: u8 = 3;
+const EXIT_REMOVED: u8 = 3;
 /// The node has left its cluster, as a client of it requested. The service manager regards that as a success, and does not restart it.
-const LEFT: u8 = 4;
+const EXIT_LEFT_CLUSTER: u8 = 4;
 /// The log, a snapshot or the state contains something that only a newer version understands. A restart would not help.
-const TOO_OLD: u8 = 5;
+const EXIT_BINARY_TOO_OLD: u8 = 5;
 
 fn main() -> ExitCode {
     // Only their owner can read new files. Shared ones, such as the admin socket, set their own mode.
@@ -39,33 +39,33 @@ fn main() -> ExitCode {
     // Invalid arguments end the process here, before anything is opened.
     let args = Args::parse();
     if let Err(error) = storage::check_page_size(rustix::param::page_size()) {
-        return failed(&error, BAD_CONFIG);
+        return report_failure(&error, EXIT_BAD_CONFIG);
     }
     if !args.runs_node() {
         return run_without_node(&args);
     }
-    let (raft, http) = match (runtime("raft"), runtime("http")) {
+    let (raft, http) = match (build_runtime("raft"), build_runtime("http")) {
         (Ok(raft), Ok(http)) => (raft, http),
-        (Err(error), _) | (_, Err(error)) => return failed(&error, FAILED),
+        (Err(error), _) | (_, Err(error)) => return report_failure(&error, EXIT_FAILED),
     };
     let _on = raft.enter();
     // Installed before the configuration is read. A SIGHUP in the meantime then causes a reload, and does not end the process.
-    let hangups = match shutdown::hangups() {
+    let hangups = match shutdown::install_reload_signals() {
         Ok(hangups) => hangups,
-        Err(error) => return failed(&error, FAILED),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     };
     let loaded = match LoadedConfig::load(&args) {
         Ok(loaded) => loaded,
-        Err(error) => return failed(&error, BAD_CONFIG),
+        Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };
     // Installed after the configuration was read. Until then the first signal ends the process, even while it waits for a
     // configuration from a pipe.
-    let stop = match shutdown::on_signal() {
+    let stop = match shutdown::cancel_on_stop_signal() {
         Ok(stop) => stop,
-        Err(error) => return failed(&error, FAILED),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     };
     if let Err(error) = telemetry::init(&loaded.config().log) {
-        return failed(&error, FAILED);
+        return report_failure(&error, EXIT_FAILED);
     }
     for warning in loaded.warnings() {
         tracing::warn!("{warning}");
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
     if let Some(traces) = &loaded.config().traces {
         match TraceCollector::new(traces) {
             Ok(collector) => trace::start(traces, collector, http.handle()),
-            Err(error) => return failed(&error, BAD_CONFIG),
+            Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
         }
     }
     let code = raft.block_on(run(loaded, http.handle(), stop, hangups));
@@ -91,16 +91,16 @@ fn run_without_node(args: &Args) -> ExitCode {
     if let Some(work) = &args.offline {
         return offline::run(work, args);
     }
-    let PrintOutput { text, warnings } = match args.print() {
+    let PrintOutput { text, warnings } = match args.render_requested_output() {
         Ok(printed) => printed,
-        Err(error) => return failed(&error, BAD_CONFIG),
+        Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };
     for warning in warnings {
         telemetry::print_early(&format!("warning: {warning}"));
     }
     match io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()) {
         // A reader that closes the pipe early, such as `head`, has all the output that it needs.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => failed(&error, FAILED),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => report_failure(&error, EXIT_FAILED),
         Ok(()) | Err(_) => ExitCode::SUCCESS,
     }
 }
@@ -108,26 +108,26 @@ fn run_without_node(args: &Args) -> ExitCode {
 /// Creates a runtime. Consensus and HTTP have separate threads, so that a flood of requests cannot cause an election. Each runtime
 /// uses half of the cores: the log writer and the apply thread need some as well, and with more threads than cores, context
 /// switches make a write 50 % more expensive.
-fn runtime(name: &str) -> io::Result<Runtime> {
+fn build_runtime(name: &str) -> io::Result<Runtime> {
     let threads = (std::thread::available_parallelism()?.get() / 2).max(1);
     Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build()
 }
 
 async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangups: ReloadSignals) -> ExitCode {
-    let agent = stop.run_until_cancelled(AgentHost::find(loaded.config())).await;
-    match agent.unwrap_or(Err(NodeError::Stopped)) {
+    let agent = stop.run_until_cancelled(AgentHost::load_or_join(loaded.config())).await;
+    match agent.unwrap_or(Err(NodeError::StoppedBeforeJoin)) {
         _ if stop.is_cancelled() => return ExitCode::SUCCESS,
         Ok(None) => {}
         Ok(Some(host)) => return Box::pin(run_agent(host, loaded, http, stop, hangups)).await,
-        Err(error) => return failed(&error, FAILED),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     }
     // Verifies and recovers the storage. No port is open yet.
     let node = match Box::pin(Node::open(loaded, &stop)).await {
         Ok(node) => node,
-        Err(NodeError::Stopped) => return ExitCode::SUCCESS,
-        Err(error @ NodeError::LeftBehind { .. }) => return failed(&error, REMOVED),
-        Err(error) if error.needs_newer() => return failed(&error, TOO_OLD),
-        Err(error) => return failed(&error, FAILED),
+        Err(NodeError::StoppedBeforeJoin) => return ExitCode::SUCCESS,
+        Err(error @ NodeError::ExcludedFromCluster { .. }) => return report_failure(&error, EXIT_REMOVED),
+        Err(error) if error.needs_newer_binary() => return report_failure(&error, EXIT_BINARY_TOO_OLD),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     };
     let running = match Box::pin(node.start(http, &stop, hangups)).await {
         Ok(running) => running,
@@ -136,15 +136,15 @@ async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangu
             tracing::info!("this host has joined a cluster without becoming a member, and starts again");
             return start_again(&stop);
         }
-        Err(joined @ NodeError::JoinedDatacenter { .. }) => {
+        Err(joined @ NodeError::JoinedOtherDatacenter { .. }) => {
             tracing::info!("{joined}");
             return start_again(&stop);
         }
-        Err(error) if error.is_port_taken() => return failed(&error, BAD_CONFIG),
-        Err(error) => return failed(&error, FAILED),
+        Err(error) if error.is_port_taken() => return report_failure(&error, EXIT_BAD_CONFIG),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     };
-    let end = running.until_stopped(&stop).await;
-    if end.drains() {
+    let end = running.wait_for_exit_reason(&stop).await;
+    if end.needs_drain() {
         running.drain().await;
     }
     exit_or_restart(end, &stop)
@@ -161,25 +161,25 @@ async fn run_agent(
     let running = match host.start(loaded, http, hangups).await {
         Ok(running) => running,
         Err(_) if stop.is_cancelled() => return ExitCode::SUCCESS,
-        Err(error) if error.is_port_taken() => return failed(&error, BAD_CONFIG),
-        Err(error) => return failed(&error, FAILED),
+        Err(error) if error.is_port_taken() => return report_failure(&error, EXIT_BAD_CONFIG),
+        Err(error) => return report_failure(&error, EXIT_FAILED),
     };
     let end = running.until_stopped(&stop).await;
     // An operator may have given a token for the next start to a host that leaves.
     let has_token = running.drain().await;
-    exit_or_restart(if has_token && end == ExitReason::Left { ExitReason::Restart } else { end }, &stop)
+    exit_or_restart(if has_token && end == ExitReason::LeftCluster { ExitReason::RestartToJoin } else { end }, &stop)
 }
 
 /// Returns the exit code, or starts this binary again.
 fn exit_or_restart(end: ExitReason, stop: &CancellationToken) -> ExitCode {
     match end {
         ExitReason::Requested => ExitCode::SUCCESS,
-        ExitReason::Restart => start_again(stop),
+        ExitReason::RestartToJoin => start_again(stop),
         // Without a service manager, the exit code is that of every removed host.
-        ExitReason::Left if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(LEFT),
-        ExitReason::Left | ExitReason::Removed | ExitReason::Excluded => ExitCode::from(REMOVED),
-        ExitReason::TooOld => ExitCode::from(TOO_OLD),
-        ExitReason::Failed => ExitCode::from(FAILED),
+        ExitReason::LeftCluster if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(EXIT_LEFT_CLUSTER),
+        ExitReason::LeftCluster | ExitReason::Removed | ExitReason::Excluded => ExitCode::from(EXIT_REMOVED),
+        ExitReason::BinaryTooOld => ExitCode::from(EXIT_BINARY_TOO_OLD),
+        ExitReason::Failed => ExitCode::from(EXIT_FAILED),
     }
 }
 
@@ -193,13 +193,13 @@ fn start_again(stop: &CancellationToken) -> ExitCode {
     }
     match shutdown::restart_process() {
         // The service manager treats this exit code as a failure, and restarts the process.
-        Ok(()) => ExitCode::from(FAILED),
-        Err(error) => failed(&error, FAILED),
+        Ok(()) => ExitCode::from(EXIT_FAILED),
+        Err(error) => report_failure(&error, EXIT_FAILED),
     }
 }
 
 /// Prints an error with all its causes.
-fn failed(error: &(dyn Error + 'static), code: u8) -> ExitCode {
+fn report_failure(error: &(dyn Error + 'static), code: u8) -> ExitCode {
     telemetry::print_early(&telemetry::chain(error));
     ExitCode::from(code)
 }

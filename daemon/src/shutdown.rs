@@ -10,12 +10,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// The exit code after a second signal. The drain was interrupted, which systemd reports.
-pub const EXIT_AT_ONCE: i32 = 130;
+pub const SECOND_SIGNAL_EXIT_CODE: i32 = 130;
 
 /// A signal handler could not be installed.
 #[derive(Debug, thiserror::Error)]
 #[error("install the handler of {signal}")]
-pub struct ShutdownError {
+pub struct SignalHandlerError {
     pub signal: &'static str,
     #[source]
     pub source: io::Error,
@@ -23,8 +23,8 @@ pub struct ShutdownError {
 
 /// Returns the token that the first signal cancels. Call this once, inside the runtime, before starting anything that needs a
 /// drain.
-pub fn on_signal() -> Result<CancellationToken, ShutdownError> {
-    let mut signals = Signals::install()?;
+pub fn cancel_on_stop_signal() -> Result<CancellationToken, SignalHandlerError> {
+    let mut signals = StopSignals::install()?;
     let token = CancellationToken::new();
     let stop = token.clone();
     #[expect(clippy::disallowed_methods, reason = "lives as long as the process: its end is the end of the process")]
@@ -35,7 +35,7 @@ pub fn on_signal() -> Result<CancellationToken, ShutdownError> {
         let second = signals.next().await;
         tracing::warn!(signal = second, "stopped immediately");
         #[expect(clippy::exit, clippy::disallowed_methods, reason = "what the second signal asks for")]
-        std::process::exit(EXIT_AT_ONCE);
+        std::process::exit(SECOND_SIGNAL_EXIT_CODE);
     });
     Ok(token)
 }
@@ -44,19 +44,19 @@ pub fn on_signal() -> Result<CancellationToken, ShutdownError> {
 /// between two calls is not lost.
 #[derive(Debug)]
 pub struct ReloadSignals {
-    signal: Signal,
-    requests: mpsc::Receiver<ReloadResponse>,
-    sender: mpsc::Sender<ReloadResponse>,
+    sighup: Signal,
+    requests: mpsc::Receiver<ReloadResultSender>,
+    sender: mpsc::Sender<ReloadResultSender>,
 }
 
 /// Receives the result of a reload: an error describes the problems.
-pub type ReloadResponse = oneshot::Sender<Result<(), String>>;
+pub type ReloadResultSender = oneshot::Sender<Result<(), String>>;
 
 /// Sends requests that are equivalent to a SIGHUP, and returns their results. It is cheap to clone.
 #[derive(Debug, Clone)]
-pub struct ReloadRequests(mpsc::Sender<ReloadResponse>);
+pub struct ReloadRequester(mpsc::Sender<ReloadResultSender>);
 
-impl ReloadRequests {
+impl ReloadRequester {
     /// Requests a reload, and returns when it is complete.
     pub async fn request(&self) -> Result<(), String> {
         let (response, done) = oneshot::channel();
@@ -67,30 +67,30 @@ impl ReloadRequests {
 }
 
 /// Starts to receive SIGHUPs, and to ignore the user-defined signals, which scripts for Consul send. Must be called inside the runtime.
-pub fn hangups() -> Result<ReloadSignals, ShutdownError> {
+pub fn install_reload_signals() -> Result<ReloadSignals, SignalHandlerError> {
     for (name, kind) in [("SIGUSR1", SignalKind::user_defined1()), ("SIGUSR2", SignalKind::user_defined2())] {
         // The handler stays installed without its receiver.
-        drop(signal(kind).map_err(|source| ShutdownError { signal: name, source })?);
+        drop(signal(kind).map_err(|source| SignalHandlerError { signal: name, source })?);
     }
-    let signal = signal(SignalKind::hangup()).map_err(|source| ShutdownError { signal: "SIGHUP", source })?;
+    let sighup = signal(SignalKind::hangup()).map_err(|source| SignalHandlerError { signal: "SIGHUP", source })?;
     let (sender, requests) = mpsc::channel(1);
-    Ok(ReloadSignals { signal, requests, sender })
+    Ok(ReloadSignals { sighup, requests, sender })
 }
 
 impl ReloadSignals {
     /// Waits for the next signal or request. Several signals in quick succession count as one. `None` stands for a signal, which
     /// needs no response.
-    pub async fn next(&mut self) -> Option<ReloadResponse> {
+    pub async fn next(&mut self) -> Option<ReloadResultSender> {
         tokio::select! {
             // `recv` returns `None` only when the runtime ends, and this task ends with it.
-            _signal = self.signal.recv() => None,
+            _signal = self.sighup.recv() => None,
             request = self.requests.recv() => request,
         }
     }
 
     /// Returns a handle for callers that cannot send a signal.
-    pub fn requests(&self) -> ReloadRequests {
-        ReloadRequests(self.sender.clone())
+    pub fn requests(&self) -> ReloadRequester {
+        ReloadRequester(self.sender.clone())
     }
 }
 
@@ -103,17 +103,18 @@ pub fn restart_process() -> io::Result<()> {
     Err(Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec())
 }
 
-struct Signals {
+struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Signals {
-    fn install() -> Result<Signals, ShutdownError> {
+impl StopSignals {
+    fn install() -> Result<StopSignals, SignalHandlerError> {
         let terminate =
-            signal(SignalKind::terminate()).map_err(|source| ShutdownError { signal: "SIGTERM", source })?;
-        let interrupt = signal(SignalKind::interrupt()).map_err(|source| ShutdownError { signal: "SIGINT", source })?;
-        Ok(Signals { terminate, interrupt })
+            signal(SignalKind::terminate()).map_err(|source| SignalHandlerError { signal: "SIGTERM", source })?;
+        let interrupt =
+            signal(SignalKind::interrupt()).map_err(|source| SignalHandlerError { signal: "SIGINT", source })?;
+        Ok(StopSignals { terminate, interrupt })
     }
 
     async fn next(&mut self) -> &'static str {
@@ -134,7 +135,7 @@ mod tests {
     /// The child process of `the_first_signal_cancels_and_a_second_one_exits_at_once`. It never drains.
     #[tokio::main(flavor = "current_thread")]
     async fn child_that_never_drains() {
-        let token = on_signal().unwrap();
+        let token = cancel_on_stop_signal().unwrap();
         eprintln!("ready");
         token.cancelled().await;
         eprintln!("draining");
@@ -163,6 +164,6 @@ mod tests {
         kill_process(pid, Number::TERM).unwrap();
         assert!(lines.any(|line| line == "draining"), "the token was not cancelled");
         kill_process(pid, Number::INT).unwrap();
-        assert_eq!(child.wait().unwrap().code(), Some(EXIT_AT_ONCE));
+        assert_eq!(child.wait().unwrap().code(), Some(SECOND_SIGNAL_EXIT_CODE));
     }
 }

@@ -11,25 +11,25 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 /// Not a key of the configuration, because an earlier version has to start with the same drop-in.
-static SERVING_FILE: LazyLock<Option<PathBuf>> =
+static SERVING_MARKER_PATH: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("KONSULD_STANDBY_UNLESS").map(PathBuf::from));
 
 /// Exists from before Consul loses its ports until the relay has passed on its last query.
-const CONSUL_IS_REPLACED: &str = "consul-is-replaced";
+const CONSUL_REPLACED_FILE: &str = "consul-is-replaced";
 /// Exist while root compares the two systems. DNS has its own secret, because a datagram has no proven receiver.
-const HTTP_SECRET: &str = "comparison-http.secret";
-const DNS_SECRET: &str = "comparison-dns.secret";
+const HTTP_SECRET_FILE: &str = "comparison-http.secret";
+const DNS_SECRET_FILE: &str = "comparison-dns.secret";
 
 /// Returns whether a request is served. `secret` is only called during a move.
 pub(crate) fn admits_request<'r>(secret: impl FnOnce() -> Option<&'r [u8]>) -> bool {
-    let Some(file) = &*SERVING_FILE else { return true };
-    file.exists() || secret().is_some_and(|secret| ends_with_secret(secret, &file.with_file_name(HTTP_SECRET)))
+    let Some(file) = &*SERVING_MARKER_PATH else { return true };
+    file.exists() || secret().is_some_and(|secret| ends_with_secret(secret, &file.with_file_name(HTTP_SECRET_FILE)))
 }
 
 /// Returns whether a DNS query is answered. The comparison sends its secret as the last EDNS option.
-pub(crate) fn admits_query(query: &[u8]) -> bool {
-    let Some(file) = &*SERVING_FILE else { return true };
-    file.with_file_name(CONSUL_IS_REPLACED).exists() || ends_with_secret(query, &file.with_file_name(DNS_SECRET))
+pub(crate) fn admits_dns_query(query: &[u8]) -> bool {
+    let Some(file) = &*SERVING_MARKER_PATH else { return true };
+    file.with_file_name(CONSUL_REPLACED_FILE).exists() || ends_with_secret(query, &file.with_file_name(DNS_SECRET_FILE))
 }
 
 fn ends_with_secret(bytes: &[u8], file: &Path) -> bool {

@@ -1,7 +1,7 @@
 //! Looks up the permissions of a client.
 
 use super::guard::{Denied, Guard, WatchMode};
-use super::issuers::Issuers;
+use super::issuers::IssuerKeyCache;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Number of clients whose compiled permissions are cached. When it is reached, the cache is emptied; frequent clients soon fill it again.
-const HOLDERS_MAX: usize = 10_000;
+const CACHED_TOKENS_MAX: usize = 10_000;
 /// The role in which `konsulctl migrate` stores the permissions of Consul's tokens for DNS.
 const DNS_ROLE: &str = "dns-as-in-consul";
 
@@ -34,13 +34,13 @@ pub enum Principal {
 pub struct Caller {
     principal: Principal,
     /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
-    from: Option<IpAddr>,
+    address: Option<IpAddr>,
 }
 
 impl Caller {
     /// Returns the client without an address.
-    pub fn of(principal: Principal) -> Caller {
-        Caller { principal, from: None }
+    pub fn without_address(principal: Principal) -> Caller {
+        Caller { principal, address: None }
     }
 }
 
@@ -49,42 +49,42 @@ impl Caller {
 pub enum AccessError {
     /// The token was deleted, has expired, or never existed.
     #[error("ACL not found")]
-    Unknown,
+    UnknownToken,
     #[error("read access control")]
     State(#[from] StateError),
 }
 
 /// Looks up and caches the permissions of all clients. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Access(Arc<Shared>);
+pub struct AclResolver(Arc<ResolverState>);
 
 #[derive(Debug)]
-struct Shared {
+struct ResolverState {
     datacenter: String,
     clock: Clock,
     refusals: Refusals,
-    issuers: Issuers,
+    issuers: IssuerKeyCache,
     is_watch_mode: AtomicBool,
-    cache: Mutex<HolderCache>,
+    cache: Mutex<TokenCache>,
 }
 
 /// Compiled permissions as of one index. A value of `None` means that the token is unknown.
 #[derive(Debug, Default)]
-struct HolderCache {
+struct TokenCache {
     index: Index,
-    holders: HashMap<Principal, Option<Arc<ResolvedToken>>>,
+    token_by_principal: HashMap<Principal, Option<Arc<ResolvedToken>>>,
 }
 
-impl Access {
+impl AclResolver {
     /// Creates the access control for clients of this datacenter.
-    pub fn new(datacenter: &str, clock: Clock) -> Access {
+    pub fn new(datacenter: &str, clock: Clock) -> AclResolver {
         let refusals = Refusals::default();
         refusals.clear(clock.wall().as_millis());
-        Access(Arc::new(Shared {
+        AclResolver(Arc::new(ResolverState {
             datacenter: datacenter.to_owned(),
             clock,
             refusals,
-            issuers: Issuers::new(clock),
+            issuers: IssuerKeyCache::new(clock),
             is_watch_mode: AtomicBool::new(false),
             cache: Mutex::default(),
         }))
@@ -96,28 +96,28 @@ impl Access {
     }
 
     /// Returns the issuers whose signed tokens clients log in with.
-    pub fn issuers(&self) -> &Issuers {
+    pub fn issuers(&self) -> &IssuerKeyCache {
         &self.0.issuers
     }
 
     /// Returns the same client with its address, if the address matters (see [`Caller`]).
     pub fn with_address(&self, caller: Caller, from: Option<IpAddr>) -> Caller {
-        Caller { from: from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed)), ..caller }
+        Caller { address: from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed)), ..caller }
     }
 
     /// Records a request that was refused for lack of a permission.
-    pub fn record_denial(&self, denied: &Denied, from: Option<IpAddr>) {
+    pub fn record_denial(&self, denied: &Denied, client_address: Option<IpAddr>) {
         let Denied { accessor, missing } = denied.clone();
-        self.0.refusals.record(Refusal { accessor, from, missing }, self.0.clock.wall().as_millis());
+        self.0.refusals.record(Refusal { accessor, client_address, missing }, self.0.clock.wall().as_millis());
     }
 
     /// Records that a client presented an unknown token.
     pub fn record_unknown_token(&self, from: Option<IpAddr>) {
-        self.record_denial(&Denied { accessor: [0; 16], missing: MissingPermission::token() }, from);
+        self.record_denial(&Denied { accessor: [0; 16], missing: MissingPermission::unknown_token() }, from);
     }
 
     /// Returns what the client may do, as of this view of the state.
-    pub fn guard(&self, caller: Caller, view: &View) -> Result<Guard, AccessError> {
+    pub fn guard_for(&self, caller: Caller, view: &View) -> Result<Guard, AccessError> {
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
         if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
@@ -128,24 +128,30 @@ impl Access {
         }
         let index = view.acl_index()?;
         let now_ms = self.0.clock.wall().as_millis();
-        let holder = self.holder(caller.principal, index, view)?;
+        let holder = self.resolve_token(caller.principal, index, view)?;
         let holder = holder.filter(|holder| holder.expires_ms == 0 || now_ms < holder.expires_ms);
         if is_watched {
             let nobody =
                 || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
             let holder = holder.unwrap_or_else(nobody);
-            let watch = WatchMode { refusals: self.0.refusals.clone(), from: caller.from, clock: self.0.clock };
-            return Ok(Guard::of(holder, index, Some(watch)));
+            let watch =
+                WatchMode { refusals: self.0.refusals.clone(), client_address: caller.address, clock: self.0.clock };
+            return Ok(Guard::for_token(holder, index, Some(watch)));
         }
-        Ok(Guard::of(holder.ok_or(AccessError::Unknown)?, index, None))
+        Ok(Guard::for_token(holder.ok_or(AccessError::UnknownToken)?, index, None))
     }
 
-    fn holder(&self, who: Principal, index: Index, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
+    fn resolve_token(
+        &self,
+        who: Principal,
+        index: Index,
+        view: &View,
+    ) -> Result<Option<Arc<ResolvedToken>>, StateError> {
         let known = || lock(&self.0.cache);
         {
             let known = known();
             if known.index == index
-                && let Some(holder) = known.holders.get(&who)
+                && let Some(holder) = known.token_by_principal.get(&who)
             {
                 return Ok(holder.clone());
             }
@@ -160,12 +166,12 @@ impl Access {
             None => view.acl_resolve(secret, &self.0.datacenter)?.map(Arc::new),
         };
         let mut known = known();
-        if known.index < index || known.holders.len() >= HOLDERS_MAX {
-            *known = HolderCache { index, holders: HashMap::new() };
+        if known.index < index || known.token_by_principal.len() >= CACHED_TOKENS_MAX {
+            *known = TokenCache { index, token_by_principal: HashMap::new() };
         }
         // The view may be older than the cached permissions.
         if known.index == index {
-            known.holders.insert(who, holder.clone());
+            known.token_by_principal.insert(who, holder.clone());
         }
         Ok(holder)
     }

@@ -34,19 +34,19 @@ pub struct Guard(Option<Enforcement>);
 
 #[derive(Debug, Clone)]
 struct Enforcement {
-    holder: Arc<ResolvedToken>,
+    token: Arc<ResolvedToken>,
     /// Index of the last change of the permissions.
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
-    watch: Option<WatchMode>,
+    watch_mode: Option<WatchMode>,
     /// Whether a list left out elements that the client may not see.
-    has_hidden: Arc<AtomicBool>,
+    has_filtered_results: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct WatchMode {
     pub(super) refusals: Refusals,
-    pub(super) from: Option<IpAddr>,
+    pub(super) client_address: Option<IpAddr>,
     pub(super) clock: Clock,
 }
 
@@ -54,9 +54,9 @@ impl Guard {
     /// Allows everything, without any check.
     pub const ALLOW_ALL: Guard = Guard(None);
 
-    /// Creates a guard that refuses requests for which the holder has no permission. With `watch`, it allows them and only records them.
-    pub(super) fn of(holder: Arc<ResolvedToken>, index: Index, watch: Option<WatchMode>) -> Guard {
-        Guard(Some(Enforcement { holder, index, watch, has_hidden: Arc::default() }))
+    /// Creates a guard that refuses requests for which the holder has no permission. With `watch_mode`, it allows them and only records them.
+    pub(super) fn for_token(token: Arc<ResolvedToken>, index: Index, watch_mode: Option<WatchMode>) -> Guard {
+        Guard(Some(Enforcement { token, index, watch_mode, has_filtered_results: Arc::default() }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
@@ -76,22 +76,22 @@ impl Guard {
             permissions: Permissions::from_rules(&rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
         };
-        Guard::of(Arc::new(holder), Index::ZERO, None)
+        Guard::for_token(Arc::new(holder), Index::ZERO, None)
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
-    pub fn on_agent(permissions: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
+    pub fn for_agent_client(permissions: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
         if !permissions.watched {
             return Guard::from_agent_permissions(permissions);
         }
         let Guard(judging) = Guard::from_agent_permissions(&AgentPermissions { open: false, ..permissions.clone() });
-        let watch = Some(WatchMode { refusals: refusals.clone(), from: None, clock });
-        Guard(judging.map(|judging| Enforcement { watch, ..judging }))
+        let watch_mode = Some(WatchMode { refusals: refusals.clone(), client_address: None, clock });
+        Guard(judging.map(|judging| Enforcement { watch_mode, ..judging }))
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
     pub fn agent_permissions(&self) -> AgentPermissions {
-        let Some(Enforcement { holder, watch, .. }) = &self.0 else {
+        let Some(Enforcement { token, watch_mode, .. }) = &self.0 else {
             return AgentPermissions { open: true, ..AgentPermissions::default() };
         };
         let rule = |rule: Rule| AgentRule {
@@ -102,12 +102,12 @@ impl Guard {
         };
         AgentPermissions {
             // Hosts of version 0.2.0 would refuse the requests otherwise.
-            open: watch.is_some(),
-            watched: watch.is_some(),
-            accessor: Uuid::from_bytes(holder.accessor).to_string(),
-            expires_ms: holder.expires_ms,
-            lists_apart: holder.permissions.needs_list_level(),
-            rules: holder.permissions.rules().into_iter().map(rule).collect(),
+            open: watch_mode.is_some(),
+            watched: watch_mode.is_some(),
+            accessor: Uuid::from_bytes(token.accessor).to_string(),
+            expires_ms: token.expires_ms,
+            lists_apart: token.permissions.needs_list_level(),
+            rules: token.permissions.rules().into_iter().map(rule).collect(),
         }
     }
 
@@ -124,12 +124,12 @@ impl Guard {
 
     /// Returns the accessor of the client's token.
     pub fn accessor(&self) -> Option<[u8; 16]> {
-        self.0.as_ref().map(|judging| judging.holder.accessor)
+        self.0.as_ref().map(|judging| judging.token.accessor)
     }
 
     /// Returns how long the client's token is still valid; `None`: it does not expire.
-    pub fn valid_for(&self, now_ms: u64) -> Option<Duration> {
-        let expires_ms = self.0.as_ref().map(|judging| judging.holder.expires_ms).filter(|at| *at != 0)?;
+    pub fn remaining_validity(&self, now_ms: u64) -> Option<Duration> {
+        let expires_ms = self.0.as_ref().map(|judging| judging.token.expires_ms).filter(|at| *at != 0)?;
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms)))
     }
 
@@ -141,32 +141,32 @@ impl Guard {
 
     /// Returns whether the client has this permission, without recording a missing one: for callers that also accept another permission.
     pub fn allows(&self, resource: Resource, name: &[u8], level: Level) -> bool {
-        self.0.as_ref().is_none_or(|judging| judging.holder.permissions.allows(resource, name, level))
+        self.0.as_ref().is_none_or(|judging| judging.token.permissions.allows(resource, name, level))
     }
 
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
     pub fn allows_writing_any(&self, resource: Resource) -> bool {
         let grants = |rule: &Rule| rule.resource == resource && rule.level == Level::Write;
-        self.0.as_ref().is_none_or(|judging| judging.holder.permissions.rules().iter().any(grants))
+        self.0.as_ref().is_none_or(|judging| judging.token.permissions.rules().iter().any(grants))
     }
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
     /// there, and keep them later.
     pub fn require_acl(&self, level: Level) -> Result<(), Denied> {
-        self.enforce(Resource::Acl, b"", level)
+        self.require_in_any_mode(Resource::Acl, b"", level)
     }
 
     /// Like `require`, but also enforced in watch mode.
-    pub fn enforce(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
-        let Some(Enforcement { holder, .. }) = &self.0 else { return Ok(()) };
-        if holder.permissions.allows(resource, name, level) {
+    pub fn require_in_any_mode(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
+        let Some(Enforcement { token, .. }) = &self.0 else { return Ok(()) };
+        if token.permissions.allows(resource, name, level) {
             return Ok(());
         }
-        Err(Denied { accessor: holder.accessor, missing: MissingPermission::of(resource, name, false, level) })
+        Err(Denied { accessor: token.accessor, missing: MissingPermission::of(resource, name, false, level) })
     }
 
     /// Checks whether the client may delete all keys with this prefix.
-    pub fn require_tree(&self, prefix: &[u8]) -> Result<(), Denied> {
+    pub fn require_delete_tree(&self, prefix: &[u8]) -> Result<(), Denied> {
         let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::Write);
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
@@ -179,16 +179,16 @@ impl Guard {
 
     /// Returns whether a list of keys with this prefix can contain anything that the client may see.
     pub fn may_list(&self, prefix: &[u8]) -> bool {
-        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return true };
-        holder.permissions.may_read_any_under(Resource::Key, prefix)
+        let Some(Enforcement { token, watch_mode: None, .. }) = &self.0 else { return true };
+        token.permissions.may_read_any_under(Resource::Key, prefix)
     }
 
     /// Returns how much of such a resource the client may see.
     pub fn visibility(&self, resource: Resource) -> Visibility {
-        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return Visibility::Everything };
+        let Some(Enforcement { token, watch_mode: None, .. }) = &self.0 else { return Visibility::Everything };
         match (
-            holder.permissions.allows_reading_tree(resource, b""),
-            holder.permissions.may_read_any_under(resource, b""),
+            token.permissions.allows_reading_tree(resource, b""),
+            token.permissions.may_read_any_under(resource, b""),
         ) {
             (true, _) => Visibility::Everything,
             (false, true) => Visibility::Part,
@@ -197,19 +197,19 @@ impl Guard {
     }
 
     /// Returns whether the client may see every key with this prefix, whichever exist.
-    pub fn shows_tree(&self, prefix: &[u8]) -> bool {
-        let Some(Enforcement { holder, watch: None, .. }) = &self.0 else { return true };
-        holder.permissions.allows_reading_tree(Resource::Key, prefix)
+    pub fn may_see_tree(&self, prefix: &[u8]) -> bool {
+        let Some(Enforcement { token, watch_mode: None, .. }) = &self.0 else { return true };
+        token.permissions.allows_reading_tree(Resource::Key, prefix)
     }
 
     /// Marks the response as one that may lack elements which the client may not see.
     pub fn mark_filtered(&self) {
-        self.0.iter().for_each(|judging| judging.has_hidden.store(true, Ordering::Relaxed));
+        self.0.iter().for_each(|judging| judging.has_filtered_results.store(true, Ordering::Relaxed));
     }
 
     /// Returns whether a list that was written with this guard, or with a clone of it, lacks elements which the client may not see.
-    pub fn has_hidden(&self) -> bool {
-        self.0.as_ref().is_some_and(|judging| judging.has_hidden.load(Ordering::Relaxed))
+    pub fn has_filtered_results(&self) -> bool {
+        self.0.as_ref().is_some_and(|judging| judging.has_filtered_results.load(Ordering::Relaxed))
     }
 
     fn authorize(
@@ -217,15 +217,16 @@ impl Guard {
         is_allowed: impl Fn(&Permissions) -> bool,
         missing: impl Fn() -> MissingPermission,
     ) -> Result<(), Denied> {
-        let Some(Enforcement { holder, watch, .. }) = &self.0 else { return Ok(()) };
-        if is_allowed(&holder.permissions) {
+        let Some(Enforcement { token, watch_mode, .. }) = &self.0 else { return Ok(()) };
+        if is_allowed(&token.permissions) {
             return Ok(());
         }
-        let (accessor, missing) = (holder.accessor, missing());
-        match watch {
+        let (accessor, missing) = (token.accessor, missing());
+        match watch_mode {
             None => Err(Denied { accessor, missing }),
-            Some(WatchMode { refusals, from, clock }) => {
-                refusals.record(Refusal { accessor, from: *from, missing }, clock.wall().as_millis());
+            Some(WatchMode { refusals, client_address, clock }) => {
+                refusals
+                    .record(Refusal { accessor, client_address: *client_address, missing }, clock.wall().as_millis());
                 Ok(())
             }
         }
@@ -233,67 +234,71 @@ impl Guard {
 
     /// Returns whether the client may see an element of a list. Leaving it out is not a refusal. In watch mode it is shown, and the missing
     /// permission is recorded for all resources of that kind, or for the key's top-level prefix.
-    fn shows(&self, resource: Resource, name: &[u8]) -> bool {
+    fn may_see(&self, resource: Resource, name: &[u8]) -> bool {
         let missing = || {
             let directory = name.iter().position(|byte| *byte == b'/').filter(|_| resource == Resource::Key);
             MissingPermission::of(resource, &name[..directory.map_or(0, |at| at + 1)], true, Level::Read)
         };
         let is_shown = self.authorize(|permissions| permissions.allows(resource, name, Level::Read), missing).is_ok();
         if let (false, Some(judging)) = (is_shown, &self.0) {
-            judging.has_hidden.store(true, Ordering::Relaxed);
+            judging.has_filtered_results.store(true, Ordering::Relaxed);
         }
         is_shown
     }
 
     /// Returns whether the client may see this key in a list.
-    pub fn shows_key(&self, key: &[u8]) -> bool {
-        self.shows(Resource::Key, key)
+    pub fn may_see_key(&self, key: &[u8]) -> bool {
+        self.may_see(Resource::Key, key)
     }
 
     /// Returns whether the client may see this host in a list.
-    pub fn shows_node(&self, name: &str) -> bool {
-        self.shows(Resource::Node, name.as_bytes())
+    pub fn may_see_node(&self, name: &str) -> bool {
+        self.may_see(Resource::Node, name.as_bytes())
     }
 
     /// Returns whether the client may see this service in a list.
-    pub fn shows_service(&self, name: &str) -> bool {
-        self.shows(Resource::Service, name.as_bytes())
+    pub fn may_see_service(&self, name: &str) -> bool {
+        self.may_see(Resource::Service, name.as_bytes())
     }
 
     /// Returns whether the client may see this instance and its host in a list.
-    pub fn shows_instance(&self, instance: &Instance<'_>) -> bool {
-        self.shows_service_on(instance.node.value.name, &instance.service.value)
+    pub fn may_see_instance(&self, instance: &Instance<'_>) -> bool {
+        self.may_see_service_on(instance.node.value.name, &instance.service.value)
     }
 
     /// Returns whether the client may see this service of a host in a list.
-    pub fn shows_service_on(&self, node: &str, service: &Service<'_>) -> bool {
-        self.shows_node(node) && self.shows_service(service.name)
+    pub fn may_see_service_on(&self, node: &str, service: &Service<'_>) -> bool {
+        self.may_see_node(node) && self.may_see_service(service.name)
     }
 
     /// Returns whether the client may see this check in a list.
-    pub fn shows_check(&self, check: &Check<'_>) -> bool {
-        self.shows_node(check.node) && (check.service_id.is_empty() || self.shows_service(check.service_name))
+    pub fn may_see_check(&self, check: &Check<'_>) -> bool {
+        self.may_see_node(check.node) && (check.service_id.is_empty() || self.may_see_service(check.service_name))
     }
 
-    /// Like `shows_check`, but the check of a service needs no permission for its host. As in Consul, this applies to the checks on the
+    /// Like `may_see_check`, but the check of a service needs no permission for its host. As in Consul, this applies to the checks on the
     /// client's own host, and to those that it has just written.
-    pub fn shows_own_check(&self, check: &Check<'_>) -> bool {
-        if check.service_id.is_empty() { self.shows_node(check.node) } else { self.shows_service(check.service_name) }
+    pub fn may_see_local_check(&self, check: &Check<'_>) -> bool {
+        if check.service_id.is_empty() {
+            self.may_see_node(check.node)
+        } else {
+            self.may_see_service(check.service_name)
+        }
     }
 
     /// Returns whether the client may see sessions of this host in a list.
-    pub fn shows_session_on(&self, node: &str) -> bool {
-        self.shows(Resource::Session, node.as_bytes())
+    pub fn may_see_session_on(&self, node: &str) -> bool {
+        self.may_see(Resource::Session, node.as_bytes())
     }
 
     /// Returns whether the client may see this event in a list.
-    pub fn shows_event(&self, name: &str) -> bool {
-        self.shows(Resource::Event, name.as_bytes())
+    pub fn may_see_event(&self, name: &str) -> bool {
+        self.may_see(Resource::Event, name.as_bytes())
     }
 
     /// Returns whether the client may see this prepared query in a list.
-    pub fn shows_query(&self, name: &str) -> bool {
-        self.shows(Resource::Query, name.as_bytes())
+    pub fn may_see_query(&self, name: &str) -> bool {
+        self.may_see(Resource::Query, name.as_bytes())
     }
 }
 
@@ -306,14 +311,14 @@ mod tests {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
         let permissions = Permissions::from_rules(&Rule::parse(rules).unwrap()).with_list_level(true);
         let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
-        let described = Guard::of(Arc::clone(&holder), Index::new(3), None).agent_permissions();
+        let described = Guard::for_token(Arc::clone(&holder), Index::new(3), None).agent_permissions();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
-        assert_eq!(Guard::from_agent_permissions(&described).0.unwrap().holder, holder);
+        assert_eq!(Guard::from_agent_permissions(&described).0.unwrap().token, holder);
         assert!(Guard::from_agent_permissions(&Guard::ALLOW_ALL.agent_permissions()).allows_all());
         let refusals = Refusals::default();
         let watched = AgentPermissions { open: true, watched: true, ..described.clone() };
         assert!(Guard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
-        let guard = Guard::on_agent(&watched, &refusals, Clock::start());
+        let guard = Guard::for_agent_client(&watched, &refusals, Clock::start());
         assert_eq!(guard.agent_permissions(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));
         assert_eq!(refusals.to_api()[0].missing, "service:write db");

@@ -17,65 +17,65 @@ use std::time::Duration;
 /// Age at which cached keys are fetched again.
 const KEYS_TTL: Duration = Duration::from_secs(600);
 /// How long cached keys are still used while their issuer does not answer.
-const KEYS_AGE_MAX: Duration = Duration::from_secs(3600);
+const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Shortest time between two fetches while there are cached keys. It limits the fetches because of unknown key ids.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// How long a failed fetch is reported to other logins that waited for it.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 /// Time limit for one response of an issuer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-const BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Number of issuers whose keys are cached. When it is reached, the cache is emptied; keys in use are soon fetched again.
-const ISSUERS_MAX: usize = 1_000;
+const CACHED_ISSUERS_MAX: usize = 1_000;
 
 /// The reason why a client could not log in.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
     /// The token is invalid, or the method does not accept it.
     #[error("the signed token is not accepted: {0}")]
-    Refused(#[from] JwtError),
+    TokenRejected(#[from] JwtError),
     /// The keys of the issuer could not be fetched.
     #[error("get the keys of the issuer")]
-    Keys(#[source] KeysError),
+    KeysUnavailable(#[source] KeyFetchError),
 }
 
 /// The reason why the keys of an issuer could not be fetched.
 #[derive(Debug, thiserror::Error)]
-pub enum KeysError {
+pub enum KeyFetchError {
     #[error("ask {url}")]
-    Fetch { url: String, source: FetchError },
+    RequestFailed { url: String, source: FetchError },
     #[error("{url} did not answer within {} s", FETCH_TIMEOUT.as_secs())]
     Timeout { url: String },
     #[error("{url} answered with status {status}")]
-    Status { url: String, status: u16 },
+    HttpStatus { url: String, status: u16 },
     #[error("the response from {url} cannot be used: {why}")]
     BadResponse { url: String, why: String },
     /// Another login failed to fetch the keys a moment ago; this is its error.
     #[error("{0}")]
-    Shared(String),
+    CachedFailure(String),
 }
 
 /// Caches keys by the address that they were fetched from. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Issuers {
+pub struct IssuerKeyCache {
     clock: Clock,
-    cache: Arc<Mutex<HashMap<String, Slot>>>,
+    issuer_by_url: Arc<Mutex<HashMap<String, SharedCacheEntry>>>,
 }
 
 /// The cached keys of one issuer. Logins that need them at the same time share one fetch.
-type Slot = Arc<tokio::sync::Mutex<CachedIssuer>>;
+type SharedCacheEntry = Arc<tokio::sync::Mutex<CachedIssuer>>;
 
 #[derive(Debug, Default)]
 struct CachedIssuer {
-    fetched: Option<FetchedKeys>,
+    fetched_keys: Option<FetchedKeys>,
     /// Time and error of the last fetch, if it failed and there were no cached keys to use.
-    failed: Option<(Timestamp, String)>,
+    last_failure: Option<(Timestamp, String)>,
 }
 
 #[derive(Debug, Clone)]
 struct FetchedKeys {
     keys: Arc<PublicKeys>,
-    at: Timestamp,
+    fetched_at: Timestamp,
     /// Time of the last fetch, including failed ones.
     last_attempt: Timestamp,
 }
@@ -87,106 +87,109 @@ struct DiscoveryDocument {
     jwks_uri: String,
 }
 
-impl Issuers {
-    pub(super) fn new(clock: Clock) -> Issuers {
-        Issuers { clock, cache: Arc::default() }
+impl IssuerKeyCache {
+    pub(super) fn new(clock: Clock) -> IssuerKeyCache {
+        IssuerKeyCache { clock, issuer_by_url: Arc::default() }
     }
 
     /// Returns the claims of the token, if this method accepts it.
-    pub async fn claims(&self, method: &Method, token: &str) -> Result<Map<String, Value>, LoginError> {
+    pub async fn verified_claims(&self, method: &Method, token: &str) -> Result<Map<String, Value>, LoginError> {
         let id = jwt::key_id(token)?;
-        let keys = self.keys(&method.keys, id.as_deref()).await.map_err(LoginError::Keys)?;
-        Ok(method.claims(token, &keys)?)
+        let keys =
+            self.get_or_fetch_keys(&method.key_source, id.as_deref()).await.map_err(LoginError::KeysUnavailable)?;
+        Ok(method.verified_claims(token, &keys)?)
     }
 
     /// Checks whether the keys can be fetched. Called when a method is written.
-    pub async fn check_keys(&self, method: &Method) -> Result<(), KeysError> {
-        self.keys(&method.keys, None).await.map(drop)
+    pub async fn check_keys_available(&self, method: &Method) -> Result<(), KeyFetchError> {
+        self.get_or_fetch_keys(&method.key_source, None).await.map(drop)
     }
 
-    async fn keys(&self, source: &KeySource, id: Option<&str>) -> Result<Arc<PublicKeys>, KeysError> {
+    async fn get_or_fetch_keys(&self, source: &KeySource, id: Option<&str>) -> Result<Arc<PublicKeys>, KeyFetchError> {
         let url = match source {
             KeySource::Inline(keys) => return Ok(Arc::new(keys.clone())),
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => url,
         };
-        let slot = self.slot(url);
+        let slot = self.entry_for(url);
         // The lock is held during the fetch, so that other logins wait instead of fetching the same keys.
         let mut known = slot.lock().await;
         let now = self.clock.now();
-        if let Some(fetched) = &known.fetched {
-            let is_enough = now.since(fetched.at) < KEYS_TTL && id.is_none_or(|id| fetched.keys.has(id));
+        if let Some(fetched) = &known.fetched_keys {
+            let is_enough = now.since(fetched.fetched_at) < KEYS_TTL && id.is_none_or(|id| fetched.keys.has_key_id(id));
             if is_enough || now.since(fetched.last_attempt) < FETCH_INTERVAL_MIN {
                 return Ok(Arc::clone(&fetched.keys));
             }
         }
-        if let Some((at, why)) = &known.failed
+        if let Some((at, why)) = &known.last_failure
             && now.since(*at) < FAILURE_TTL
         {
-            return Err(KeysError::Shared(why.clone()));
+            return Err(KeyFetchError::CachedFailure(why.clone()));
         }
-        match fetch(source).await {
+        match fetch_keys(source).await {
             Ok(keys) => {
                 let keys = Arc::new(keys);
-                known.fetched = Some(FetchedKeys { keys: Arc::clone(&keys), at: now, last_attempt: now });
+                known.fetched_keys = Some(FetchedKeys { keys: Arc::clone(&keys), fetched_at: now, last_attempt: now });
                 Ok(keys)
             }
-            Err(error) => match known.fetched.as_mut().filter(|fetched| now.since(fetched.at) < KEYS_AGE_MAX) {
-                Some(fetched) => {
-                    tracing::warn!(
-                        error = chain(&error),
-                        "the keys of an issuer cannot be fetched: the cached ones are used"
-                    );
-                    fetched.last_attempt = now;
-                    Ok(Arc::clone(&fetched.keys))
+            Err(error) => {
+                match known.fetched_keys.as_mut().filter(|fetched| now.since(fetched.fetched_at) < STALE_KEYS_AGE_MAX) {
+                    Some(fetched) => {
+                        tracing::warn!(
+                            error = chain(&error),
+                            "the keys of an issuer cannot be fetched: the cached ones are used"
+                        );
+                        fetched.last_attempt = now;
+                        Ok(Arc::clone(&fetched.keys))
+                    }
+                    None => {
+                        known.last_failure = Some((self.clock.now(), chain(&error)));
+                        Err(error)
+                    }
                 }
-                None => {
-                    known.failed = Some((self.clock.now(), chain(&error)));
-                    Err(error)
-                }
-            },
+            }
         }
     }
 
-    fn slot(&self, url: &str) -> Slot {
-        let mut known = lock(&self.cache);
-        if known.len() >= ISSUERS_MAX && !known.contains_key(url) {
+    fn entry_for(&self, url: &str) -> SharedCacheEntry {
+        let mut known = lock(&self.issuer_by_url);
+        if known.len() >= CACHED_ISSUERS_MAX && !known.contains_key(url) {
             known.clear();
         }
         Arc::clone(known.entry(url.to_owned()).or_default())
     }
 }
 
-async fn fetch(source: &KeySource) -> Result<PublicKeys, KeysError> {
+async fn fetch_keys(source: &KeySource) -> Result<PublicKeys, KeyFetchError> {
     match source {
         KeySource::Inline(keys) => Ok(keys.clone()),
-        KeySource::Jwks(url, authorities) => key_set(url, authorities).await,
+        KeySource::Jwks(url, authorities) => fetch_jwks(url, authorities).await,
         KeySource::Discovery(url, authorities) => {
             let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-            let text = get(&at, authorities).await?;
-            let wrong = |why: String| KeysError::BadResponse { url: at.clone(), why };
+            let text = http_get(&at, authorities).await?;
+            let wrong = |why: String| KeyFetchError::BadResponse { url: at.clone(), why };
             let found: DiscoveryDocument = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
             if found.issuer.trim_end_matches('/') != url.trim_end_matches('/') {
                 return Err(wrong(format!("it describes another issuer, {:?}", found.issuer)));
             }
-            key_set(&found.jwks_uri, authorities).await
+            fetch_jwks(&found.jwks_uri, authorities).await
         }
     }
 }
 
-async fn key_set(url: &str, authorities: &[CertificateDer<'static>]) -> Result<PublicKeys, KeysError> {
-    let text = get(url, authorities).await?;
-    let wrong = |why: String| KeysError::BadResponse { url: url.to_owned(), why };
-    let keys = PublicKeys::of_jwks(&text).map_err(|error| wrong(error.to_string()))?;
+async fn fetch_jwks(url: &str, authorities: &[CertificateDer<'static>]) -> Result<PublicKeys, KeyFetchError> {
+    let text = http_get(url, authorities).await?;
+    let wrong = |why: String| KeyFetchError::BadResponse { url: url.to_owned(), why };
+    let keys = PublicKeys::from_jwks(&text).map_err(|error| wrong(error.to_string()))?;
     if keys.is_empty() { Err(wrong("it has no key for signatures".to_owned())) } else { Ok(keys) }
 }
 
-async fn get(url: &str, authorities: &[CertificateDer<'static>]) -> Result<Vec<u8>, KeysError> {
+async fn http_get(url: &str, authorities: &[CertificateDer<'static>]) -> Result<Vec<u8>, KeyFetchError> {
     let trust = if authorities.is_empty() { ServerTrust::System } else { ServerTrust::GivenCas(authorities.to_vec()) };
-    let reply = tokio::time::timeout(FETCH_TIMEOUT, fetch::send(Request::get(url), trust, BYTES_MAX)).await;
-    let reply = reply.map_err(|_elapsed| KeysError::Timeout { url: url.to_owned() })?;
-    let reply = reply.map_err(|source| KeysError::Fetch { url: url.to_owned(), source })?;
+    let reply = tokio::time::timeout(FETCH_TIMEOUT, fetch::send(Request::get(url), trust, RESPONSE_BYTES_MAX)).await;
+    let reply = reply.map_err(|_elapsed| KeyFetchError::Timeout { url: url.to_owned() })?;
+    let reply = reply.map_err(|source| KeyFetchError::RequestFailed { url: url.to_owned(), source })?;
     if reply.status != 200 {
-        return Err(KeysError::Status { url: url.to_owned(), status: reply.status });
+        return Err(KeyFetchError::HttpStatus { url: url.to_owned(), status: reply.status });
     }
     Ok(reply.body.to_vec())
 }
@@ -201,7 +204,7 @@ mod tests {
     async fn logins_that_wait_for_the_same_issuer_share_its_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let source = KeySource::Jwks(format!("http://{}/keys", listener.local_addr().unwrap()), Vec::new());
-        let (requested, issuers) = (Arc::new(AtomicUsize::new(0)), Issuers::new(Clock::start()));
+        let (requested, issuers) = (Arc::new(AtomicUsize::new(0)), IssuerKeyCache::new(Clock::start()));
         let counter = Arc::clone(&requested);
         let server = tokio::spawn(async move {
             // The issuer closes every connection.
@@ -210,7 +213,7 @@ mod tests {
                 drop(connection);
             }
         });
-        let found = futures_util::future::join_all((0..10).map(|_| issuers.keys(&source, None))).await;
+        let found = futures_util::future::join_all((0..10).map(|_| issuers.get_or_fetch_keys(&source, None))).await;
         assert!(found.iter().all(Result::is_err), "{found:?}");
         assert_eq!(requested.load(Ordering::Relaxed), 1);
         server.abort();

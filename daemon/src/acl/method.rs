@@ -1,6 +1,6 @@
 //! Login methods for signed tokens: which issuers are trusted and which claims are used. The names are those of Consul's `jwt` methods.
 
-use crate::go_format::object::{self, FieldList, Nanos, Object, nanos_or_empty};
+use crate::go_format::object::{self, FieldVisitor, Nanos, Object, nanos_or_empty};
 use crate::jwt::{self, JwtError, PublicKeys, Requirements};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -25,8 +25,8 @@ pub(super) enum KeySource {
 /// A login method.
 #[derive(Debug, Clone)]
 pub struct Method {
-    pub(super) keys: KeySource,
-    pub(super) expected: Requirements,
+    pub(super) key_source: KeySource,
+    pub(super) requirements: Requirements,
     /// Claims with one value, each with the name that binding rules use.
     claim_mappings: Vec<(String, String)>,
     /// Claims with several values, each with the name that binding rules use.
@@ -37,14 +37,14 @@ impl Method {
     /// Parses the field `Config` of a method.
     pub fn parse(config: &Value) -> Result<Method, String> {
         let text = config.to_string();
-        let config: MethodConfig = object::read(text.as_bytes())
-            .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.plain_message()))?;
-        let pem = PublicKeys::of_pem(&config.keys).map_err(|error| format!("JWTValidationPubKeys: {error}"))?;
+        let config: MethodConfig = object::parse_body(text.as_bytes())
+            .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.human_readable_message()))?;
+        let pem = PublicKeys::from_pem(&config.keys).map_err(|error| format!("JWTValidationPubKeys: {error}"))?;
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         let mut issuers = Vec::from_iter(given(config.issuer));
-        let keys = match (given(config.jwks), given(config.discovery), pem.is_empty()) {
+        let key_source = match (given(config.jwks_url), given(config.discovery_url), pem.is_empty()) {
             (Some(jwks), None, true) => {
-                KeySource::Jwks(url("JWKSURL", jwks)?, certificates("JWKSCACert", &config.jwks_ca)?)
+                KeySource::Jwks(validate_url("JWKSURL", jwks)?, parse_certificates("JWKSCACert", &config.jwks_ca)?)
             }
             (None, Some(discovery), true) => {
                 if issuers.is_empty() {
@@ -52,8 +52,8 @@ impl Method {
                     let address = discovery.trim_end_matches('/');
                     issuers = vec![address.to_owned(), format!("{address}/")];
                 }
-                let ca = certificates("OIDCDiscoveryCACert", &config.discovery_ca)?;
-                KeySource::Discovery(url("OIDCDiscoveryURL", discovery)?, ca)
+                let ca = parse_certificates("OIDCDiscoveryCACert", &config.discovery_ca)?;
+                KeySource::Discovery(validate_url("OIDCDiscoveryURL", discovery)?, ca)
             }
             (None, None, false) => KeySource::Inline(pem),
             _ => {
@@ -62,7 +62,7 @@ impl Method {
             }
         };
         let algorithm = |name: &String| name.parse().map_err(|_| format!("JWTSupportedAlgs: {name:?} is not known"));
-        let expected = Requirements {
+        let requirements = Requirements {
             algorithms: config.algorithms.iter().map(algorithm).collect::<Result<_, _>>()?,
             issuers,
             audiences: config.audiences,
@@ -71,8 +71,8 @@ impl Method {
         };
         let pairs = |names: BTreeMap<String, String>| names.into_iter().collect();
         Ok(Method {
-            keys,
-            expected,
+            key_source,
+            requirements,
             claim_mappings: pairs(config.claim_mappings),
             list_mappings: pairs(config.list_mappings),
         })
@@ -80,7 +80,7 @@ impl Method {
 
     /// Returns the name of the configuration field that sets the keys.
     pub fn source(&self) -> &'static str {
-        match self.keys {
+        match self.key_source {
             KeySource::Inline(_) => "JWTValidationPubKeys",
             KeySource::Jwks(..) => "JWKSURL",
             KeySource::Discovery(..) => "OIDCDiscoveryURL",
@@ -88,32 +88,33 @@ impl Method {
     }
 
     /// Returns the address of the keys; `None` if the method contains them.
-    pub fn address(&self) -> Option<&str> {
-        match &self.keys {
+    pub fn keys_url(&self) -> Option<&str> {
+        match &self.key_source {
             KeySource::Inline(_) => None,
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => Some(url),
         }
     }
 
     /// Verifies the token with these keys and returns its claims, if this method accepts it.
-    pub fn claims(&self, token: &str, keys: &PublicKeys) -> Result<Map<String, Value>, JwtError> {
-        jwt::verify(token, keys, &self.expected)
+    pub fn verified_claims(&self, token: &str, keys: &PublicKeys) -> Result<Map<String, Value>, JwtError> {
+        jwt::verify(token, keys, &self.requirements)
     }
 
     /// Returns the names that bindings may use as `value.…`.
-    pub fn value_names(&self) -> impl Iterator<Item = &str> {
+    pub fn mapped_claim_names(&self) -> impl Iterator<Item = &str> {
         self.claim_mappings.iter().map(|(_, name)| name.as_str())
     }
 
     /// Returns the values that binding rules can use, for a client with these claims.
-    pub fn identity(&self, claims: &Map<String, Value>) -> Result<Value, String> {
+    pub fn map_claims(&self, claims: &Map<String, Value>) -> Result<Value, String> {
         let claims = Value::Object(claims.clone());
         // As in Consul, the name of a nested claim begins with a slash.
         let claim = |name: &str| if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) };
         let mut values = Map::new();
         for (name, to) in &self.claim_mappings {
             if let Some(found) = claim(name) {
-                let text = scalar(found).ok_or_else(|| format!("claim {name:?} is neither text nor a number"))?;
+                let text =
+                    scalar_to_string(found).ok_or_else(|| format!("claim {name:?} is neither text nor a number"))?;
                 values.insert(to.clone(), text.into());
             }
         }
@@ -122,7 +123,7 @@ impl Method {
             if let Some(found) = claim(name) {
                 let one = std::slice::from_ref(found);
                 let all = found.as_array().map_or(one, Vec::as_slice);
-                let texts: Option<Vec<String>> = all.iter().map(scalar).collect();
+                let texts: Option<Vec<String>> = all.iter().map(scalar_to_string).collect();
                 lists.insert(to.clone(), texts.ok_or_else(|| format!("claim {name:?} is not a list of texts"))?.into());
             }
         }
@@ -130,7 +131,7 @@ impl Method {
     }
 }
 
-fn scalar(value: &Value) -> Option<String> {
+fn scalar_to_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
@@ -142,9 +143,9 @@ fn scalar(value: &Value) -> Option<String> {
 /// The field `Config` of a method.
 #[derive(Debug, Default)]
 pub(crate) struct MethodConfig {
-    jwks: String,
+    jwks_url: String,
     jwks_ca: String,
-    discovery: String,
+    discovery_url: String,
     discovery_ca: String,
     keys: Vec<String>,
     issuer: String,
@@ -156,12 +157,12 @@ pub(crate) struct MethodConfig {
 }
 
 impl Object<'_> for MethodConfig {
-    const NAME: &'static str = "Config";
+    const GO_NAME: &'static str = "Config";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        list.field("JWKSURL", &mut self.jwks, "The address at which the issuer publishes its keys.");
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        list.field("JWKSURL", &mut self.jwks_url, "The address at which the issuer publishes its keys.");
         list.field("JWKSCACert", &mut self.jwks_ca, "The CAs for this address, in PEM.");
-        list.field("OIDCDiscoveryURL", &mut self.discovery, "Instead: the address of the issuer's description.");
+        list.field("OIDCDiscoveryURL", &mut self.discovery_url, "Instead: the address of the issuer's description.");
         list.field("OIDCDiscoveryCACert", &mut self.discovery_ca, "The CAs for this address, in PEM.");
         list.field("JWTValidationPubKeys", &mut self.keys, "Instead: the keys of the issuer, in PEM.");
         list.field("BoundIssuer", &mut self.issuer, "The required claim `iss`.");
@@ -177,18 +178,23 @@ impl Object<'_> for MethodConfig {
             &mut self.list_mappings,
             "Claims with several values, each with its name in rules.",
         );
-        list.field_as::<Nanos, _>("ClockSkewLeeway", &mut self.leeway, nanos_or_empty, "How far clocks may differ.");
+        list.field_with_reader::<Nanos, _>(
+            "ClockSkewLeeway",
+            &mut self.leeway,
+            nanos_or_empty,
+            "How far clocks may differ.",
+        );
         // These apply to tokens without a time, which are always refused here.
-        list.ignored::<()>(&["ExpirationLeeway", "NotBeforeLeeway"]);
+        list.ignored_fields::<()>(&["ExpirationLeeway", "NotBeforeLeeway"]);
     }
 }
 
-fn url(name: &str, text: String) -> Result<String, String> {
+fn validate_url(name: &str, text: String) -> Result<String, String> {
     let is_url = ["http://", "https://"].iter().any(|scheme| text.starts_with(scheme));
     if is_url { Ok(text) } else { Err(format!("{name} is an address that begins with http:// or https://")) }
 }
 
-fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+fn parse_certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
     let is_given = !pem.trim().is_empty();
     let all = all.ok().filter(|all| !is_given || !all.is_empty());
@@ -213,13 +219,13 @@ mod tests {
         assert!(parse_error(&json!({ "JWKSURL": "http://a", "JWTSupportedAlgs": ["RS1"] })).contains("RS1"));
         for typed in ["https://a", "https://a/"] {
             let method = Method::parse(&json!({ "OIDCDiscoveryURL": typed, "ClockSkewLeeway": "-1ns" })).unwrap();
-            assert_eq!(method.expected.issuers, ["https://a", "https://a/"]);
-            assert_eq!(method.expected.leeway, Duration::ZERO);
+            assert_eq!(method.requirements.issuers, ["https://a", "https://a/"]);
+            assert_eq!(method.requirements.leeway, Duration::ZERO);
         }
         let bound = Method::parse(&json!({ "OIDCDiscoveryURL": "https://a", "BoundIssuer": "https://b" })).unwrap();
-        assert_eq!(bound.expected.issuers, ["https://b"]);
+        assert_eq!(bound.requirements.issuers, ["https://b"]);
         let usual = Method::parse(&json!({ "JWKSURL": "http://a", "ClockSkewLeeway": 0 })).unwrap();
-        assert_eq!(usual.expected.leeway, DEFAULT_CLOCK_SKEW);
+        assert_eq!(usual.requirements.leeway, DEFAULT_CLOCK_SKEW);
     }
 
     #[test]
@@ -231,11 +237,11 @@ mod tests {
         }));
         let claims =
             json!({ "sub": "web", "n": 7, "kubernetes.io": { "namespace": "app" }, "groups": ["a", "b"], "x": 1 });
-        let identity = method.unwrap().identity(claims.as_object().unwrap()).unwrap();
+        let identity = method.unwrap().map_claims(claims.as_object().unwrap()).unwrap();
         let expected = json!({ "value": { "who": "web", "namespace": "app", "n": "7" },
             "list": { "groups": ["a", "b"], "all": ["web"] } });
         assert_eq!(identity, expected);
         let method = Method::parse(&json!({ "JWKSURL": "http://a", "ClaimMappings": { "sub": "who" } })).unwrap();
-        assert!(method.identity(json!({ "sub": {} }).as_object().unwrap()).unwrap_err().contains("sub"));
+        assert!(method.map_claims(json!({ "sub": {} }).as_object().unwrap()).unwrap_err().contains("sub"));
     }
 }

@@ -13,9 +13,9 @@ mod method;
 mod mode;
 mod refusals;
 
-pub use access::{Access, AccessError, Caller, Principal};
+pub use access::{AccessError, AclResolver, Caller, Principal};
 pub use guard::{Denied, Guard, Visibility};
-pub use issuers::{Issuers, KeysError, LoginError};
+pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
 pub use method::Method;
 pub(crate) use method::MethodConfig;
 pub(crate) use mode::api_mode;

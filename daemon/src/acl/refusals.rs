@@ -13,7 +13,7 @@ use uuid::Uuid;
 /// Number of different refusals that a node remembers. Beyond it, the oldest is dropped; those without a known token are dropped last.
 const REFUSALS_MAX: usize = 1_000;
 /// Number of refused keys and prefixes below one prefix that are listed for a client. Beyond it, they are combined into the prefix.
-const PER_PREFIX_MAX: usize = 8;
+const KEYS_PER_PREFIX_MAX: usize = 8;
 
 /// A permission that a request needed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -34,19 +34,19 @@ impl MissingPermission {
     }
 
     /// Returns the value that is recorded for a client whose token was deleted, has expired or never existed.
-    pub(super) fn token() -> MissingPermission {
+    pub(super) fn unknown_token() -> MissingPermission {
         MissingPermission::of(Resource::Acl, b"a token that exists", false, Level::Read)
     }
 
     /// Returns whether this stands for an unknown token. Rules of the kind `acl` have no names.
-    pub fn is_token(&self) -> bool {
+    pub fn is_unknown_token(&self) -> bool {
         self.resource == Resource::Acl && !self.name.is_empty()
     }
 }
 
 impl Refusal {
     /// Returns the same refusal for the prefix that contains this key or prefix.
-    fn parent(&self) -> Option<Refusal> {
+    fn for_parent_prefix(&self) -> Option<Refusal> {
         let MissingPermission { resource, name, is_prefix, level } = &self.missing;
         let name = if *is_prefix { name.strip_suffix('/').unwrap_or(name) } else { name };
         let prefix = name.rfind('/').filter(|_| *resource == Resource::Key)?;
@@ -56,8 +56,9 @@ impl Refusal {
     }
 
     fn is_below(&self, prefix: &Refusal) -> bool {
-        let same =
-            |refusal: &Refusal| (refusal.accessor, refusal.from, refusal.missing.resource, refusal.missing.level);
+        let same = |refusal: &Refusal| {
+            (refusal.accessor, refusal.client_address, refusal.missing.resource, refusal.missing.level)
+        };
         same(self) == same(prefix) && self.missing.name.starts_with(&*prefix.missing.name)
     }
 }
@@ -66,7 +67,7 @@ impl Refusal {
 impl fmt::Display for MissingPermission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MissingPermission { resource, name, is_prefix, level } = self;
-        if self.is_token() {
+        if self.is_unknown_token() {
             return f.write_str(name);
         }
         write!(f, "{}{}:{}", resource.keyword(), if *is_prefix { "_prefix" } else { "" }, level.keyword())?;
@@ -80,7 +81,7 @@ pub struct Refusal {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
     /// Address of the client, if it is known.
-    pub from: Option<IpAddr>,
+    pub client_address: Option<IpAddr>,
     /// The permission that it lacked.
     pub missing: MissingPermission,
 }
@@ -89,47 +90,50 @@ pub struct Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Occurrences {
     count: u64,
-    last_ms: u64,
+    last_seen_ms: u64,
 }
 
 /// The requests that this node refused, or would have refused in watch mode. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Refusals {
-    table: Arc<Mutex<Table>>,
-    added: Arc<Notify>,
+    table: Arc<Mutex<RefusalTable>>,
+    added_signal: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct RefusalTable {
     entries: HashMap<Refusal, Occurrences>,
-    evicted: u64,
-    since_ms: Option<u64>,
+    evicted_count: u64,
+    cleared_at_ms: Option<u64>,
 }
 
-impl Table {
+impl RefusalTable {
     fn add(&mut self, refusal: Refusal, new: Occurrences) {
         let mut place = Some(refusal.clone());
         while let Some(known) = place {
             if let Some(noted) = self.entries.get_mut(&known) {
-                *noted = Occurrences { count: noted.count + new.count, last_ms: noted.last_ms.max(new.last_ms) };
+                *noted = Occurrences {
+                    count: noted.count + new.count,
+                    last_seen_ms: noted.last_seen_ms.max(new.last_seen_ms),
+                };
                 return;
             }
-            place = known.parent();
+            place = known.for_parent_prefix();
         }
-        let mut prefix = refusal.parent();
+        let mut prefix = refusal.for_parent_prefix();
         while let Some(above) = prefix {
-            if self.entries.keys().filter(|other| other.is_below(&above)).count() >= PER_PREFIX_MAX {
+            if self.entries.keys().filter(|other| other.is_below(&above)).count() >= KEYS_PER_PREFIX_MAX {
                 let gone = self.entries.extract_if(|other, _| other.is_below(&above));
                 let times: u64 = gone.map(|(_, noted)| noted.count).sum();
                 return self.add(above, Occurrences { count: times + new.count, ..new });
             }
-            prefix = above.parent();
+            prefix = above.for_parent_prefix();
         }
         if self.entries.len() >= REFUSALS_MAX {
-            let age = |(refusal, noted): &(&Refusal, &Occurrences)| (refusal.accessor == [0; 16], noted.last_ms);
+            let age = |(refusal, noted): &(&Refusal, &Occurrences)| (refusal.accessor == [0; 16], noted.last_seen_ms);
             let oldest = self.entries.iter().min_by_key(age).map(|(refusal, _)| refusal.clone());
             oldest.and_then(|oldest| self.entries.remove(&oldest));
-            self.evicted += 1;
+            self.evicted_count += 1;
         }
         self.entries.insert(refusal, new);
     }
@@ -138,51 +142,60 @@ impl Table {
 impl Refusals {
     /// Records a refusal.
     pub fn record(&self, refusal: Refusal, now_ms: u64) {
-        self.table().add(refusal, Occurrences { count: 1, last_ms: now_ms });
-        self.added.notify_one();
+        self.table().add(refusal, Occurrences { count: 1, last_seen_ms: now_ms });
+        self.added_signal.notify_one();
     }
 
     /// Returns as soon as a refusal was recorded since the last call.
-    pub async fn until_added(&self) {
-        self.added.notified().await;
+    pub async fn wait_for_new(&self) {
+        self.added_signal.notified().await;
     }
 
     /// Returns all refusals, oldest first, each with how often it happened and when it happened last (in milliseconds since 1970).
     pub fn all(&self) -> Vec<(Refusal, u64, u64)> {
         let table = self.table();
         let mut all: Vec<_> =
-            table.entries.iter().map(|(refusal, noted)| (refusal.clone(), noted.count, noted.last_ms)).collect();
+            table.entries.iter().map(|(refusal, noted)| (refusal.clone(), noted.count, noted.last_seen_ms)).collect();
         all.sort_by_key(|(_, _, last_ms)| *last_ms);
         all
     }
 
     /// Returns all refusals as clients see them.
     pub fn to_api(&self) -> Vec<konsul_api::acl::PermissionDenial> {
-        let listed = |(Refusal { accessor, from, missing }, times, last_ms)| konsul_api::acl::PermissionDenial {
-            accessor: if accessor == [0; 16] { String::new() } else { Uuid::from_bytes(accessor).to_string() },
-            from: from.map(|from| from.to_canonical().to_string()).unwrap_or_default(),
-            missing: missing.to_string(),
-            resource: if missing.is_token() { String::new() } else { missing.resource.keyword().to_owned() },
-            name: missing.name.into(),
-            prefix: missing.is_prefix,
-            access: missing.level.keyword().to_owned(),
-            times,
-            last: rfc3339(last_ms),
-        };
+        let listed =
+            |(Refusal { accessor, client_address, missing }, times, last_ms)| konsul_api::acl::PermissionDenial {
+                accessor: if accessor == [0; 16] { String::new() } else { Uuid::from_bytes(accessor).to_string() },
+                from: client_address
+                    .map(|client_address| client_address.to_canonical().to_string())
+                    .unwrap_or_default(),
+                missing: missing.to_string(),
+                resource: if missing.is_unknown_token() {
+                    String::new()
+                } else {
+                    missing.resource.keyword().to_owned()
+                },
+                name: missing.name.into(),
+                prefix: missing.is_prefix,
+                access: missing.level.keyword().to_owned(),
+                times,
+                last: rfc3339(last_ms),
+            };
         self.all().into_iter().map(listed).collect()
     }
 
-    /// Records what an agent has refused. `from`: its address.
-    pub fn merge(&self, list: &[konsul_api::acl::PermissionDenial], from: Option<IpAddr>, now_ms: u64) {
+    /// Records what an agent has refused. `client_address`: its address.
+    pub fn merge(&self, list: &[konsul_api::acl::PermissionDenial], client_address: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
             let kind = Resource::from_keyword(&refusal.resource).zip(Level::from_keyword(&refusal.access));
             // A newer host may know more kinds.
             let Some((resource, level)) = kind else { continue };
             let missing = MissingPermission::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
             let accessor = Uuid::try_parse(&refusal.accessor).unwrap_or_default().into_bytes();
-            self.table()
-                .add(Refusal { accessor, from, missing }, Occurrences { count: refusal.times, last_ms: now_ms });
-            self.added.notify_one();
+            self.table().add(
+                Refusal { accessor, client_address, missing },
+                Occurrences { count: refusal.times, last_seen_ms: now_ms },
+            );
+            self.added_signal.notify_one();
         }
     }
 
@@ -193,21 +206,21 @@ impl Refusals {
     }
 
     /// Returns how many refusals were dropped for lack of space.
-    pub fn evicted(&self) -> u64 {
-        self.table().evicted
+    pub fn evicted_count(&self) -> u64 {
+        self.table().evicted_count
     }
 
     /// Returns the time at which the list was last cleared.
-    pub fn since_ms(&self) -> Option<u64> {
-        self.table().since_ms
+    pub fn cleared_at_ms(&self) -> Option<u64> {
+        self.table().cleared_at_ms
     }
 
     /// Deletes all recorded refusals, which begins a new period.
     pub fn clear(&self, now_ms: u64) {
-        *self.table() = Table { since_ms: Some(now_ms), ..Table::default() };
+        *self.table() = RefusalTable { cleared_at_ms: Some(now_ms), ..RefusalTable::default() };
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, RefusalTable> {
         lock(&self.table)
     }
 }
@@ -220,7 +233,7 @@ mod tests {
     fn a_waiting_reporter_is_woken_by_a_refusal_and_by_one_that_was_put_back() {
         use futures_util::FutureExt as _;
         let refusals = Refusals::default();
-        let is_woken = || refusals.until_added().now_or_never().is_some();
+        let is_woken = || refusals.wait_for_new().now_or_never().is_some();
         assert!(!is_woken());
         refusals.record(refusal("a"), 1);
         assert!(is_woken());
@@ -233,7 +246,7 @@ mod tests {
     fn refusal(name: &str) -> Refusal {
         let missing =
             MissingPermission { resource: Resource::Key, name: name.into(), is_prefix: false, level: Level::Read };
-        Refusal { accessor: [2; 16], from: None, missing }
+        Refusal { accessor: [2; 16], client_address: None, missing }
     }
 
     #[test]
@@ -246,7 +259,7 @@ mod tests {
         let all = refusals.all();
         assert_eq!(all.len(), REFUSALS_MAX);
         assert!(all.iter().all(|(found, _, _)| *found != refusal("0")));
-        assert_eq!(refusals.evicted(), 1);
+        assert_eq!(refusals.evicted_count(), 1);
         assert_eq!(all.last(), Some(&(refusal("7"), 2, 5_000)));
         refusals.clear(6_000);
         assert!(refusals.all().is_empty());
@@ -261,7 +274,7 @@ mod tests {
         assert!(host.all().is_empty());
         let address = IpAddr::from([10, 0, 0, 7]);
         server.merge(&taken, Some(address), 9);
-        assert_eq!(server.all(), [(Refusal { from: Some(address), ..refusal("a") }, 2, 9)]);
+        assert_eq!(server.all(), [(Refusal { client_address: Some(address), ..refusal("a") }, 2, 9)]);
     }
 
     #[test]
@@ -282,6 +295,6 @@ mod tests {
             refusals.record(refusal(&format!("{n}")), 3_000 + n);
         }
         assert!(refusals.all().iter().any(|(refusal, _, _)| refusal.accessor == [0; 16]), "the unknown token");
-        assert_eq!(refusals.evicted(), 510);
+        assert_eq!(refusals.evicted_count(), 510);
     }
 }

@@ -18,21 +18,21 @@ const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 
 /// The decision of a restore about the access control of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccessPlan {
+pub enum AclRestorePlan {
     /// Changes nothing: the archive has no access control, or an older state of what this cluster has.
-    Keep,
+    NothingToRestore,
     /// Omits this many tokens of the archive, because this cluster has access control of its own.
-    Skip { tokens: u64 },
+    SkipArchivedTokens { tokens: u64 },
     /// Restores the whole access control of the archive.
     Restore { mode: AclMode, tokens: u64 },
 }
 
-impl AccessPlan {
+impl AclRestorePlan {
     /// Decides for an archive of this cluster or of another one.
-    pub fn of(archive: &View, here: &View, is_of_other: bool) -> Result<AccessPlan, StateError> {
+    pub fn decide(archive: &View, here: &View, is_of_other: bool) -> Result<AclRestorePlan, StateError> {
         let mode = archive.acl_mode()?;
         if !is_of_other || !has_access_control(archive)? {
-            return Ok(AccessPlan::Keep);
+            return Ok(AclRestorePlan::NothingToRestore);
         }
         let mut missing = 0;
         for token in
@@ -42,9 +42,9 @@ impl AccessPlan {
             missing += u64::from(known.is_none_or(|known| known.value.secret_hash != token.secret_hash));
         }
         Ok(match (has_access_control(here)?, missing) {
-            (false, tokens) => AccessPlan::Restore { mode, tokens },
-            (true, 0) => AccessPlan::Keep,
-            (true, tokens) => AccessPlan::Skip { tokens },
+            (false, tokens) => AclRestorePlan::Restore { mode, tokens },
+            (true, 0) => AclRestorePlan::NothingToRestore,
+            (true, tokens) => AclRestorePlan::SkipArchivedTokens { tokens },
         })
     }
 }
@@ -55,23 +55,23 @@ fn has_access_control(view: &View) -> Result<bool, StateError> {
 
 /// An encoded change, which no longer borrows from a view.
 #[derive(Debug)]
-pub(super) struct Change(Vec<u8>);
+pub(super) struct EncodedCommand(Vec<u8>);
 
-impl Change {
-    pub(super) fn of(proposal: &impl Proposal) -> Change {
+impl EncodedCommand {
+    pub(super) fn of(proposal: &impl Proposal) -> EncodedCommand {
         let mut command = Vec::new();
         proposal.encode(&mut command);
-        Change(command)
+        EncodedCommand(command)
     }
 }
 
-impl Encode for Change {
+impl Encode for EncodedCommand {
     fn put(&self, to: &mut Writer) {
         to.raw(&self.0);
     }
 }
 
-impl Proposal for Change {
+impl Proposal for EncodedCommand {
     type Outcome = ();
     const NUMBER: Option<u8> = None;
     const LABELS: &'static [&'static str] = AclWrite::LABELS;
@@ -91,12 +91,13 @@ impl Proposal for Change {
 }
 
 /// Returns the changes that build the access control of an archive. Each step depends on the one before it.
-fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
+fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateError> {
     let (mut rules, mut holders, mut begin) = (Vec::new(), Vec::new(), Vec::new());
-    rules.extend(archive.acl_policies()?.into_iter().map(|row| Change::of(&AclWrite::Policy(row.value))));
-    rules.extend(archive.acl_roles()?.into_iter().map(|row| Change::of(&AclWrite::Role(row.value))));
-    rules.extend(archive.acl_methods()?.into_iter().map(|row| Change::of(&AclWrite::AuthMethod(row.value))));
-    holders.extend(archive.acl_bindings()?.into_iter().map(|row| Change::of(&AclWrite::BindingRule(row.value))));
+    rules.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
+    rules.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
+    rules.extend(archive.acl_methods()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::AuthMethod(row.value))));
+    holders
+        .extend(archive.acl_bindings()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::BindingRule(row.value))));
     let mut anonymous = AclToken {
         accessor: ANONYMOUS_ACCESSOR,
         secret_hash: Sha256::digest(ANONYMOUS_SECRET).into(),
@@ -108,32 +109,35 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
             anonymous = token;
         } else {
             // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
-            holders.push(Change::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
+            holders.push(EncodedCommand::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
         }
     }
     if archive.is_local_admin_only()? {
-        holders.push(Change::of(&AclWrite::LocalAdminOnly(true)));
+        holders.push(EncodedCommand::of(&AclWrite::LocalAdminOnly(true)));
     }
     if archive.acl_needs_list_level()? {
-        holders.push(Change::of(&AclWrite::RequireListLevel(true)));
+        holders.push(EncodedCommand::of(&AclWrite::RequireListLevel(true)));
     }
     // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
-    begin.push(Change::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous }));
+    begin.push(EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous }));
     Ok([rules, holders, begin])
 }
 
 /// Replaces the access control of this cluster with that of the archive.
-pub async fn restore_access(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
-    let steps = archive.view().and_then(|view| steps(&view));
-    for changes in steps.map_err(|error| RestoreError::Source { why: chain(&error) })? {
-        write(consensus, changes).await?;
+pub async fn restore_acl(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
+    let steps = archive.view().and_then(|view| acl_restore_steps(&view));
+    for changes in steps.map_err(|error| RestoreError::ReadArchive { why: chain(&error) })? {
+        propose_concurrently(consensus, changes).await?;
     }
     tracing::info!("the access control of the archive was restored");
     Ok(())
 }
 
 /// Makes changes that do not depend on each other.
-pub(super) async fn write(consensus: &Consensus, changes: Vec<Change>) -> Result<(), RestoreError> {
+pub(super) async fn propose_concurrently(
+    consensus: &Consensus,
+    changes: Vec<EncodedCommand>,
+) -> Result<(), RestoreError> {
     let written = stream::iter(changes).map(|change| async move { consensus.propose(&change).await.map(drop) });
     let written: Result<(), ProposeError> = written.buffer_unordered(CONCURRENT_ROWS).try_collect().await;
     written.map_err(|error| match error {

@@ -3,7 +3,7 @@
 //! The operator names each one, because restoring all of them would also undo revocations. They keep their ids, so the links of other tokens
 //! and roles to them apply again.
 
-use super::access::{Change, write};
+use super::access::{EncodedCommand, propose_concurrently};
 use super::restore::RestoreError;
 use crate::raft::Consensus;
 use konsul_api::archive::AclDifference;
@@ -20,7 +20,7 @@ pub enum SelectError {
         "the archive has no {object}; name policy:NAME, role:NAME or token:ACCESSOR, and a time before its deletion. \
          Expired tokens and those of logins are not restored"
     )]
-    Unknown { object: String },
+    NotInArchive { object: String },
     #[error("the cluster has another {object}, which was created later; rename or delete that one first")]
     NameInUse { object: String },
     #[error("{object} was linked to the deleted {linked}, which may restrict it; add `--only {linked}`")]
@@ -30,13 +30,17 @@ pub enum SelectError {
 /// An object of the archive, compared with the cluster.
 struct ComparedObject<'a> {
     difference: AclDifference,
-    is_same: bool,
+    is_same_in_cluster: bool,
     is_name_in_use: bool,
-    write: AclWrite<'a>,
+    restore_command: AclWrite<'a>,
 }
 
 /// Returns the objects of the archive. Tokens come last, after the policies and roles that may restrict them.
-fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<ComparedObject<'a>>, StateError> {
+fn compare_with_cluster<'a>(
+    archive: &'a View,
+    here: &View,
+    now_ms: u64,
+) -> Result<Vec<ComparedObject<'a>>, StateError> {
     let difference =
         |object, description: &str, missing| AclDifference { object, description: description.to_owned(), missing };
     let mut all = Vec::new();
@@ -44,18 +48,18 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
         let known = here.acl_policy(&policy.id)?;
         all.push(ComparedObject {
             difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
-            is_same: known.is_some_and(|known| known.value == policy),
+            is_same_in_cluster: known.is_some_and(|known| known.value == policy),
             is_name_in_use: here.acl_policy_id_by_name(policy.name)?.is_some_and(|id| id != policy.id),
-            write: AclWrite::Policy(policy),
+            restore_command: AclWrite::Policy(policy),
         });
     }
     for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
         let known = here.acl_role(&role.id)?;
         all.push(ComparedObject {
             difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
-            is_same: known.is_some_and(|known| known.value == role),
+            is_same_in_cluster: known.is_some_and(|known| known.value == role),
             is_name_in_use: here.acl_role_id_by_name(role.name)?.is_some_and(|id| id != role.id),
-            write: AclWrite::Role(role),
+            restore_command: AclWrite::Role(role),
         });
     }
     let is_of_other = archive.cluster_id()? != here.cluster_id()?;
@@ -67,9 +71,10 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
         let sealed_secret = if is_of_other { &[] } else { token.sealed_secret };
         all.push(ComparedObject {
             difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
-            is_same: known.is_some_and(|known| token == AclToken { sealed_secret: token.sealed_secret, ..known.value }),
+            is_same_in_cluster: known
+                .is_some_and(|known| token == AclToken { sealed_secret: token.sealed_secret, ..known.value }),
             is_name_in_use: false,
-            write: AclWrite::Token(AclToken { sealed_secret, ..token }),
+            restore_command: AclWrite::Token(AclToken { sealed_secret, ..token }),
         });
     }
     Ok(all)
@@ -100,38 +105,47 @@ fn missing_links(write: &AclWrite<'_>, archive: &View, here: &View) -> Result<Ve
 
 /// Returns the objects of the archive that are missing or different here.
 pub fn acl_differences(archive: &View, here: &View, now_ms: u64) -> Result<Vec<AclDifference>, StateError> {
-    Ok(compare(archive, here, now_ms)?.into_iter().filter(|it| !it.is_same).map(|it| it.difference).collect())
+    Ok(compare_with_cluster(archive, here, now_ms)?
+        .into_iter()
+        .filter(|it| !it.is_same_in_cluster)
+        .map(|it| it.difference)
+        .collect())
 }
 
 /// The objects to restore, after all of them were checked.
 #[derive(Debug, Default)]
 pub struct AclSelection {
     pub differences: Vec<AclDifference>,
-    changes: Vec<Change>,
+    changes: Vec<EncodedCommand>,
 }
 
 impl AclSelection {
     /// Selects the objects with these names, as in [`AclDifference::object`].
-    pub fn of(archive: &View, here: &View, names: &[String], now_ms: u64) -> Result<AclSelection, SelectError> {
-        let mut named = compare(archive, here, now_ms)?;
+    pub fn select_by_names(
+        archive: &View,
+        here: &View,
+        names: &[String],
+        now_ms: u64,
+    ) -> Result<AclSelection, SelectError> {
+        let mut named = compare_with_cluster(archive, here, now_ms)?;
         named.retain(|it| names.contains(&it.difference.object));
         if let Some(name) = names.iter().find(|name| named.iter().all(|it| it.difference.object != **name)) {
-            return Err(SelectError::Unknown { object: name.clone() });
+            return Err(SelectError::NotInArchive { object: name.clone() });
         }
         if !named.is_empty() && here.acl_mode()? == AclMode::Off {
             return Err(SelectError::AclDisabled);
         }
         let mut selection = AclSelection::default();
-        for compared in named.into_iter().filter(|it| !it.is_same) {
+        for compared in named.into_iter().filter(|it| !it.is_same_in_cluster) {
             if compared.is_name_in_use {
                 return Err(SelectError::NameInUse { object: compared.difference.object });
             }
             if let Some(linked) =
-                missing_links(&compared.write, archive, here)?.into_iter().find(|it| !names.contains(it))
+                missing_links(&compared.restore_command, archive, here)?.into_iter().find(|it| !names.contains(it))
             {
                 return Err(SelectError::LinkMissing { object: compared.difference.object, linked });
             }
-            selection.changes.push(Change::of(&compared.write));
+            selection.changes.push(EncodedCommand::of(&compared.restore_command));
             selection.differences.push(compared.difference);
         }
         Ok(selection)
@@ -140,7 +154,7 @@ impl AclSelection {
     /// Writes the objects in their order. After an interruption, the next selection contains the rest.
     pub async fn restore(self, consensus: &Consensus) -> Result<(), RestoreError> {
         for change in self.changes {
-            write(consensus, vec![change]).await?;
+            propose_concurrently(consensus, vec![change]).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! these. The content is a zstd stream of records in table and key order. Every format version keeps this frame of the head, so that each
 //! program can distinguish a damaged archive from one that a newer version wrote.
 
-use super::header::{Header, members, zero_log_id};
+use super::header::{Header, archived_members, zero_log_id};
 use super::trailer;
 use crate::storage::position_of;
 use crate::storage::records::{HashingWriter, RecordReader, RecordWriter};
@@ -18,10 +18,10 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 /// The format that this version writes, and the only one that it reads.
-pub const FORMAT: u8 = 1;
+pub const FORMAT_VERSION: u8 = 1;
 /// Length of the magic, the version and the header length.
-pub(super) const FIXED_BYTES: usize = 13;
-const SUM_BYTES: usize = 32;
+pub(super) const PREAMBLE_BYTES: usize = 13;
+const SHA256_BYTES: usize = 32;
 /// Far more than a header needs. It bounds the allocation when the length field is damaged.
 pub(super) const HEADER_BYTES_MAX: usize = 1 << 20;
 pub(super) const ZSTD_LEVEL: i32 = 3;
@@ -45,16 +45,16 @@ pub enum ArchiveError {
     NotAnArchive,
     #[error("the archive is damaged: {why}")]
     Damaged { why: String },
-    #[error("the archive has format {found}, this version reads format {FORMAT}: use a newer version")]
-    Format { found: u8 },
+    #[error("the archive has format {found}, this version reads format {FORMAT_VERSION}: use a newer version")]
+    UnsupportedFormat { found: u8 },
     #[error("the content of the archive has {bytes} bytes unpacked, at most {max} are accepted")]
     TooLarge { bytes: u64, max: u64 },
     #[error("the header of the archive cannot be read")]
-    Header { source: DecodeError },
+    DecodeHeader { source: DecodeError },
     #[error("create a temporary state")]
-    Scratch { source: ScratchError },
+    ScratchDirectory { source: ScratchError },
     #[error("restore the records of the archive")]
-    Load { source: StateError },
+    LoadRecords { source: StateError },
 }
 
 /// The cause of an [`ArchiveError`], as far as it matters to the owner of the archive.
@@ -67,7 +67,7 @@ pub enum ArchiveFault {
     /// The archive is larger than this node accepts.
     TooLarge,
     /// An error of this host kept it from checking the archive.
-    Host,
+    LocalFailure,
 }
 
 impl ArchiveError {
@@ -75,12 +75,12 @@ impl ArchiveError {
     pub fn fault(&self) -> ArchiveFault {
         match self {
             ArchiveError::NotAnArchive | ArchiveError::Damaged { .. } => ArchiveFault::Damaged,
-            ArchiveError::Format { .. } => ArchiveFault::Unsupported,
+            ArchiveError::UnsupportedFormat { .. } => ArchiveFault::Unsupported,
             ArchiveError::TooLarge { .. } => ArchiveFault::TooLarge,
             // The hash of the header is correct, so the header is not damaged: it has content that this version does not know.
-            ArchiveError::Header { .. } => ArchiveFault::Unsupported,
-            ArchiveError::Read { .. } | ArchiveError::Scratch { .. } => ArchiveFault::Host,
-            ArchiveError::Load { source } => match source {
+            ArchiveError::DecodeHeader { .. } => ArchiveFault::Unsupported,
+            ArchiveError::Read { .. } | ArchiveError::ScratchDirectory { .. } => ArchiveFault::LocalFailure,
+            ArchiveError::LoadRecords { source } => match source {
                 StateError::UnknownTable { .. }
                 | StateError::UnsupportedFormat { .. }
                 | StateError::ClusterVersionTooNew { .. } => ArchiveFault::Unsupported,
@@ -93,7 +93,7 @@ impl ArchiveError {
                 | StateError::Commit { .. }
                 | StateError::Damaged { .. }
                 | StateError::TooMuchToUndo
-                | StateError::TableNotEmpty { .. } => ArchiveFault::Host,
+                | StateError::TableNotEmpty { .. } => ArchiveFault::LocalFailure,
             },
         }
     }
@@ -101,7 +101,7 @@ impl ArchiveError {
 
 /// The node and the cluster that create an archive, and the time.
 #[derive(Debug, Clone)]
-pub struct Creator {
+pub struct CreatorInfo {
     pub cluster_id: [u8; 16],
     pub epoch: u32,
     pub node: String,
@@ -113,29 +113,29 @@ pub struct Creator {
 #[derive(Debug)]
 pub struct NewArchive {
     pub header: Header,
-    pub head: Vec<u8>,
+    pub framed_header: Vec<u8>,
     /// SHA-256 of the head, which identifies the archive.
-    pub id: [u8; SUM_BYTES],
+    pub id: [u8; SHA256_BYTES],
     /// SHA-256 of the whole archive.
-    pub sha256: [u8; SUM_BYTES],
+    pub sha256: [u8; SHA256_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub last_accepted: CommandTimes,
+    pub last_command_times: CommandTimes,
     pub datacenter: Option<String>,
     /// The content file, positioned at its beginning.
     pub content: File,
 }
 
 /// Creates an archive from one view of the state. `content` is an empty file that receives the content.
-pub fn create(view: &View, creator: Creator, content: File) -> Result<NewArchive, CreateError> {
+pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<NewArchive, CreateError> {
     let (last, membership) = position_of(view)?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
     let (mut lines, mut digester) = (RecordWriter::default(), Digester::default());
-    let (mut records, mut plain_bytes) = (0, 0);
+    let (mut record_count, mut uncompressed_bytes) = (0, 0);
     view.records(|record| {
         digester.add(&record);
-        plain_bytes += to_u64(lines.put(&record, &mut stream)?);
-        records += 1;
+        uncompressed_bytes += to_u64(lines.put(&record, &mut stream)?);
+        record_count += 1;
         Ok::<(), CreateError>(())
     })?;
     stream.finish()?;
@@ -149,47 +149,47 @@ pub fn create(view: &View, creator: Creator, content: File) -> Result<NewArchive
     let header = Header {
         cluster_id: creator.cluster_id,
         epoch: creator.epoch,
-        last: last.unwrap_or_else(zero_log_id),
-        members: members(&membership),
+        last_log_id: last.unwrap_or_else(zero_log_id),
+        members: archived_members(&membership),
         created_ms: creator.now_ms,
         created_by: creator.node,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        keys: view.key_count()?,
-        records,
-        plain_bytes,
+        konsul_version: env!("CARGO_PKG_VERSION").to_owned(),
+        key_count: view.key_count()?,
+        record_count,
+        uncompressed_bytes,
         content_bytes,
         content_sha256,
         digest: digester.finish(),
     };
-    let (head, id) = head(&header.encode());
+    let (framed_header, id) = frame_header(&header.encode());
     let mut whole = HashingWriter::new(io::sink());
-    whole.write_all(&head)?;
-    let (_, sha256, _) = checksums(&mut content, whole)?;
+    whole.write_all(&framed_header)?;
+    let (_, sha256, _) = hash_content_and_archive(&mut content, whole)?;
     content.seek(SeekFrom::Start(0))?;
     Ok(NewArchive {
         header,
-        head,
+        framed_header,
         id,
         sha256,
-        last_accepted: view.last_command_times()?,
+        last_command_times: view.last_command_times()?,
         datacenter: creator.datacenter,
         content,
     })
 }
 
 /// Returns the bytes that precede the content, and their hash.
-pub(super) fn head(header: &[u8]) -> (Vec<u8>, [u8; SUM_BYTES]) {
+pub(super) fn frame_header(header: &[u8]) -> (Vec<u8>, [u8; SHA256_BYTES]) {
     let len = u32::try_from(header.len()).expect("a header is small");
-    let mut head = [&MAGIC[..], &[FORMAT], &len.to_le_bytes(), header].concat();
-    let id: [u8; SUM_BYTES] = Sha256::digest(&head).into();
+    let mut head = [&MAGIC[..], &[FORMAT_VERSION], &len.to_le_bytes(), header].concat();
+    let id: [u8; SHA256_BYTES] = Sha256::digest(&head).into();
     head.extend_from_slice(&id);
     (head, id)
 }
 
 impl NewArchive {
     /// Returns the length of the whole archive.
-    pub fn bytes(&self) -> u64 {
-        to_u64(self.head.len()) + self.header.content_bytes
+    pub fn size_bytes(&self) -> u64 {
+        to_u64(self.framed_header.len()) + self.header.content_bytes
     }
 }
 
@@ -198,11 +198,11 @@ impl NewArchive {
 pub struct Archive {
     pub header: Header,
     /// SHA-256 of the head, which identifies the archive.
-    pub id: [u8; SUM_BYTES],
+    pub id: [u8; SHA256_BYTES],
     /// SHA-256 of the whole archive.
-    pub sha256: [u8; SUM_BYTES],
+    pub sha256: [u8; SHA256_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
-    pub last_accepted: CommandTimes,
+    pub last_command_times: CommandTimes,
     /// `None`: a version before 0.5.0 made the archive.
     pub datacenter: Option<String>,
     file: File,
@@ -230,59 +230,59 @@ impl Archive {
         let read = |source| ArchiveError::Read { source };
         let len = file.metadata().map_err(read)?.len();
         file.seek(SeekFrom::Start(0)).map_err(read)?;
-        let mut head = vec![0; FIXED_BYTES];
+        let mut head = vec![0; PREAMBLE_BYTES];
         read_exact(&mut file, &mut head, "the head")?;
         if head[..8] != MAGIC {
             return Err(ArchiveError::NotAnArchive);
         }
-        let header_len = u32::from_le_bytes(head[9..FIXED_BYTES].try_into().expect("four bytes"));
+        let header_len = u32::from_le_bytes(head[9..PREAMBLE_BYTES].try_into().expect("four bytes"));
         let header_len = usize::try_from(header_len).expect("32 bits fit usize");
         if header_len > HEADER_BYTES_MAX {
             return Err(damaged(format!("its header has {header_len} bytes")));
         }
-        head.resize(FIXED_BYTES + header_len, 0);
-        read_exact(&mut file, &mut head[FIXED_BYTES..], "the header")?;
-        let mut expected = [0; SUM_BYTES];
+        head.resize(PREAMBLE_BYTES + header_len, 0);
+        read_exact(&mut file, &mut head[PREAMBLE_BYTES..], "the header")?;
+        let mut expected = [0; SHA256_BYTES];
         read_exact(&mut file, &mut expected, "the hash of the header")?;
-        let id: [u8; SUM_BYTES] = Sha256::digest(&head).into();
+        let id: [u8; SHA256_BYTES] = Sha256::digest(&head).into();
         if id != expected {
             return Err(damaged("the header does not match its SHA-256".to_owned()));
         }
-        if head[8] != FORMAT {
-            return Err(ArchiveError::Format { found: head[8] });
+        if head[8] != FORMAT_VERSION {
+            return Err(ArchiveError::UnsupportedFormat { found: head[8] });
         }
-        let header = Header::decode(&head[FIXED_BYTES..]).map_err(|source| ArchiveError::Header { source })?;
-        let content_offset = to_u64(head.len() + SUM_BYTES);
+        let header = Header::decode(&head[PREAMBLE_BYTES..]).map_err(|source| ArchiveError::DecodeHeader { source })?;
+        let content_offset = to_u64(head.len() + SHA256_BYTES);
         let text = content_offset.saturating_add(header.content_bytes);
         if len != text {
             return Err(damaged(format!("it has {len} bytes, but its header says {text}")));
         }
         let mut whole = HashingWriter::new(io::sink());
         [&head[..], &id].into_iter().try_for_each(|part| whole.write_all(part)).map_err(read)?;
-        let (content_sha256, sha256, bytes) = checksums(&mut file, whole).map_err(read)?;
+        let (content_sha256, sha256, bytes) = hash_content_and_archive(&mut file, whole).map_err(read)?;
         if bytes != text || content_sha256 != header.content_sha256 {
             return Err(damaged("its content does not match its SHA-256".to_owned()));
         }
-        let last_accepted = read_last_accepted(&file, content_offset).unwrap_or_default();
-        let datacenter = trailer::read(&file, len).map_err(read)?;
-        Ok(Archive { header, id, sha256, last_accepted, datacenter, file, content_offset })
+        let last_command_times = read_last_command_times(&file, content_offset).unwrap_or_default();
+        let datacenter = trailer::read_datacenter(&file, len).map_err(read)?;
+        Ok(Archive { header, id, sha256, last_command_times, datacenter, file, content_offset })
     }
 
     /// Returns the length of the whole archive.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.content_offset.saturating_add(self.header.content_bytes)
     }
 
     /// Proves that the archive can be restored: loads every record into an empty state below `scratch`, and compares the digest of that
     /// state with the one in the header. Content larger than `bytes_max` is not unpacked.
     pub fn test_restore(&mut self, scratch: &Path, bytes_max: u64) -> Result<RestoredState, ArchiveError> {
-        let bytes = self.header.plain_bytes;
+        let bytes = self.header.uncompressed_bytes;
         if bytes > bytes_max {
             return Err(ArchiveError::TooLarge { bytes, max: bytes_max });
         }
-        let scratch = ScratchState::create(scratch).map_err(|source| ArchiveError::Scratch { source })?;
-        self.load(scratch.store())?;
-        let load = |source| ArchiveError::Load { source };
+        let scratch = ScratchState::create(scratch).map_err(|source| ArchiveError::ScratchDirectory { source })?;
+        self.load_into(scratch.store())?;
+        let load = |source| ArchiveError::LoadRecords { source };
         let view = scratch.store().view().map_err(load)?;
         let digest = view.digest().map_err(load)?;
         let header = &self.header;
@@ -293,33 +293,36 @@ impl Archive {
             )));
         }
         let applied = view.applied_index().map_err(load)?.get();
-        if applied != header.last.index {
+        if applied != header.last_log_id.index {
             return Err(damaged(format!(
                 "its restored state has index {applied}, but its header says {}",
-                header.last.index
+                header.last_log_id.index
             )));
         }
         if view.cluster_id().map_err(load)?.is_some_and(|id| id != header.cluster_id) {
             return Err(damaged("its state belongs to another cluster than its header says".to_owned()));
         }
         let keys = view.key_count().map_err(load)?;
-        if keys != header.keys {
-            return Err(damaged(format!("its restored state has {keys} keys, but its header says {}", header.keys)));
+        if keys != header.key_count {
+            return Err(damaged(format!(
+                "its restored state has {keys} keys, but its header says {}",
+                header.key_count
+            )));
         }
         drop(view);
         Ok(RestoredState { scratch, digest })
     }
 
-    fn load(&mut self, store: &Store) -> Result<(), ArchiveError> {
-        let load = |source| ArchiveError::Load { source };
+    fn load_into(&mut self, store: &Store) -> Result<(), ArchiveError> {
+        let load = |source| ArchiveError::LoadRecords { source };
         self.file.seek(SeekFrom::Start(self.content_offset)).map_err(|source| ArchiveError::Read { source })?;
         let content = BufReader::with_capacity(CHUNK_BYTES, &self.file);
         let content = zstd::Decoder::with_buffer(content).map_err(unpack_error)?.single_frame();
         // A few bytes can unpack to any amount. So no more is read than the length in the header, which was checked against the limit.
-        let content = content.take(self.header.plain_bytes.saturating_add(1));
+        let content = content.take(self.header.uncompressed_bytes.saturating_add(1));
         let mut records = RecordReader::new(BufReader::with_capacity(CHUNK_BYTES, content));
         let mut loader = Loader::new(store).map_err(load)?;
-        for _ in 0..self.header.records {
+        for _ in 0..self.header.record_count {
             loader.put(records.read().map_err(unpack_error)?).map_err(load)?;
         }
         if !records.is_at_end().map_err(unpack_error)? {
@@ -330,7 +333,7 @@ impl Archive {
 }
 
 /// Reads the times at which the last command was accepted. They are in the first table of the content.
-fn read_last_accepted(mut file: &File, content_at: u64) -> io::Result<CommandTimes> {
+fn read_last_command_times(mut file: &File, content_at: u64) -> io::Result<CommandTimes> {
     file.seek(SeekFrom::Start(content_at))?;
     let content = zstd::Decoder::new(file)?.single_frame();
     let mut records = RecordReader::new(BufReader::new(content));
@@ -347,10 +350,10 @@ fn read_last_accepted(mut file: &File, content_at: u64) -> io::Result<CommandTim
 }
 
 /// Returns the SHA-256 of the rest of the file, that of the whole archive, and the length of the archive.
-fn checksums(
+fn hash_content_and_archive(
     file: &mut File,
     mut whole: HashingWriter<io::Sink>,
-) -> io::Result<([u8; SUM_BYTES], [u8; SUM_BYTES], u64)> {
+) -> io::Result<([u8; SHA256_BYTES], [u8; SHA256_BYTES], u64)> {
     let mut content = HashingWriter::new(&mut whole);
     io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, file), &mut content)?;
     let content = content.sha256();

@@ -5,7 +5,7 @@
 //!
 //! Sessions are not restored, so they end first. That releases their keys, and deletes those that exist only while a session holds them.
 
-use super::registrations::{mark_absent, member_hosts};
+use super::registrations::{absent_host_registration, member_hosts};
 use super::restore::KeyEntry;
 use konsul_state::{
     AdmitMember, AuditEvent, CatalogWrite, Command, DecodeError, ExpireSessions, Index, Outcome, Proposal as _,
@@ -19,33 +19,33 @@ const SESSIONS_PER_TXN: usize = 1_000;
 
 /// The reason why a state could not be carried forward.
 #[derive(Debug, thiserror::Error)]
-pub enum ForwardError {
+pub enum CarryForwardError {
     #[error("write the restored state")]
     State(#[from] StateError),
     #[error("read the catalog")]
-    Catalog(#[from] DecodeError),
+    DecodeCatalog(#[from] DecodeError),
     #[error("the restored state returns {outcome}; this is a bug in Konsul")]
-    Unexpected { outcome: String },
+    UnexpectedOutcome { outcome: String },
 }
 
 /// The result of carrying a state forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CarryOutcome {
+pub struct CarryForwardOutcome {
     /// The id of the node that was admitted.
     pub node_id: u64,
     /// The last index that was used.
-    pub last: Index,
+    pub last_index: Index,
 }
 
 /// Writes every key again, at indexes from `first` on, and admits a node named `name`. `row` is the audit event of the recovery.
-pub fn carry_forward(
+pub fn reindex_restored_state(
     store: &Store,
     first: Index,
     name: &str,
     row: AuditEvent<'_>,
-) -> Result<CarryOutcome, ForwardError> {
+) -> Result<CarryForwardOutcome, CarryForwardError> {
     let id = *uuid::Uuid::new_v4().as_bytes();
-    let mut log = CommandApplier { store, next: first };
+    let mut log = CommandApplier { store, next_index: first };
     log.end_sessions()?;
     log.apply(&Command::Restore(Restore::Begin { id }))?;
     let view = store.view()?;
@@ -55,7 +55,7 @@ pub fn carry_forward(
         bytes += entry.key.len() + entry.value.len();
         chunk.push(KeyEntry::of(&entry));
         if bytes < STAGE_BYTES_MAX {
-            return Ok::<(), ForwardError>(());
+            return Ok::<(), CarryForwardError>(());
         }
         bytes = 0;
         log.stage(id, &std::mem::take(&mut chunk))
@@ -65,31 +65,31 @@ pub fn carry_forward(
     drop(view);
     log.apply(&Command::Restore(Restore::Commit { id, entries }))?;
     for member in &members {
-        if let Some(registration) = mark_absent(member)? {
+        if let Some(registration) = absent_host_registration(member)? {
             log.apply(&Command::Catalog(CatalogWrite::Register(registration)))?;
         }
     }
     log.apply(&Command::Audit(vec![row]))?;
-    let last = log.next;
+    let last_index = log.next_index;
     match log.apply(&Command::Admit(AdmitMember { requested_id: 0, name }))? {
-        Outcome::Admitted { node_id } => Ok(CarryOutcome { node_id, last }),
-        other => Err(ForwardError::Unexpected { outcome: format!("{other:?}") }),
+        Outcome::Admitted { node_id } => Ok(CarryForwardOutcome { node_id, last_index }),
+        other => Err(CarryForwardError::UnexpectedOutcome { outcome: format!("{other:?}") }),
     }
 }
 
 /// Applies commands as the log would, each at an index of its own.
 struct CommandApplier<'s> {
     store: &'s Store,
-    next: Index,
+    next_index: Index,
 }
 
 impl CommandApplier<'_> {
-    fn stage(&mut self, id: [u8; 16], chunk: &[KeyEntry]) -> Result<(), ForwardError> {
-        let entries = chunk.iter().map(KeyEntry::staged).collect();
+    fn stage(&mut self, id: [u8; 16], chunk: &[KeyEntry]) -> Result<(), CarryForwardError> {
+        let entries = chunk.iter().map(KeyEntry::as_staged).collect();
         self.apply(&Command::Restore(Restore::Stage { id, entries })).map(drop)
     }
 
-    fn end_sessions(&mut self) -> Result<(), ForwardError> {
+    fn end_sessions(&mut self) -> Result<(), CarryForwardError> {
         let view = self.store.view()?;
         let sessions: Vec<[u8; 16]> = view.sessions()?.iter().map(|session| session.value.id).collect();
         drop(view);
@@ -101,19 +101,19 @@ impl CommandApplier<'_> {
         Ok(())
     }
 
-    fn apply(&mut self, command: &Command<'_>) -> Result<Outcome, ForwardError> {
+    fn apply(&mut self, command: &Command<'_>) -> Result<Outcome, CarryForwardError> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         self.apply_encoded(&bytes)
     }
 
-    fn apply_encoded(&mut self, command: &[u8]) -> Result<Outcome, ForwardError> {
+    fn apply_encoded(&mut self, command: &[u8]) -> Result<Outcome, CarryForwardError> {
         let mut batch = self.store.batch()?;
-        let outcome = batch.apply(self.next, command)?;
+        let outcome = batch.apply(self.next_index, command)?;
         batch.commit()?;
-        self.next = Index::new(self.next.get() + 1);
+        self.next_index = Index::new(self.next_index.get() + 1);
         match outcome {
-            Outcome::Refused(why) => Err(ForwardError::Unexpected { outcome: why }),
+            Outcome::Refused(why) => Err(CarryForwardError::UnexpectedOutcome { outcome: why }),
             done => Ok(done),
         }
     }
@@ -131,7 +131,7 @@ mod tests {
     fn no_session_is_carried_forward_nor_a_key_that_ends_with_it() {
         let dir = tempfile::tempdir().unwrap();
         let scratch = ScratchState::create(dir.path()).unwrap();
-        let mut log = CommandApplier { store: scratch.store(), next: Index::new(1) };
+        let mut log = CommandApplier { store: scratch.store(), next_index: Index::new(1) };
         log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS })).unwrap();
         let node = Node { name: "host", address: "10.0.0.1", ..Node::default() };
         let registration = Registration { node, ..Registration::default() };
@@ -151,7 +151,7 @@ mod tests {
             target: "",
             outcome: "ok",
         };
-        carry_forward(scratch.store(), Index::new(1_000), "n1", row).unwrap();
+        reindex_restored_state(scratch.store(), Index::new(1_000), "n1", row).unwrap();
         let view = scratch.store().view().unwrap();
         assert_eq!((view.session_count().unwrap(), view.key_count().unwrap()), (0, 1));
         assert_eq!(view.kv_get(b"job").unwrap().0.map(|entry| entry.session), Some(None));

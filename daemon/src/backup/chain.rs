@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The file extension of segments.
-const SUFFIX: &str = "kls";
+const SEGMENT_EXTENSION: &str = "kls";
 
 /// The reason why the usable log ends before the last segment.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum ChainBreak {
     #[error("the log entries {first} to {last} are missing: no segment contains them")]
     Gap { first: u64, last: u64 },
     #[error("segment {file} does not continue the segment before it: one of them was replaced")]
-    Replaced { file: String },
+    PredecessorMismatch { file: String },
     #[error("segment {file} cannot be used")]
     Damaged { file: String, source: ArchiveError },
 }
@@ -38,18 +38,18 @@ struct SegmentFile {
 
 /// The cluster and the last entry of the archive that the log continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Base {
+struct BaseArchive {
     cluster_id: [u8; 16],
     epoch: u32,
-    last: u64,
+    last_index: u64,
 }
 
 /// The log that follows an archive, up to the first gap.
 #[derive(Debug)]
-pub struct Chain {
-    base: Base,
-    links: Vec<SegmentFile>,
-    broken: Option<ChainBreak>,
+pub struct SegmentChain {
+    base: BaseArchive,
+    segments: Vec<SegmentFile>,
+    break_reason: Option<ChainBreak>,
 }
 
 /// Returns the file name without its directory, because the directory may be a temporary one.
@@ -57,41 +57,45 @@ fn name(path: &Path) -> String {
     path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned()
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, ChainError> {
+fn read_segment_file(path: &Path) -> Result<Vec<u8>, ChainError> {
     fs::read(path).map_err(|source| ChainError::Read { path: path.to_owned(), source })
 }
 
-impl Chain {
+impl SegmentChain {
     /// Opens the segments in this directory that continue the archive.
-    pub fn open(dir: &Path, archive: &Archive) -> Result<Chain, ChainError> {
+    pub fn open(dir: &Path, archive: &Archive) -> Result<SegmentChain, ChainError> {
         let unread = |source| ChainError::Read { path: dir.to_owned(), source };
-        let mut links = Vec::new();
+        let mut segments = Vec::new();
         let mut damaged = None;
         for entry in fs::read_dir(dir).map_err(unread)? {
             let path = entry.map_err(unread)?.path();
-            if path.extension().is_some_and(|extension| extension == SUFFIX) {
-                match read_segment_head(&read(&path)?) {
-                    Ok(head) => links.push(SegmentFile { path, head }),
+            if path.extension().is_some_and(|extension| extension == SEGMENT_EXTENSION) {
+                match read_segment_head(&read_segment_file(&path)?) {
+                    Ok(head) => segments.push(SegmentFile { path, head }),
                     Err(source) => damaged = Some(ChainBreak::Damaged { file: name(&path), source }),
                 }
             }
         }
         let header = &archive.header;
-        let base = Base { cluster_id: header.cluster_id, epoch: header.epoch, last: header.last.index };
-        let (links, broken) = sort_segments(base, links)?;
+        let base =
+            BaseArchive { cluster_id: header.cluster_id, epoch: header.epoch, last_index: header.last_log_id.index };
+        let (segments, broken) = sort_segments(base, segments)?;
         // The entries of a damaged segment are also reported as a gap, so the damage takes precedence.
-        Ok(Chain { base, links, broken: damaged.or(broken) })
+        Ok(SegmentChain { base, segments, break_reason: damaged.or(broken) })
     }
 
     /// Passes the entries after the archive to `each`, segment by segment, until it returns false. A damaged segment ends the log.
-    pub fn walk<E: From<ChainError>>(&mut self, mut each: impl FnMut(&[Entry]) -> Result<bool, E>) -> Result<(), E> {
-        let mut at = self.base.last;
-        for (number, link) in self.links.iter().enumerate() {
-            let entries = match read_segment(&read(&link.path)?) {
+    pub fn for_each_segment<E: From<ChainError>>(
+        &mut self,
+        mut each: impl FnMut(&[Entry]) -> Result<bool, E>,
+    ) -> Result<(), E> {
+        let mut at = self.base.last_index;
+        for (number, link) in self.segments.iter().enumerate() {
+            let entries = match read_segment(&read_segment_file(&link.path)?) {
                 Ok(entries) => entries,
                 Err(source) => {
-                    self.broken = Some(ChainBreak::Damaged { file: name(&link.path), source });
-                    self.links.truncate(number);
+                    self.break_reason = Some(ChainBreak::Damaged { file: name(&link.path), source });
+                    self.segments.truncate(number);
                     return Ok(());
                 }
             };
@@ -99,50 +103,52 @@ impl Chain {
             if !each(&entries[known..])? {
                 return Ok(());
             }
-            at = link.head.last;
+            at = link.head.last_index;
         }
         Ok(())
     }
 
     /// Takes the reason why the log ends before the last segment, if it does.
-    pub fn take_break(&mut self) -> Option<ChainBreak> {
-        self.broken.take()
+    pub fn take_break_reason(&mut self) -> Option<ChainBreak> {
+        self.break_reason.take()
     }
 }
 
 /// Sorts the segments that follow the archive, and stops at the first one that does not continue the log. Segments may overlap: during a
 /// change of leader, both leaders may have written the same entries.
 fn sort_segments(
-    base: Base,
+    base: BaseArchive,
     mut links: Vec<SegmentFile>,
 ) -> Result<(Vec<SegmentFile>, Option<ChainBreak>), ChainError> {
     let lineage = |link: &SegmentFile| (link.head.lineage.cluster_id, link.head.lineage.epoch);
     if let Some(foreign) = links.iter().find(|link| lineage(link) != (base.cluster_id, base.epoch)) {
         return Err(ChainError::OtherCluster { file: name(&foreign.path) });
     }
-    links.sort_by_key(|link| (link.head.first, link.head.last));
+    links.sort_by_key(|link| (link.head.first_index, link.head.last_index));
     let known: Vec<SegmentHead> = links.iter().map(|link| link.head).collect();
-    let mut at = base.last;
+    let mut at = base.last_index;
     let mut found = Vec::new();
     for link in links {
-        let SegmentHead { first, last, lineage, .. } = link.head;
-        if last <= at {
+        let SegmentHead { first_index, last_index, lineage, .. } = link.head;
+        if last_index <= at {
             continue;
         }
-        if first > at + 1 {
-            return Ok((found, Some(ChainBreak::Gap { first: at + 1, last: first - 1 })));
+        if first_index > at + 1 {
+            return Ok((found, Some(ChainBreak::Gap { first: at + 1, last: first_index - 1 })));
         }
         // The previous segment ends where this one begins, unless it was left out because the archive is newer.
-        let before = known.iter().find(|head| head.id == lineage.previous);
+        let before = known.iter().find(|head| head.id == lineage.previous_segment_id);
         let is_exchanged = match before {
-            Some(before) => before.last + 1 != first,
+            Some(before) => before.last_index + 1 != first_index,
             // The first segment after an archive names no previous segment.
-            None => lineage.previous != [0; 32] && known.iter().any(|head| head.last + 1 == first),
+            None => {
+                lineage.previous_segment_id != [0; 32] && known.iter().any(|head| head.last_index + 1 == first_index)
+            }
         };
         if is_exchanged {
-            return Ok((found, Some(ChainBreak::Replaced { file: name(&link.path) })));
+            return Ok((found, Some(ChainBreak::PredecessorMismatch { file: name(&link.path) })));
         }
-        at = last;
+        at = last_index;
         found.push(link);
     }
     Ok((found, None))

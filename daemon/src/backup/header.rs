@@ -6,7 +6,7 @@ use konsul_api::archive::ArchivedMember;
 use konsul_state::{DecodeError, Digest, Reader, Writer};
 
 /// The kind of archive that holds a whole state. The other kind is a log segment, which holds the entries after an archive.
-const KIND_BASE: u8 = 1;
+const KIND_BASE_ARCHIVE: u8 = 1;
 
 /// The description of an archive and of the cluster that it is from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,16 +15,16 @@ pub struct Header {
     /// Identifies the last recovery of the cluster, see [`konsul_api::epoch`].
     pub epoch: u32,
     /// The last log entry whose effects are in the archive.
-    pub last: LogId,
+    pub last_log_id: LogId,
     pub members: Vec<ArchivedMember>,
     /// The creation time, by the clock of the node that made the archive.
     pub created_ms: u64,
     pub created_by: String,
     /// The version of the program that made the archive.
-    pub version: String,
-    pub keys: u64,
-    pub records: u64,
-    pub plain_bytes: u64,
+    pub konsul_version: String,
+    pub key_count: u64,
+    pub record_count: u64,
+    pub uncompressed_bytes: u64,
     pub content_bytes: u64,
     pub content_sha256: [u8; 32],
     pub digest: Digest,
@@ -33,10 +33,10 @@ pub struct Header {
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new();
-        out.u8(KIND_BASE);
+        out.u8(KIND_BASE_ARCHIVE);
         out.raw(&self.cluster_id);
         out.u64(u64::from(self.epoch));
-        codec::put_log_id(&mut out, &self.last);
+        codec::put_log_id(&mut out, &self.last_log_id);
         out.usize(self.members.len());
         for member in &self.members {
             out.u64(member.id);
@@ -46,8 +46,8 @@ impl Header {
         }
         out.u64(self.created_ms);
         out.str(&self.created_by);
-        out.str(&self.version);
-        for number in [self.keys, self.records, self.plain_bytes, self.content_bytes] {
+        out.str(&self.konsul_version);
+        for number in [self.key_count, self.record_count, self.uncompressed_bytes, self.content_bytes] {
             out.u64(number);
         }
         out.raw(&self.content_sha256);
@@ -57,18 +57,18 @@ impl Header {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.expect_version("kind of archive", KIND_BASE)?;
+        from.expect_version("kind of archive", KIND_BASE_ARCHIVE)?;
         let header = Header {
             cluster_id: from.array("cluster id")?,
             epoch: from.u32("epoch")?,
-            last: codec::read_log_id(&mut from)?,
-            members: from.list("members", member)?,
+            last_log_id: codec::read_log_id(&mut from)?,
+            members: from.list("members", decode_member)?,
             created_ms: from.u64("time")?,
             created_by: from.str("node name")?.to_owned(),
-            version: from.str("version")?.to_owned(),
-            keys: from.u64("keys")?,
-            records: from.u64("records")?,
-            plain_bytes: from.u64("bytes")?,
+            konsul_version: from.str("version")?.to_owned(),
+            key_count: from.u64("keys")?,
+            record_count: from.u64("records")?,
+            uncompressed_bytes: from.u64("bytes")?,
             content_bytes: from.u64("bytes of the content")?,
             content_sha256: from.array("hash of the content")?,
             digest: Digest(from.array("digest")?),
@@ -78,7 +78,7 @@ impl Header {
     }
 }
 
-fn member(from: &mut Reader<'_>) -> Result<ArchivedMember, DecodeError> {
+fn decode_member(from: &mut Reader<'_>) -> Result<ArchivedMember, DecodeError> {
     Ok(ArchivedMember {
         id: from.u64("node id")?,
         name: from.str("node name")?.to_owned(),
@@ -88,7 +88,7 @@ fn member(from: &mut Reader<'_>) -> Result<ArchivedMember, DecodeError> {
 }
 
 /// Describes the members of a cluster.
-pub fn members(membership: &StoredMembership) -> Vec<ArchivedMember> {
+pub fn archived_members(membership: &StoredMembership) -> Vec<ArchivedMember> {
     let member = |(id, node): (&u64, &NodeInfo)| ArchivedMember {
         id: *id,
         name: node.name.clone(),
@@ -107,18 +107,18 @@ pub(super) fn zero_log_id() -> LogId {
 mod tests {
     use super::*;
 
-    fn header() -> Header {
+    fn sample_header() -> Header {
         Header {
             cluster_id: [7; 16],
             epoch: 3,
-            last: LogId::new(CommittedLeaderId { term: 2, node_id: 9 }, 508),
+            last_log_id: LogId::new(CommittedLeaderId { term: 2, node_id: 9 }, 508),
             members: vec![ArchivedMember { id: 9, name: "n1".to_owned(), rpc: "h:8300".to_owned(), voter: true }],
             created_ms: 1_800_000_000_000,
             created_by: "n1".to_owned(),
-            version: "0.1.0".to_owned(),
-            keys: 5,
-            records: 12,
-            plain_bytes: 1000,
+            konsul_version: "0.1.0".to_owned(),
+            key_count: 5,
+            record_count: 12,
+            uncompressed_bytes: 1000,
             content_bytes: 300,
             content_sha256: [8; 32],
             digest: Digest([9; 32]),
@@ -127,12 +127,12 @@ mod tests {
 
     #[test]
     fn a_mangled_header_is_refused_without_a_panic() {
-        crate::mangled::fuzz(&[header().encode()], |bytes| drop(Header::decode(bytes)));
+        crate::mangled::fuzz(&[sample_header().encode()], |bytes| drop(Header::decode(bytes)));
     }
 
     #[test]
     fn a_header_round_trips_and_rejects_trailing_bytes() {
-        let header = header();
+        let header = sample_header();
         let mut bytes = header.encode();
         assert_eq!(Header::decode(&bytes).unwrap(), header);
         bytes.push(0);

@@ -9,22 +9,22 @@ use std::collections::BTreeSet;
 /// session nothing would ever delete them.
 #[derive(Debug)]
 pub struct EphemeralKeys {
-    holders: BTreeSet<[u8; 16]>,
+    holder_sessions: BTreeSet<[u8; 16]>,
     count: u64,
 }
 
 impl EphemeralKeys {
     /// Finds these keys in the state of an archive.
-    pub fn of(archive: &View) -> Result<EphemeralKeys, StateError> {
-        let (mut holders, mut count) = (BTreeSet::new(), 0);
+    pub fn find_in(archive: &View) -> Result<EphemeralKeys, StateError> {
+        let (mut holder_sessions, mut count) = (BTreeSet::new(), 0);
         for session in archive.sessions_after(None)? {
             let session = session?.value;
             if session.behavior == Behavior::Delete {
                 count += to_u64(archive.keys_of_session(session.id, usize::MAX)?.len());
-                holders.insert(session.id);
+                holder_sessions.insert(session.id);
             }
         }
-        Ok(EphemeralKeys { holders, count })
+        Ok(EphemeralKeys { holder_sessions, count })
     }
 
     /// Returns their number.
@@ -34,24 +34,24 @@ impl EphemeralKeys {
 
     /// Returns whether this entry of the archive is one of them.
     pub fn contains(&self, entry: &Entry<'_>) -> bool {
-        entry.session.is_some_and(|session| self.holders.contains(&session))
+        entry.session.is_some_and(|session| self.holder_sessions.contains(&session))
     }
 }
 
 /// Returns the sessions that hold keys in the cluster now.
-pub(super) async fn holders(consensus: &Consensus) -> Result<Vec<[u8; 16]>, ReadError> {
+pub(super) async fn read_lock_holders(consensus: &Consensus) -> Result<Vec<[u8; 16]>, ReadError> {
     let permit = consensus.permit(Consistency::Leader).await?;
     let reader = consensus.clone();
     // There may be many sessions, and the threads of consensus must not wait for them.
     let found = tokio::task::spawn_blocking(move || {
         let view = reader.view(&permit)?;
-        holders_in(&view).map_err(|source| ReadError::StateUnreadable { source })
+        lock_holders_in(&view).map_err(|source| ReadError::StateUnreadable { source })
     });
     // Without a result, the runtime is stopping.
     found.await.unwrap_or(Err(ReadError::Stopping))
 }
 
-fn holders_in(view: &View) -> Result<Vec<[u8; 16]>, StateError> {
+fn lock_holders_in(view: &View) -> Result<Vec<[u8; 16]>, StateError> {
     let mut holders = Vec::new();
     for session in view.sessions_after(None)? {
         let id = session?.value.id;

@@ -27,23 +27,24 @@ mod servers;
 mod status;
 mod trailer;
 
-pub use access::{AccessPlan, restore_access};
+pub use access::{AclRestorePlan, restore_acl};
 pub use acl_objects::{AclSelection, SelectError, acl_differences};
 pub use archive::{
-    Archive, ArchiveError, ArchiveFault, CreateError, Creator, FORMAT, NewArchive, RestoredState, create,
+    Archive, ArchiveError, ArchiveFault, CreateError, CreatorInfo, FORMAT_VERSION, NewArchive, RestoredState, create,
 };
-pub use carry_forward::{CarryOutcome, ForwardError, carry_forward};
-pub use chain::{Chain, ChainBreak, ChainError};
-pub use failures::{FORMER_SERVER, Failure, JobResult, failures, record_result};
-pub use header::{Header, members};
+pub use carry_forward::{CarryForwardError, CarryForwardOutcome, reindex_restored_state};
+pub use chain::{ChainBreak, ChainError, SegmentChain};
+pub use failures::{FORMER_SERVER_LABEL, Failure, JobResult, read_failures, record_result};
+pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
-pub use point_in_time::{PointError, RestorePoint, RestoreTarget};
-pub use registrations::{keep_for_lost_members, restore_registrations};
-pub use replay::{ReplayError, archive_of, find, replay};
+pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
+pub use registrations::{mark_lost_members_absent, restore_registrations};
+pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastReports, ReportError, update_metrics};
 pub use restore::{
-    Chunker, Chunks, KeyEntry, Origin, ReceiverDropped, RestoreError, RestoreOutcome, leap_index, replace, send_entries,
+    ArchiveOrigin, ChunkReceiver, Chunker, KeyEntry, ReceiverDropped, RestoreError, RestoreOutcome, first_unseen_index,
+    replace_all_keys, send_entries,
 };
 pub use segment::{Lineage, create_segment};
-pub use servers::{cluster_destination, former_destination, record_settings, with_settings};
-pub use status::{record_success, status};
+pub use servers::{cluster_destination, former_member_destination, members_with_settings, record_settings};
+pub use status::{read_backup_status, record_success};

@@ -13,9 +13,9 @@ use konsul_state::CommandTimes;
 
 /// The clocks of successive leaders may differ by this much without any doubt about a point in time. `konsulctl doctor` reports larger
 /// differences.
-const SKEW_MS: u64 = 3_000;
+const CLOCK_SKEW_MS_MAX: u64 = 3_000;
 /// Leaders may alternate whose clocks differ by hours, and either may be right. A clock that is further behind has lost its date.
-const BEHIND_MS_MAX: u64 = 24 * 3_600_000;
+const CLOCK_LAG_MS_MAX: u64 = 24 * 3_600_000;
 
 /// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum RestoreTarget {
 pub(super) enum AcceptTime {
     At(CommandTimes),
     /// An internal entry of Raft, which changes no data.
-    Internal,
+    RaftInternalEntry,
     /// A command of cluster version 2, which has no time.
     Unknown,
 }
@@ -42,7 +42,7 @@ pub(super) enum AcceptTime {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntryStamp {
     pub index: u64,
-    pub accepted: AcceptTime,
+    pub accept_time: AcceptTime,
 }
 
 /// The state at the requested point in time.
@@ -58,16 +58,16 @@ pub struct RestorePoint {
 
 /// The reason why the state at a point in time is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum PointError {
+pub enum RestorePointError {
     #[error("the base archive is newer than the requested time")]
     BeforeArchive,
     #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
-    LogEnds { last: u64, time_ms: u64 },
+    AfterEndOfLog { last: u64, time_ms: u64 },
     #[error(
         "the log entries {first} to {last} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
          the leader's clock was ahead; choose an entry with --to-index"
     )]
-    Untimed { first: u64, last: u64 },
+    EntriesWithoutTime { first: u64, last: u64 },
     #[error(
         "the leader's clock was wrong: the log entries {first} to {last} may have been accepted before or after this time; \
          choose one with --to-index"
@@ -81,98 +81,97 @@ fn describe_time(time_ms: u64) -> String {
 
 /// Searches a log for a point in time, entry by entry.
 #[derive(Debug, Clone)]
-pub(super) struct PointSearch {
-    until: RestoreTarget,
+pub(super) struct RestorePointSearch {
+    target: RestoreTarget,
     /// Clocks that are later than this are ahead.
     now_ms: u64,
-    reached: RestorePoint,
+    reached_point: RestorePoint,
     /// The last entry that was examined.
-    end: u64,
+    last_examined_index: u64,
     /// The first command without a usable time since the last one that has one.
-    untimed: Option<u64>,
+    first_untimed_index: Option<u64>,
     /// The largest difference of a leader's clock and the cluster clock until now. It grows while all nodes are stopped, and never shrinks
     /// unless a clock is wrong.
-    lead_ms: u64,
+    clock_offset_ms_max: u64,
     /// The first and last entry of which the times do not prove on which side of the point in time they are.
-    ambiguous: Option<(u64, u64)>,
+    ambiguous_range: Option<(u64, u64)>,
     /// The first and last entry after the point in time whose clock was far behind, unless the clock has returned since.
-    far_behind: Option<(u64, u64)>,
+    lagging_clock_range: Option<(u64, u64)>,
 }
 
-impl PointSearch {
+impl RestorePointSearch {
     /// Begins after an archive whose last entry is `index`. `accepted` are the times of its last command, or zeros if unknown.
     pub(super) fn after_archive(
         index: u64,
         accepted: CommandTimes,
-        until: RestoreTarget,
+        target: RestoreTarget,
         now_ms: u64,
-    ) -> Result<PointSearch, PointError> {
-        let is_late = match until {
+    ) -> Result<RestorePointSearch, RestorePointError> {
+        let is_late = match target {
             RestoreTarget::EndOfLog => false,
             RestoreTarget::Index(wanted) => index > wanted,
             RestoreTarget::Time(wanted_ms) => accepted.wall_ms > wanted_ms,
         };
         if is_late {
-            return Err(PointError::BeforeArchive);
+            return Err(RestorePointError::BeforeArchive);
         }
-        let reached = RestorePoint { index, time_ms: accepted.wall_ms, later_entries: 0 };
-        let untimed = (accepted.wall_ms == 0).then_some(index);
-        Ok(PointSearch {
-            until,
+        let reached_point = RestorePoint { index, time_ms: accepted.wall_ms, later_entries: 0 };
+        let first_untimed_index = (accepted.wall_ms == 0).then_some(index);
+        Ok(RestorePointSearch {
+            target,
             now_ms,
-            reached,
-            end: index,
-            untimed,
-            lead_ms: lead_ms(accepted),
-            ambiguous: None,
-            far_behind: None,
+            reached_point,
+            last_examined_index: index,
+            first_untimed_index,
+            clock_offset_ms_max: leader_clock_offset_ms(accepted),
+            ambiguous_range: None,
+            lagging_clock_range: None,
         })
     }
 
     /// Examines the next entry of the log.
-    pub(super) fn add(&mut self, entry: EntryStamp) {
-        self.end = entry.index;
-        let accepted = match entry.accepted {
+    pub(super) fn examine_entry(&mut self, entry: EntryStamp) {
+        self.last_examined_index = entry.index;
+        let accepted = match entry.accept_time {
             AcceptTime::At(times) if times.wall_ms > self.now_ms => AcceptTime::Unknown,
             accepted => accepted,
         };
-        let is_later = match (self.until, accepted) {
+        let is_later = match (self.target, accepted) {
             (RestoreTarget::Index(wanted), _) => entry.index > wanted,
             (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) => times.wall_ms > wanted_ms,
-            (RestoreTarget::Time(_), AcceptTime::Internal | AcceptTime::Unknown) | (RestoreTarget::EndOfLog, _) => {
-                false
-            }
+            (RestoreTarget::Time(_), AcceptTime::RaftInternalEntry | AcceptTime::Unknown)
+            | (RestoreTarget::EndOfLog, _) => false,
         };
-        if let (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) = (self.until, accepted) {
+        if let (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) = (self.target, accepted) {
             self.record_ambiguity(entry.index, times, wanted_ms);
         }
-        if is_later || self.reached.later_entries > 0 {
-            self.reached.later_entries += 1;
+        if is_later || self.reached_point.later_entries > 0 {
+            self.reached_point.later_entries += 1;
             return;
         }
-        self.reached.index = entry.index;
+        self.reached_point.index = entry.index;
         match accepted {
-            AcceptTime::At(times) => (self.reached.time_ms, self.untimed) = (times.wall_ms, None),
-            AcceptTime::Unknown => drop(self.untimed.get_or_insert(entry.index)),
-            AcceptTime::Internal => {}
+            AcceptTime::At(times) => (self.reached_point.time_ms, self.first_untimed_index) = (times.wall_ms, None),
+            AcceptTime::Unknown => drop(self.first_untimed_index.get_or_insert(entry.index)),
+            AcceptTime::RaftInternalEntry => {}
         }
     }
 
     /// Records whether the times of this entry leave open on which side of the point in time it is.
     fn record_ambiguity(&mut self, index: u64, times: CommandTimes, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
-            if lead_ms(times).saturating_add(SKEW_MS) >= self.lead_ms {
-                self.far_behind = None;
+            if leader_clock_offset_ms(times).saturating_add(CLOCK_SKEW_MS_MAX) >= self.clock_offset_ms_max {
+                self.lagging_clock_range = None;
             }
             return;
         }
-        self.lead_ms = self.lead_ms.max(lead_ms(times));
-        let latest_ms = times.cluster_ms.saturating_add(self.lead_ms);
-        let follows_later = self.reached.later_entries > 0;
-        let entries = if follows_later && times.wall_ms.saturating_add(BEHIND_MS_MAX) < self.reached.time_ms {
-            &mut self.far_behind
-        } else if follows_later || latest_ms > wanted_ms.saturating_add(SKEW_MS) {
-            &mut self.ambiguous
+        self.clock_offset_ms_max = self.clock_offset_ms_max.max(leader_clock_offset_ms(times));
+        let latest_ms = times.cluster_ms.saturating_add(self.clock_offset_ms_max);
+        let follows_later = self.reached_point.later_entries > 0;
+        let entries = if follows_later && times.wall_ms.saturating_add(CLOCK_LAG_MS_MAX) < self.reached_point.time_ms {
+            &mut self.lagging_clock_range
+        } else if follows_later || latest_ms > wanted_ms.saturating_add(CLOCK_SKEW_MS_MAX) {
+            &mut self.ambiguous_range
         } else {
             return;
         };
@@ -180,22 +179,34 @@ impl PointSearch {
     }
 
     /// Decides at the end of the available log. `present` is the last entry that the cluster has applied by now, if known.
-    pub(super) fn decide(self, present: Option<u64>) -> Result<RestorePoint, PointError> {
-        let PointSearch { until, reached, end, untimed, ambiguous, far_behind, .. } = self;
-        let ends = Err(PointError::LogEnds { last: end, time_ms: reached.time_ms });
-        match (until, ambiguous.or(far_behind), untimed) {
-            (RestoreTarget::Index(wanted), _, _) if end < wanted => ends,
-            (RestoreTarget::EndOfLog | RestoreTarget::Index(_), _, _) => Ok(reached),
-            (RestoreTarget::Time(_), Some((first, last)), _) => Err(PointError::Ambiguous { first, last }),
-            (RestoreTarget::Time(_), None, Some(first)) => Err(PointError::Untimed { first, last: reached.index }),
-            _ if reached.later_entries > 0 || present.is_some_and(|present| end >= present) => Ok(reached),
+    pub(super) fn decide(self, present: Option<u64>) -> Result<RestorePoint, RestorePointError> {
+        let RestorePointSearch {
+            target,
+            reached_point,
+            last_examined_index,
+            first_untimed_index,
+            ambiguous_range,
+            lagging_clock_range,
+            ..
+        } = self;
+        let ends = Err(RestorePointError::AfterEndOfLog { last: last_examined_index, time_ms: reached_point.time_ms });
+        match (target, ambiguous_range.or(lagging_clock_range), first_untimed_index) {
+            (RestoreTarget::Index(wanted), _, _) if last_examined_index < wanted => ends,
+            (RestoreTarget::EndOfLog | RestoreTarget::Index(_), _, _) => Ok(reached_point),
+            (RestoreTarget::Time(_), Some((first, last)), _) => Err(RestorePointError::Ambiguous { first, last }),
+            (RestoreTarget::Time(_), None, Some(first)) => {
+                Err(RestorePointError::EntriesWithoutTime { first, last: reached_point.index })
+            }
+            _ if reached_point.later_entries > 0 || present.is_some_and(|present| last_examined_index >= present) => {
+                Ok(reached_point)
+            }
             _ => ends,
         }
     }
 }
 
 /// Returns how far the leader's clock is ahead of the cluster clock, which begins at zero.
-fn lead_ms(accepted: CommandTimes) -> u64 {
+fn leader_clock_offset_ms(accepted: CommandTimes) -> u64 {
     accepted.wall_ms.saturating_sub(accepted.cluster_ms)
 }
 

@@ -20,14 +20,14 @@ pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Re
     if consensus.cluster_version().map_err(read_error)? < VERSION_OF_SESSIONS {
         return Ok(0);
     }
-    let names = archive.view().and_then(|view| names(&view)).map_err(read_error)?;
+    let names = archive.view().and_then(|view| read_host_names(&view)).map_err(read_error)?;
     let hosts = stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name).await });
     let services =
         hosts.buffer_unordered(CONCURRENT_HOSTS).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
-    for query in archive.view().and_then(|view| queries(&view)).map_err(read_error)? {
+    for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(read_error)? {
         let known = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
         if !known.map_err(read_error)? {
-            write(consensus, &PreparedQueryWrite::Create(query.row())).await?;
+            propose_or_skip(consensus, &PreparedQueryWrite::Create(query.as_row())).await?;
         }
     }
     if services > 0 {
@@ -37,30 +37,30 @@ pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Re
 }
 
 fn read_error(error: StateError) -> RestoreError {
-    RestoreError::Source { why: chain(&error) }
+    RestoreError::ReadArchive { why: chain(&error) }
 }
 
-fn names(view: &View) -> Result<Vec<String>, StateError> {
+fn read_host_names(view: &View) -> Result<Vec<String>, StateError> {
     Ok(view.nodes()?.iter().map(|row| row.value.name.to_owned()).collect())
 }
 
 /// A prepared query that does not borrow from its view.
-struct Query {
+struct OwnedPreparedQuery {
     id: [u8; 16],
     name: String,
     is_template: bool,
     definition: String,
 }
 
-impl Query {
-    fn row(&self) -> PreparedQuery<'_> {
-        let Query { id, name, is_template, definition } = self;
+impl OwnedPreparedQuery {
+    fn as_row(&self) -> PreparedQuery<'_> {
+        let OwnedPreparedQuery { id, name, is_template, definition } = self;
         PreparedQuery { id: *id, name, is_template: *is_template, definition }
     }
 }
 
-fn queries(view: &View) -> Result<Vec<Query>, StateError> {
-    let owned = |query: PreparedQuery<'_>| Query {
+fn read_prepared_queries(view: &View) -> Result<Vec<OwnedPreparedQuery>, StateError> {
+    let owned = |query: PreparedQuery<'_>| OwnedPreparedQuery {
         id: query.id,
         name: query.name.to_owned(),
         is_template: query.is_template,
@@ -70,7 +70,7 @@ fn queries(view: &View) -> Result<Vec<Query>, StateError> {
 }
 
 /// Writes one registration. A refused one is skipped with a warning, for example because its name now belongs to another one.
-async fn write<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), RestoreError> {
+async fn propose_or_skip<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), RestoreError> {
     match consensus.propose(proposal).await {
         Ok(_) => Ok(()),
         Err(ProposeError::NotApplied(NotApplied::Refused(why))) => {
@@ -85,11 +85,11 @@ async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Res
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
     let missing =
-        missing_registrations(&archived, &now).map_err(|error| RestoreError::Source { why: chain(&error) })?;
+        missing_registrations(&archived, &now).map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
     let mut services = 0;
     for registration in missing {
         services += u64::from(registration.service.is_some());
-        write(consensus, &CatalogWrite::Register(registration)).await?;
+        propose_or_skip(consensus, &CatalogWrite::Register(registration)).await?;
     }
     Ok(services)
 }
@@ -129,14 +129,14 @@ fn missing_registrations<'h>(archived: &'h HostRows, now: &HostRows) -> Result<V
     } else if !missing.is_empty() {
         missing.insert(
             0,
-            Registration { checks: vec![absence_check(node.name)], node: nameless, ..Registration::default() },
+            Registration { checks: vec![absent_host_check(node.name)], node: nameless, ..Registration::default() },
         );
     }
     Ok(missing)
 }
 
 /// Returns a critical check, which makes the services of a host unavailable until it joins again.
-fn absence_check(node: &str) -> Check<'_> {
+fn absent_host_check(node: &str) -> Check<'_> {
     Check {
         node,
         id: SERF_HEALTH,
@@ -151,7 +151,7 @@ fn absence_check(node: &str) -> Check<'_> {
 /// their registrations. Otherwise the leader would remove them with their services, as it does with members that have left.
 pub(super) fn member_hosts(view: &View) -> Result<Vec<HostRows>, StateError> {
     let mut members = Vec::new();
-    for name in names(view)? {
+    for name in read_host_names(view)? {
         if view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin)) {
             members.push(view.host_rows(&name)?);
         }
@@ -160,27 +160,28 @@ pub(super) fn member_hosts(view: &View) -> Result<Vec<HostRows>, StateError> {
 }
 
 /// Returns the command that marks a host as absent.
-pub(super) fn mark_absent(host: &HostRows) -> Result<Option<Registration<'_>>, DecodeError> {
+pub(super) fn absent_host_registration(host: &HostRows) -> Result<Option<Registration<'_>>, DecodeError> {
     let node = host.node()?.map(|row| row.value);
     Ok(node.map(|node| Registration {
-        checks: vec![absence_check(node.name)],
+        checks: vec![absent_host_check(node.name)],
         node: Node { id: "", ..node },
         ..Registration::default()
     }))
 }
 
 /// Keeps the registrations of the members that a forced recovery has excluded. Their hosts count as absent until they join again.
-pub async fn keep_for_lost_members(consensus: &Consensus) -> Result<(), RestoreError> {
-    let undecoded = |error: DecodeError| RestoreError::Source { why: chain(&error) };
+pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), RestoreError> {
+    let undecoded = |error: DecodeError| RestoreError::ReadArchive { why: chain(&error) };
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
     for host in lost.map_err(read_error)? {
         let registrations = missing_registrations(&host, &HostRows::default()).map_err(undecoded)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.
-        write(consensus, &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" })).await?;
+        propose_or_skip(consensus, &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" }))
+            .await?;
         for registration in registrations {
-            write(consensus, &CatalogWrite::Register(registration)).await?;
+            propose_or_skip(consensus, &CatalogWrite::Register(registration)).await?;
         }
     }
     Ok(())
@@ -189,7 +190,7 @@ pub async fn keep_for_lost_members(consensus: &Consensus) -> Result<(), RestoreE
 /// Returns the hosts that the catalog has as members, except this one.
 fn other_servers(view: &View, own: &str) -> Result<Vec<HostRows>, StateError> {
     let mut servers = Vec::new();
-    for name in names(view)? {
+    for name in read_host_names(view)? {
         let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin));
         if belongs && !name.eq_ignore_ascii_case(own) && view.agent_host(&name)?.is_none() {
             servers.push(view.host_rows(&name)?);

@@ -1,9 +1,9 @@
 //! Restores the state of an earlier point in time from a base archive and the log that follows it.
 
-use super::archive::{Archive, CreateError, Creator, NewArchive, RestoredState, create};
-use super::chain::{Chain, ChainBreak, ChainError};
-use super::point_in_time::{PointError, PointSearch, RestorePoint, RestoreTarget};
-use super::segment::{command, stamp_of};
+use super::archive::{Archive, CreateError, CreatorInfo, NewArchive, RestoredState, create};
+use super::chain::{ChainBreak, ChainError, SegmentChain};
+use super::point_in_time::{RestorePoint, RestorePointError, RestorePointSearch, RestoreTarget};
+use super::segment::{command_of, stamp_of};
 use crate::raft_types::{Entry, EntryPayload, StoredMembership};
 use crate::storage::codec;
 use konsul_state::{Index, StateError, Store, Writer};
@@ -16,52 +16,55 @@ const COMMANDS_PER_TXN: usize = 2_000;
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     #[error(transparent)]
-    Create(#[from] CreateError),
+    CreateArchive(#[from] CreateError),
     #[error("apply the log")]
     State(#[from] StateError),
     #[error(transparent)]
-    Chain(#[from] ChainError),
+    ReadSegments(#[from] ChainError),
     #[error(transparent)]
-    Unknown(#[from] PointError),
+    PointNotKnown(#[from] RestorePointError),
     /// The rest of the log exists but cannot be used.
-    #[error("{end}")]
-    Broken { end: PointError, source: ChainBreak },
+    #[error("{point_error}")]
+    BrokenChain { point_error: RestorePointError, source: ChainBreak },
     #[error("the log after the archive is incomplete")]
     Incomplete { source: ChainBreak },
 }
 
 /// Finds the point in time in the log that follows the archive. `present` is the last entry that the cluster has applied by now, if known.
 /// Damage after the point in time is ignored.
-pub fn find(
+pub fn find_restore_point(
     base: &Archive,
-    log: &mut Chain,
+    log: &mut SegmentChain,
     until: RestoreTarget,
     present: Option<u64>,
     now_ms: u64,
 ) -> Result<RestorePoint, ReplayError> {
-    let mut search = PointSearch::after_archive(base.header.last.index, base.last_accepted, until, now_ms)?;
-    log.walk(|entries| {
-        entries.iter().map(stamp_of).for_each(|entry| search.add(entry));
+    let mut search =
+        RestorePointSearch::after_archive(base.header.last_log_id.index, base.last_command_times, until, now_ms)?;
+    log.for_each_segment(|entries| {
+        entries.iter().map(stamp_of).for_each(|entry| search.examine_entry(entry));
         Ok::<_, ChainError>(true)
     })?;
-    match (search.decide(present), log.take_break()) {
+    match (search.decide(present), log.take_break_reason()) {
         (Ok(_), Some(source)) if until == RestoreTarget::EndOfLog => Err(ReplayError::Incomplete { source }),
-        (Err(end @ PointError::LogEnds { .. }), Some(source)) => Err(ReplayError::Broken { end, source }),
+        (Err(point_error @ RestorePointError::AfterEndOfLog { .. }), Some(source)) => {
+            Err(ReplayError::BrokenChain { point_error, source })
+        }
         (found, _) => Ok(found?),
     }
 }
 
 /// Applies the log to a restored base archive, up to the point in time.
-pub fn replay(restored: &RestoredState, log: &mut Chain, reached: RestorePoint) -> Result<(), ReplayError> {
-    log.walk(|entries| {
+pub fn replay(restored: &RestoredState, log: &mut SegmentChain, reached: RestorePoint) -> Result<(), ReplayError> {
+    log.for_each_segment(|entries| {
         let wanted = entries.iter().take_while(|entry| entry.log_id.index <= reached.index).count();
         for some in entries[..wanted].chunks(COMMANDS_PER_TXN) {
             apply(restored.store(), some)?;
         }
         Ok::<_, ReplayError>(wanted == entries.len())
     })?;
-    // `find` has already read these segments without an error, so a break here is new.
-    log.take_break().map_or(Ok(()), |source| Err(ReplayError::Incomplete { source }))
+    // `find_restore_point` has already read these segments without an error, so a break here is new.
+    log.take_break_reason().map_or(Ok(()), |source| Err(ReplayError::Incomplete { source }))
 }
 
 fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
@@ -69,7 +72,7 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
     let mut batch = store.batch()?;
     let mut members = None;
     for entry in entries {
-        if let Some(command) = command(entry) {
+        if let Some(command) = command_of(entry) {
             batch.apply(Index::new(entry.log_id.index), command)?;
         }
         if let EntryPayload::Membership(membership) = &entry.payload {
@@ -86,13 +89,13 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
 }
 
 /// Creates an archive of the reached state, as if it had been made at that point in time.
-pub fn archive_of(
+pub fn create_archive_at_point(
     restored: &RestoredState,
     base: &Archive,
     reached: RestorePoint,
     content: File,
 ) -> Result<NewArchive, ReplayError> {
-    let maker = Creator {
+    let maker = CreatorInfo {
         cluster_id: base.header.cluster_id,
         epoch: base.header.epoch,
         node: base.header.created_by.clone(),

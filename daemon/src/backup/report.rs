@@ -4,7 +4,7 @@
 //! The cluster cannot know whether an archive that it made was stored, or whether it can be restored. The program that stores and verifies
 //! the archives reports it.
 
-use crate::metrics::{BackupKind, BackupMetrics};
+use crate::metrics::{BackupEvent, BackupMetrics};
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use konsul_state::{Decode, StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The key of the record about the last archives.
-const KEY: &[u8] = b"backup";
+const LAST_REPORTS_KEY: &[u8] = b"backup";
 /// The key of the record about the last archive in the cluster's own archive directory. It is a separate record, because nodes of earlier
 /// versions accept no further field in the first one.
-const DESTINATION_KEY: &[u8] = b"backup-shelf";
-const VERSION: u8 = 1;
+const DESTINATION_REPORT_KEY: &[u8] = b"backup-shelf";
+const RECORD_VERSION: u8 = 1;
 /// Interval at which the metrics are updated from the record. Backups are far less frequent.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Attempts to write a report when concurrent reports change the record first.
@@ -26,7 +26,7 @@ const ATTEMPTS_MAX: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupRun {
     /// The time, by the clock of the node that received the report.
-    pub time_ms: u64,
+    pub reported_at_ms: u64,
     /// The log index of the archive.
     pub index: u64,
     pub bytes: u64,
@@ -39,7 +39,7 @@ pub struct LastReports {
     pub saved: Option<BackupRun>,
     pub verified: Option<BackupRun>,
     /// The last archive that was saved among the cluster's own archives, and not into another file.
-    pub in_destination: Option<BackupRun>,
+    pub saved_in_destination: Option<BackupRun>,
 }
 
 /// The reason why a report was not written.
@@ -50,10 +50,10 @@ pub enum ReportError {
     #[error("write the report")]
     Propose(#[from] ProposeError),
     #[error("too many reports at once; try again")]
-    Busy,
+    TooManyConflicts,
 }
 
-fields!(BackupRun { time_ms, index, bytes, took_ms });
+fields!(BackupRun { reported_at_ms, index, bytes, took_ms });
 
 /// The content of a record. The record of the cluster's own archives leaves `verified` empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -65,7 +65,10 @@ struct ReportRecord {
 fields!(ReportRecord { saved, verified });
 
 /// Decodes a record about backups. A missing one has the default value.
-pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r [u8]>) -> Result<T, StateError> {
+pub(super) fn decode_or_default<'r, T: Decode<'r> + Default>(
+    version: u8,
+    record: Option<&'r [u8]>,
+) -> Result<T, StateError> {
     let Some(record) = record else { return Ok(T::default()) };
     decode_versioned(version, "report of backups", record)
         .map_err(|source| StateError::DamagedRecord { table: "records", source })
@@ -73,46 +76,51 @@ pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r 
 
 impl ReportRecord {
     fn read(view: &View, key: &[u8]) -> Result<ReportRecord, StateError> {
-        read(VERSION, view.cluster_record(key)?.map(|(record, _)| record))
+        decode_or_default(RECORD_VERSION, view.cluster_record(key)?.map(|(record, _)| record))
     }
 }
 
 impl LastReports {
     /// Reads the last reports from a view.
-    pub fn of(view: &View) -> Result<LastReports, StateError> {
-        let ReportRecord { saved, verified } = ReportRecord::read(view, KEY)?;
-        let ReportRecord { saved: in_destination, .. } = ReportRecord::read(view, DESTINATION_KEY)?;
-        Ok(LastReports { saved, verified, in_destination })
+    pub fn read(view: &View) -> Result<LastReports, StateError> {
+        let ReportRecord { saved, verified } = ReportRecord::read(view, LAST_REPORTS_KEY)?;
+        let ReportRecord { saved: saved_in_destination, .. } = ReportRecord::read(view, DESTINATION_REPORT_KEY)?;
+        Ok(LastReports { saved, verified, saved_in_destination })
     }
 }
 
 /// Records a backup or a verification.
-pub(super) async fn report(
+pub(super) async fn record_backup_run(
     consensus: &Consensus,
-    kind: BackupKind,
+    kind: BackupEvent,
     done: BackupRun,
     in_destination: bool,
 ) -> Result<(), ReportError> {
-    if in_destination && kind == BackupKind::Saved {
-        write(consensus, DESTINATION_KEY, kind, done).await?;
+    if in_destination && kind == BackupEvent::Saved {
+        write_report(consensus, DESTINATION_REPORT_KEY, kind, done).await?;
     }
-    write(consensus, KEY, kind, done).await
+    write_report(consensus, LAST_REPORTS_KEY, kind, done).await
 }
 
-async fn write(consensus: &Consensus, key: &[u8], kind: BackupKind, done: BackupRun) -> Result<(), ReportError> {
+async fn write_report(
+    consensus: &Consensus,
+    key: &[u8],
+    kind: BackupEvent,
+    done: BackupRun,
+) -> Result<(), ReportError> {
     let change = |record: Option<&[u8]>| {
-        let mut last: ReportRecord = read(VERSION, record)?;
+        let mut last: ReportRecord = decode_or_default(RECORD_VERSION, record)?;
         match kind {
-            BackupKind::Saved => last.saved = Some(done),
-            BackupKind::Verified => last.verified = Some(done),
+            BackupEvent::Saved => last.saved = Some(done),
+            BackupEvent::Verified => last.verified = Some(done),
         }
-        Ok(Some(encode_versioned(VERSION, &last)))
+        Ok(Some(encode_versioned(RECORD_VERSION, &last)))
     };
-    update(consensus, key, change).await
+    update_record(consensus, key, change).await
 }
 
 /// Replaces a record by the result of `change`, unless that is `None`. Begins again if another report has changed the record first.
-pub(super) async fn update(
+pub(super) async fn update_record(
     consensus: &Consensus,
     key: &[u8],
     change: impl Fn(Option<&[u8]>) -> Result<Option<Vec<u8>>, StateError>,
@@ -132,17 +140,17 @@ pub(super) async fn update(
             return Ok(());
         }
     }
-    Err(ReportError::Busy)
+    Err(ReportError::TooManyConflicts)
 }
 
 /// Updates the metrics of this node from the record, until `stop`.
 pub async fn update_metrics(consensus: Consensus, metrics: BackupMetrics, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        match consensus.state().view().and_then(|view| LastReports::of(&view)) {
-            Ok(LastReports { saved, verified, in_destination: _ }) => {
-                for (kind, done) in [(BackupKind::Saved, saved), (BackupKind::Verified, verified)] {
+        match consensus.state().view().and_then(|view| LastReports::read(&view)) {
+            Ok(LastReports { saved, verified, saved_in_destination: _ }) => {
+                for (kind, done) in [(BackupEvent::Saved, saved), (BackupEvent::Verified, verified)] {
                     if let Some(done) = done {
-                        metrics.set(kind, (done.time_ms, done.took_ms), done.index, done.bytes);
+                        metrics.record_success(kind, (done.reported_at_ms, done.took_ms), done.index, done.bytes);
                     }
                 }
             }
@@ -158,11 +166,11 @@ mod tests {
 
     #[test]
     fn a_report_survives_encoding() {
-        let done = BackupRun { time_ms: 1_800_000_000_000, index: 508, bytes: 12_345, took_ms: 17 };
+        let done = BackupRun { reported_at_ms: 1_800_000_000_000, index: 508, bytes: 12_345, took_ms: 17 };
         let other = BackupRun { index: 400, ..done };
         for (saved, verified) in [(None, None), (Some(done), None), (Some(done), Some(other))] {
             let last = ReportRecord { saved, verified };
-            assert_eq!(decode_versioned(VERSION, "report", &encode_versioned(VERSION, &last)), Ok(last));
+            assert_eq!(decode_versioned(RECORD_VERSION, "report", &encode_versioned(RECORD_VERSION, &last)), Ok(last));
         }
     }
 }

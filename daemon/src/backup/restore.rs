@@ -4,7 +4,7 @@
 //! A restore brings back only what users store here. The cluster's own records (members, CA, tokens, audit) belong to the running
 //! cluster and stay. Sessions are not restored, and those that hold keys now end with the content that is replaced.
 
-use super::held_keys::{EphemeralKeys, holders};
+use super::held_keys::{EphemeralKeys, read_lock_holders};
 use crate::raft::{self, Consensus, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
 use konsul_api::number::to_u64;
@@ -14,7 +14,7 @@ use konsul_state::{
 use tokio::sync::mpsc;
 
 /// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
-const INDEX_LEAP: u64 = 1_000_000;
+const INDEX_JUMP_DISTANCE: u64 = 1_000_000;
 /// No log reaches this index in thousands of years, so an archive with a greater one is damaged.
 const INDEX_MAX: u64 = 1 << 53;
 /// Bytes of keys and values that one log entry stages.
@@ -22,11 +22,11 @@ const STAGE_BYTES_MAX: usize = 256 * 1024;
 /// Chunks that may wait to be written to the log.
 const CHUNKS_WAITING_MAX: usize = 2;
 /// If more sessions hold keys, most of them end in log entries before the last one, because applying an entry delays all others.
-const HOLDERS_PER_ENTRY: usize = 1_000;
+const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
 
 /// Returns the first index of a log that continues after an archive with this index. No client can have seen it.
-pub fn leap_index(archived: u64) -> Index {
-    Index::new(archived.saturating_add(INDEX_LEAP))
+pub fn first_unseen_index(archived: u64) -> Index {
+    Index::new(archived.saturating_add(INDEX_JUMP_DISTANCE))
 }
 
 /// A key and its value on the way into the cluster.
@@ -59,7 +59,7 @@ impl KeyEntry {
     }
 
     /// Returns the form that is written to the log.
-    pub(super) fn staged(&self) -> StagedEntry<'_> {
+    pub(super) fn as_staged(&self) -> StagedEntry<'_> {
         StagedEntry {
             key: &self.key,
             value: &self.value,
@@ -72,19 +72,19 @@ impl KeyEntry {
 
 /// The cluster and index of an archive. Clients have seen indexes there, and may come back with them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Origin {
+pub struct ArchiveOrigin {
     /// `None` if the archive does not name its cluster.
     pub cluster_id: Option<[u8; 16]>,
     pub index: u64,
 }
 
-impl Origin {
+impl ArchiveOrigin {
     /// Returns the index that the log must reach before this archive is restored into the cluster `ours`. For an archive of the same
     /// cluster, its own log is beyond every index that its clients have seen. For another cluster, it is unknown how far its log continued
     /// after the archive was made. An archive that does not name its cluster is treated as one of this cluster.
-    fn index_min(&self, ours: [u8; 16]) -> Index {
+    fn required_log_index(&self, ours: [u8; 16]) -> Index {
         match self.cluster_id {
-            Some(other) if other != ours => leap_index(self.index),
+            Some(other) if other != ours => first_unseen_index(self.index),
             Some(_) | None => Index::new(self.index),
         }
     }
@@ -94,21 +94,21 @@ impl Origin {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("the log cannot continue after the indexes of the archive: {why}; nothing was changed")]
-    Leap { why: String },
+    AdvanceLogIndex { why: String },
     #[error("write a step of the restore")]
     Propose { source: ProposeError },
     #[error("{why}")]
     Refused { why: String },
     #[error("read the entries to restore: {why}")]
-    Source { why: String },
+    ReadArchive { why: String },
     #[error("find the sessions that hold keys")]
-    Holders(#[from] ReadError),
+    ReadLockHolders(#[from] ReadError),
 }
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestoreOutcome {
-    pub entries: u64,
+    pub key_count: u64,
     /// The index of the log entry that replaced the content. It is the modify index of every key.
     pub index: Index,
 }
@@ -122,32 +122,32 @@ pub struct ReceiverDropped;
 pub struct Chunker {
     sender: mpsc::Sender<Result<Vec<KeyEntry>, String>>,
     chunk: Vec<KeyEntry>,
-    bytes: usize,
+    chunk_bytes: usize,
 }
 
 /// The receiving end: chunks of entries, or the error that ended them.
-pub type Chunks = mpsc::Receiver<Result<Vec<KeyEntry>, String>>;
+pub type ChunkReceiver = mpsc::Receiver<Result<Vec<KeyEntry>, String>>;
 
 impl Chunker {
     /// Returns a chunker and its receiving end.
-    pub fn channel() -> (Chunker, Chunks) {
+    pub fn channel() -> (Chunker, ChunkReceiver) {
         let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
-        (Chunker { sender, chunk: Vec::new(), bytes: 0 }, receiver)
+        (Chunker { sender, chunk: Vec::new(), chunk_bytes: 0 }, receiver)
     }
 
     pub fn put(&mut self, entry: KeyEntry) -> Result<(), ReceiverDropped> {
-        self.bytes += entry.key.len() + entry.value.len();
+        self.chunk_bytes += entry.key.len() + entry.value.len();
         self.chunk.push(entry);
-        if self.bytes < STAGE_BYTES_MAX { Ok(()) } else { self.send() }
+        if self.chunk_bytes < STAGE_BYTES_MAX { Ok(()) } else { self.send() }
     }
 
     fn send(&mut self) -> Result<(), ReceiverDropped> {
-        self.bytes = 0;
+        self.chunk_bytes = 0;
         self.sender.blocking_send(Ok(std::mem::take(&mut self.chunk))).map_err(|_| ReceiverDropped)
     }
 
     /// Sends the last chunk, or the error that ended the reading.
-    pub fn end(mut self, read: Result<(), String>) {
+    pub fn finish(mut self, read: Result<(), String>) {
         let sent = match read {
             Ok(()) if self.chunk.is_empty() => Ok(()),
             Ok(()) => self.send(),
@@ -163,51 +163,51 @@ impl Chunker {
 /// Sends every entry of a restored state, except [`EphemeralKeys`].
 pub fn send_entries(store: &Store, mut to: Chunker) {
     /// The walk also ends early when the receiver was dropped, which is not an error of the state.
-    enum ScanEnd {
+    enum ScanError {
         State(StateError),
         ReceiverDropped,
     }
-    impl From<StateError> for ScanEnd {
-        fn from(error: StateError) -> ScanEnd {
-            ScanEnd::State(error)
+    impl From<StateError> for ScanError {
+        fn from(error: StateError) -> ScanError {
+            ScanError::State(error)
         }
     }
-    let walked = store.view().map_err(ScanEnd::State).and_then(|view| {
-        let ephemeral = EphemeralKeys::of(&view)?;
+    let walked = store.view().map_err(ScanError::State).and_then(|view| {
+        let ephemeral = EphemeralKeys::find_in(&view)?;
         view.kv_each(b"", |entry| {
             if ephemeral.contains(&entry) {
                 return Ok(());
             }
-            to.put(KeyEntry::of(&entry)).map_err(|ReceiverDropped| ScanEnd::ReceiverDropped)
+            to.put(KeyEntry::of(&entry)).map_err(|ReceiverDropped| ScanError::ReceiverDropped)
         })
     });
     match walked {
-        Ok(()) => to.end(Ok(())),
-        Err(ScanEnd::State(error)) => to.end(Err(chain(&error))),
-        Err(ScanEnd::ReceiverDropped) => {}
+        Ok(()) => to.finish(Ok(())),
+        Err(ScanError::State(error)) => to.finish(Err(chain(&error))),
+        Err(ScanError::ReceiverDropped) => {}
     }
 }
 
 /// Replaces all keys of the cluster with these entries. `entries` is their number. No client meets an index again that it has seen in this
 /// cluster or in the archive's.
-pub async fn replace(
+pub async fn replace_all_keys(
     consensus: &Consensus,
-    origin: Origin,
+    origin: ArchiveOrigin,
     entries: u64,
-    chunks: Chunks,
+    chunks: ChunkReceiver,
 ) -> Result<RestoreOutcome, RestoreError> {
     if origin.index > INDEX_MAX {
         let why = format!("the archive has the index {}, which no log reaches, so it is damaged", origin.index);
         return Err(RestoreError::Refused { why });
     }
-    let least = origin.index_min(consensus.identity().cluster_id);
+    let least = origin.required_log_index(consensus.identity().cluster_id);
     // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-    let leapt = raft::ensure_log_beyond(consensus, least, leap_index(least.get())).await;
-    leapt.map_err(|error| RestoreError::Leap { why: chain(&error) })?;
+    let leapt = raft::ensure_log_beyond(consensus, least, first_unseen_index(least.get())).await;
+    leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })?;
     let id = *uuid::Uuid::new_v4().as_bytes();
-    let (_, reached) = step(consensus, &Restore::Begin { id }).await?;
-    let done = match stage(consensus, (id, reached), chunks).await {
-        Ok(staged) if staged == entries => commit(consensus, id, entries).await,
+    let (_, reached) = propose_step(consensus, &Restore::Begin { id }).await?;
+    let done = match stage_entries(consensus, (id, reached), chunks).await {
+        Ok(staged) if staged == entries => commit_staged(consensus, id, entries).await,
         Ok(staged) => {
             let why = format!("{staged} entries are staged instead of {entries}: nothing was restored; start again");
             Err(RestoreError::Refused { why })
@@ -216,28 +216,28 @@ pub async fn replace(
     };
     if let Err(error) = &done {
         tracing::warn!(%error, "the restore failed; deleting its staged entries");
-        if let Err(error) = step(consensus, &Restore::Abort { id }).await {
+        if let Err(error) = propose_step(consensus, &Restore::Abort { id }).await {
             tracing::warn!(%error, "the staged entries of a failed restore stay until the next restore begins");
         }
     }
     let (entries, index) = done?;
     let message_id = events::RESTORED;
     tracing::info!(message_id, entries, index = index.get(), "the state was replaced by that of an archive");
-    Ok(RestoreOutcome { entries, index })
+    Ok(RestoreOutcome { key_count: entries, index })
 }
 
 /// Stages all entries, and returns their number.
-async fn stage(
+async fn stage_entries(
     consensus: &Consensus,
     (id, reached): ([u8; 16], Index),
-    mut chunks: Chunks,
+    mut chunks: ChunkReceiver,
 ) -> Result<u64, RestoreError> {
     let mut staged = 0;
     while let Some(chunk) = chunks.recv().await {
-        let chunk = chunk.map_err(|why| RestoreError::Source { why })?;
+        let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
         let chunk: Vec<KeyEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
-        let entries = chunk.iter().map(KeyEntry::staged).collect();
-        let (total, _) = step(consensus, &Restore::Stage { id, entries }).await?;
+        let entries = chunk.iter().map(KeyEntry::as_staged).collect();
+        let (total, _) = propose_step(consensus, &Restore::Stage { id, entries }).await?;
         staged += to_u64(chunk.len());
         if total != staged {
             let why =
@@ -251,27 +251,30 @@ async fn stage(
 /// Puts the staged entries in place. No session holds a key afterwards, so those that hold one now end. Their clients notice that, and no
 /// other session gets these keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end
 /// of its session, and the next holder has a higher fencing token.
-async fn commit(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u64, Index), RestoreError> {
-    let mut ending = holders(consensus).await?;
-    if ending.len() > HOLDERS_PER_ENTRY {
+async fn commit_staged(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u64, Index), RestoreError> {
+    let mut ending = read_lock_holders(consensus).await?;
+    if ending.len() > ENDED_SESSIONS_PER_ENTRY {
         let nothing = Restore::Stage { id, entries: Vec::new() };
-        for some in ending.chunks(HOLDERS_PER_ENTRY) {
-            step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
+        for some in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
+            propose_step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
         }
         // Without a lock delay, other sessions may have the keys already.
-        ending = holders(consensus).await?;
+        ending = read_lock_holders(consensus).await?;
     }
     let commit = Restore::Commit { id, entries };
     if ending.is_empty() {
-        return step(consensus, &commit).await;
+        return propose_step(consensus, &commit).await;
     }
-    let done = step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await?;
+    let done = propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await?;
     tracing::info!(sessions = ending.len(), "the sessions that held keys ended, because the keys were replaced");
     Ok(done)
 }
 
 /// Executes one step of the restore. Returns the number of entries after it, and its log index.
-async fn step<P: Proposal<Outcome = u64>>(consensus: &Consensus, step: &P) -> Result<(u64, Index), RestoreError> {
+async fn propose_step<P: Proposal<Outcome = u64>>(
+    consensus: &Consensus,
+    step: &P,
+) -> Result<(u64, Index), RestoreError> {
     match consensus.propose(step).await {
         Ok(committed) => Ok((committed.outcome, committed.index)),
         Err(ProposeError::NotApplied(NotApplied::Refused(why))) => Err(RestoreError::Refused { why }),
@@ -285,9 +288,9 @@ mod tests {
 
     #[test]
     fn the_minimum_log_index_depends_on_the_origin_of_the_archive() {
-        let origin = |cluster_id| Origin { cluster_id, index: 70 };
-        assert_eq!(origin(Some([1; 16])).index_min([1; 16]), Index::new(70));
-        assert_eq!(origin(None).index_min([1; 16]), Index::new(70));
-        assert_eq!(origin(Some([2; 16])).index_min([1; 16]), leap_index(70));
+        let origin = |cluster_id| ArchiveOrigin { cluster_id, index: 70 };
+        assert_eq!(origin(Some([1; 16])).required_log_index([1; 16]), Index::new(70));
+        assert_eq!(origin(None).required_log_index([1; 16]), Index::new(70));
+        assert_eq!(origin(Some([2; 16])).required_log_index([1; 16]), first_unseen_index(70));
     }
 }

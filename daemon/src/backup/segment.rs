@@ -1,7 +1,9 @@
 //! A log segment holds the entries that were committed after a base archive, or after another segment. It has the frame of an archive. It
 //! names the previous segment, so that a missing or exchanged one is detected.
 
-use super::archive::{ArchiveError, FIXED_BYTES, FORMAT, HEADER_BYTES_MAX, ZSTD_LEVEL, damaged, head};
+use super::archive::{
+    ArchiveError, FORMAT_VERSION, HEADER_BYTES_MAX, PREAMBLE_BYTES, ZSTD_LEVEL, damaged, frame_header,
+};
 use super::point_in_time::{AcceptTime, EntryStamp};
 use crate::raft_types::{Entry, EntryPayload};
 use crate::storage::codec;
@@ -16,7 +18,7 @@ use std::io;
 /// The kind of archive, which is stored after the length of the header.
 const KIND_SEGMENT: u8 = 2;
 /// Upper bound of the unpacked content. A segment is closed long before it reaches this.
-const PLAIN_BYTES_MAX: u64 = 1 << 30;
+const UNCOMPRESSED_BYTES_MAX: u64 = 1 << 30;
 
 /// The cluster that a segment belongs to, and the segment before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub struct Lineage {
     /// Identifies the last recovery of the cluster, see [`konsul_api::epoch`].
     pub epoch: u32,
     /// The SHA-256 that identifies the previous segment; zeros for the first segment.
-    pub previous: [u8; 32],
+    pub previous_segment_id: [u8; 32],
 }
 
 /// The identity of a segment and the range of its entries.
@@ -34,8 +36,8 @@ pub(super) struct SegmentHead {
     pub lineage: Lineage,
     /// SHA-256 of the head, which includes the hash of the content.
     pub id: [u8; 32],
-    pub first: u64,
-    pub last: u64,
+    pub first_index: u64,
+    pub last_index: u64,
 }
 
 /// Creates the file of a segment with these entries. There must be at least one.
@@ -48,25 +50,25 @@ pub fn create_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8
     }
     let plain = plain.into_vec();
     let content = zstd::encode_all(plain.as_slice(), ZSTD_LEVEL)?;
-    let (first, last) = index_range(entries);
+    let (first_index, last_index) = index_range(entries);
     let header = Header {
         lineage,
-        first,
-        last,
-        until_ms: latest_time_ms(entries),
-        plain_bytes: to_u64(plain.len()),
+        first_index,
+        last_index,
+        latest_time_ms: latest_time_ms(entries),
+        uncompressed_bytes: to_u64(plain.len()),
         content_bytes: to_u64(content.len()),
         content_sha256: Sha256::digest(&content).into(),
     };
-    let (mut file, id) = head(&encode_versioned(KIND_SEGMENT, &header));
+    let (mut file, id) = frame_header(&encode_versioned(KIND_SEGMENT, &header));
     file.extend_from_slice(&content);
     let facts = SegmentInfo {
         id: Digest(id).to_string(),
         cluster_id: uuid::Uuid::from_bytes(lineage.cluster_id).to_string(),
         epoch: lineage.epoch,
-        first,
-        last,
-        until: rfc3339(header.until_ms),
+        first: first_index,
+        last: last_index,
+        until: rfc3339(header.latest_time_ms),
         bytes: to_u64(file.len()),
     };
     Ok((file, facts))
@@ -74,7 +76,7 @@ pub fn create_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8
 
 /// Returns the entries of a segment, which have no gap. Reads all of it and checks the hashes.
 pub(super) fn read_segment(file: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
-    let (_, header, content) = split(file)?;
+    let (_, header, content) = split_head_and_content(file)?;
     let sum: [u8; 32] = Sha256::digest(content).into();
     if to_u64(content.len()) != header.content_bytes || sum != header.content_sha256 {
         return Err(damaged("the content of a segment does not match its SHA-256".to_owned()));
@@ -84,12 +86,12 @@ pub(super) fn read_segment(file: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
 
 /// Reads only the head, which has a hash of its own.
 pub(super) fn read_segment_head(file: &[u8]) -> Result<SegmentHead, ArchiveError> {
-    split(file).map(|(head, _, _)| head)
+    split_head_and_content(file).map(|(head, _, _)| head)
 }
 
-fn split(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
+fn split_head_and_content(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
     let cut = || damaged("a segment is cut off".to_owned());
-    let fixed = file.get(..FIXED_BYTES).ok_or_else(cut)?;
+    let fixed = file.get(..PREAMBLE_BYTES).ok_or_else(cut)?;
     if fixed[..8] != MAGIC {
         return Err(ArchiveError::NotAnArchive);
     }
@@ -97,57 +99,58 @@ fn split(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
     if len > HEADER_BYTES_MAX {
         return Err(damaged(format!("the header of a segment has {len} bytes")));
     }
-    let head = file.get(..FIXED_BYTES + len).ok_or_else(cut)?;
+    let head = file.get(..PREAMBLE_BYTES + len).ok_or_else(cut)?;
     let (expected, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut)?;
     let id: [u8; 32] = Sha256::digest(head).into();
     if id != *expected {
         return Err(damaged("the head of a segment does not match its SHA-256".to_owned()));
     }
-    if head[8] != FORMAT {
-        return Err(ArchiveError::Format { found: head[8] });
+    if head[8] != FORMAT_VERSION {
+        return Err(ArchiveError::UnsupportedFormat { found: head[8] });
     }
-    let header: Header = decode_versioned(KIND_SEGMENT, "kind of archive", &head[FIXED_BYTES..])
-        .map_err(|source| ArchiveError::Header { source })?;
-    let head = SegmentHead { lineage: header.lineage, id, first: header.first, last: header.last };
+    let header: Header = decode_versioned(KIND_SEGMENT, "kind of archive", &head[PREAMBLE_BYTES..])
+        .map_err(|source| ArchiveError::DecodeHeader { source })?;
+    let head =
+        SegmentHead { lineage: header.lineage, id, first_index: header.first_index, last_index: header.last_index };
     Ok((head, header, content))
 }
 
 struct Header {
     lineage: Lineage,
-    first: u64,
-    last: u64,
+    first_index: u64,
+    last_index: u64,
     /// For users and for the name of the file. Each entry has its own time.
-    until_ms: u64,
-    plain_bytes: u64,
+    latest_time_ms: u64,
+    uncompressed_bytes: u64,
     content_bytes: u64,
     content_sha256: [u8; 32],
 }
 
-fields!(Lineage { cluster_id, epoch, previous });
-fields!(Header { lineage, first, last, until_ms, plain_bytes, content_bytes, content_sha256 });
+fields!(Lineage { cluster_id, epoch, previous_segment_id });
+fields!(Header { lineage, first_index, last_index, latest_time_ms, uncompressed_bytes, content_bytes, content_sha256 });
 
 fn unpack(header: &Header, content: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
     let wrong = |why: &str| damaged(format!("the content of a segment {why}"));
-    if header.plain_bytes > PLAIN_BYTES_MAX {
-        return Err(ArchiveError::TooLarge { bytes: header.plain_bytes, max: PLAIN_BYTES_MAX });
+    if header.uncompressed_bytes > UNCOMPRESSED_BYTES_MAX {
+        return Err(ArchiveError::TooLarge { bytes: header.uncompressed_bytes, max: UNCOMPRESSED_BYTES_MAX });
     }
-    let capacity = usize::try_from(header.plain_bytes).map_err(|_| wrong("is too long"))?;
+    let capacity = usize::try_from(header.uncompressed_bytes).map_err(|_| wrong("is too long"))?;
     let plain =
         zstd::bulk::decompress(content, capacity).map_err(|error| wrong(&format!("cannot be unpacked: {error}")))?;
     let plain = Bytes::from(plain);
     let mut from = Reader::new(&plain);
     let mut entries = Vec::new();
-    for index in header.first..=header.last {
+    for index in header.first_index..=header.last_index {
         let record = from.bytes("entry").map_err(|_| wrong("ends too soon"))?;
         let record = plain.slice_ref(record);
-        entries.push(codec::decode_entry(index, &record).map_err(|source| ArchiveError::Header { source })?);
+        entries.push(codec::decode_entry(index, &record).map_err(|source| ArchiveError::DecodeHeader { source })?);
     }
     from.expect_end("segment").map_err(|_| wrong("is longer than its header says"))?;
     Ok(entries)
 }
 
 /// Returns the command of an entry, or `None` for an internal entry of Raft.
-pub(super) fn command(entry: &Entry) -> Option<&Bytes> {
+pub(super) fn command_of(entry: &Entry) -> Option<&Bytes> {
     match &entry.payload {
         EntryPayload::Normal(proposal) => Some(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
@@ -156,17 +159,17 @@ pub(super) fn command(entry: &Entry) -> Option<&Bytes> {
 
 /// Returns the index and time of an entry, which the search for a point in time needs.
 pub(super) fn stamp_of(entry: &Entry) -> EntryStamp {
-    let accepted = match command(entry).map(|command| times_of_entry(command)) {
+    let accept_time = match command_of(entry).map(|command| times_of_entry(command)) {
         Some(Some(times)) => AcceptTime::At(times),
         Some(None) => AcceptTime::Unknown,
-        None => AcceptTime::Internal,
+        None => AcceptTime::RaftInternalEntry,
     };
-    EntryStamp { index: entry.log_id.index, accepted }
+    EntryStamp { index: entry.log_id.index, accept_time }
 }
 
 /// Returns the latest time of the commands, which is not that of the last one if the next leader's clock is behind.
 fn latest_time_ms(entries: &[Entry]) -> u64 {
-    let times = entries.iter().filter_map(|entry| times_of_entry(command(entry)?));
+    let times = entries.iter().filter_map(|entry| times_of_entry(command_of(entry)?));
     times.map(|times| times.wall_ms).max().unwrap_or(0)
 }
 

@@ -1,13 +1,13 @@
 //! The settings for backups and notifications that the host of each member has reported, and those of the cluster that follow from them.
 //! Earlier versions ignore this record.
 
-use super::report::{ReportError, read, update};
+use super::report::{ReportError, decode_or_default, update_record};
 use crate::raft::Consensus;
 use konsul_api::archive::{BackupDestination, BackupSettings, MemberBackupSettings};
 use konsul_state::{StateError, View, encode_versioned, fields};
 
-const KEY: &[u8] = b"backup-servers";
-const VERSION: u8 = 1;
+const SETTINGS_RECORD_KEY: &[u8] = b"backup-servers";
+const RECORD_VERSION: u8 = 1;
 
 /// A [`BackupDestination`] in a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,27 +29,27 @@ impl StoredDestination {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Server {
+struct ServerSettings {
     node_id: u64,
     destination: Option<StoredDestination>,
     has_own_copy: bool,
-    log: Option<StoredDestination>,
-    receiver: Option<String>,
+    log_destination: Option<StoredDestination>,
+    notification_receiver: Option<String>,
 }
 
-fields!(Server { node_id, destination, has_own_copy, log, receiver });
+fields!(ServerSettings { node_id, destination, has_own_copy, log_destination, notification_receiver });
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Record {
+struct SettingsRecord {
     /// The newest member at the time of the first report. Ids only grow.
-    first_id_max: u64,
+    newest_id_at_first_report: u64,
     /// In the order of the ids.
-    servers: Vec<Server>,
+    servers: Vec<ServerSettings>,
 }
 
-fields!(Record { first_id_max, servers });
+fields!(SettingsRecord { newest_id_at_first_report, servers });
 
-impl Server {
+impl ServerSettings {
     /// Returns the destination that an operator has configured there for the cluster.
     fn configured_destination(&self) -> Option<BackupDestination> {
         self.destination
@@ -64,10 +64,10 @@ impl Server {
             self.has_own_copy = settings.own_copy;
         }
         if let Some(log) = &settings.log {
-            self.log = (!log.location.is_empty()).then(|| StoredDestination::of(log));
+            self.log_destination = (!log.location.is_empty()).then(|| StoredDestination::of(log));
         }
         if settings.receiver.is_some() {
-            self.receiver.clone_from(&settings.receiver);
+            self.notification_receiver.clone_from(&settings.receiver);
         }
     }
 
@@ -75,8 +75,8 @@ impl Server {
         BackupSettings {
             destination: self.destination.as_ref().map(StoredDestination::to_api),
             own_copy: self.has_own_copy,
-            log: self.log.as_ref().map(StoredDestination::to_api),
-            receiver: self.receiver.clone(),
+            log: self.log_destination.as_ref().map(StoredDestination::to_api),
+            receiver: self.notification_receiver.clone(),
         }
     }
 }
@@ -85,41 +85,46 @@ impl Server {
 pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -> Result<(), ReportError> {
     let node_id = consensus.identity().node_id;
     let change = |record: Option<&[u8]>| {
-        let before: Record = read(VERSION, record)?;
+        let before: SettingsRecord = decode_or_default(RECORD_VERSION, record)?;
         let mut after = before.clone();
         if record.is_none() {
-            after.first_id_max =
+            after.newest_id_at_first_report =
                 consensus.status().members.iter().map(|member| member.peer.id).max().unwrap_or(node_id);
         }
         let known = before.servers.iter().find(|server| server.node_id == node_id);
-        let mut own = Server { node_id, ..known.cloned().unwrap_or_default() };
+        let mut own = ServerSettings { node_id, ..known.cloned().unwrap_or_default() };
         own.merge(settings);
-        let is_member = |server: &Server| consensus.member(server.node_id).is_some();
+        let is_member = |server: &ServerSettings| consensus.member(server.node_id).is_some();
         // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
         let is_replaced = before
             .servers
             .iter()
             .chain([&own])
             .any(|server| is_member(server) && server.configured_destination().is_some());
-        let stays = |server: &Server| is_member(server) || (server.configured_destination().is_some() && !is_replaced);
+        let stays =
+            |server: &ServerSettings| is_member(server) || (server.configured_destination().is_some() && !is_replaced);
         after.servers.retain(|server| server.node_id != node_id && stays(server));
         after.servers.push(own);
         after.servers.sort_by_key(|server| server.node_id);
-        Ok((after != before).then(|| encode_versioned(VERSION, &after)))
+        Ok((after != before).then(|| encode_versioned(RECORD_VERSION, &after)))
     };
-    update(consensus, KEY, change).await
+    update_record(consensus, SETTINGS_RECORD_KEY, change).await
 }
 
 /// Adds their settings to the members, and sorts them by id. Returns nothing before the first report.
-pub fn with_settings(
+pub fn members_with_settings(
     view: &View,
     members: impl Iterator<Item = MemberBackupSettings>,
 ) -> Result<Vec<MemberBackupSettings>, StateError> {
-    let Some((record, _)) = view.cluster_record(KEY)? else { return Ok(Vec::new()) };
-    let Record { first_id_max, servers } = read(VERSION, Some(record))?;
+    let Some((record, _)) = view.cluster_record(SETTINGS_RECORD_KEY)? else { return Ok(Vec::new()) };
+    let SettingsRecord { newest_id_at_first_report, servers } = decode_or_default(RECORD_VERSION, Some(record))?;
     let completed = |member: MemberBackupSettings| MemberBackupSettings {
-        must_report: member.id > first_id_max,
-        settings: servers.iter().find(|server| server.node_id == member.id).map(Server::settings).unwrap_or_default(),
+        must_report: member.id > newest_id_at_first_report,
+        settings: servers
+            .iter()
+            .find(|server| server.node_id == member.id)
+            .map(ServerSettings::settings)
+            .unwrap_or_default(),
         ..member
     };
     let mut found: Vec<MemberBackupSettings> = members.map(completed).collect();
@@ -128,13 +133,14 @@ pub fn with_settings(
 }
 
 /// Returns the configured destination of a former member.
-pub fn former_destination(
+pub fn former_member_destination(
     view: &View,
     members: &[MemberBackupSettings],
 ) -> Result<Option<BackupDestination>, StateError> {
-    let Record { servers, .. } = read(VERSION, view.cluster_record(KEY)?.map(|(record, _)| record))?;
+    let SettingsRecord { servers, .. } =
+        decode_or_default(RECORD_VERSION, view.cluster_record(SETTINGS_RECORD_KEY)?.map(|(record, _)| record))?;
     let former = servers.iter().filter(|server| members.iter().all(|member| member.id != server.node_id));
-    Ok(former.rev().find_map(Server::configured_destination))
+    Ok(former.rev().find_map(ServerSettings::configured_destination))
 }
 
 /// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters
@@ -156,11 +162,11 @@ mod tests {
     #[test]
     fn a_report_changes_only_what_it_names_and_the_record_keeps_the_bytes_of_its_first_version() {
         let destination = Some(BackupDestination { location: "/b".to_owned(), encryption: "k".to_owned() });
-        let mut server = Server { node_id: 2, ..Server::default() };
+        let mut server = ServerSettings { node_id: 2, ..ServerSettings::default() };
         server.merge(&BackupSettings { log: destination.clone(), destination, own_copy: true, receiver: None });
         server.merge(&BackupSettings { receiver: Some("r".to_owned()), ..BackupSettings::default() });
         server.merge(&BackupSettings { log: Some(BackupDestination::default()), ..BackupSettings::default() });
-        let record = Record { first_id_max: 3, servers: vec![server] };
-        assert_eq!(encode_versioned(VERSION, &record), b"\x01\x03\x01\x02\x01\x02/b\x01k\x01\x00\x01\x01r");
+        let record = SettingsRecord { newest_id_at_first_report: 3, servers: vec![server] };
+        assert_eq!(encode_versioned(RECORD_VERSION, &record), b"\x01\x03\x01\x02\x01\x02/b\x01k\x01\x00\x01\x01r");
     }
 }

@@ -1,8 +1,8 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
-use super::failures::{FORMER_SERVER, Failure, JobResult, failures};
-use super::report::{BackupRun, LastReports, ReportError, read, report, update};
-use super::servers::{StoredDestination, cluster_destination, with_settings};
+use super::failures::{FORMER_SERVER_LABEL, Failure, JobResult, read_failures};
+use super::report::{BackupRun, LastReports, ReportError, decode_or_default, record_backup_run, update_record};
+use super::servers::{StoredDestination, cluster_destination, members_with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
@@ -14,86 +14,86 @@ use konsul_state::{StateError, View, encode_versioned, fields};
 use std::path::Path;
 
 /// A record beside those of `report`, in which earlier versions accept no further field.
-const KEY: &[u8] = b"backup-details";
-const VERSION: u8 = 1;
+const DETAILS_RECORD_KEY: &[u8] = b"backup-details";
+const RECORD_VERSION: u8 = 1;
 
 /// The source of a report. It repeats the report, because an earlier version may have replaced that one since.
 #[derive(Debug, Clone)]
 struct ReportSource {
-    done: BackupRun,
+    run: BackupRun,
     node: String,
     destination: StoredDestination,
 }
 
-fields!(ReportSource { done, node, destination });
+fields!(ReportSource { run, node, destination });
 
 #[derive(Debug, Clone)]
-struct StoredPeriod {
+struct RestorablePeriodRecord {
     location: String,
     from: String,
     from_index: u64,
     until: String,
 }
 
-fields!(StoredPeriod { location, from, from_index, until });
+fields!(RestorablePeriodRecord { location, from, from_index, until });
 
 #[derive(Debug, Default)]
-struct Details {
+struct DetailsRecord {
     saved: Option<ReportSource>,
     verified: Option<ReportSource>,
-    in_destination: Option<ReportSource>,
+    saved_in_destination: Option<ReportSource>,
     verified_copy: Option<ReportSource>,
-    restorable: Option<StoredPeriod>,
+    restorable_period: Option<RestorablePeriodRecord>,
 }
 
-fields!(Details { saved, verified, in_destination, verified_copy, restorable });
+fields!(DetailsRecord { saved, verified, saved_in_destination, verified_copy, restorable_period });
 
 /// What a successful operation means for the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
+enum ReportScope {
     /// It was done in the cluster's backup destination, and ends the failures there.
-    Destination,
+    ClusterDestination,
     /// It counts for the age of backups or tests: the archive is from that destination, or no operator has chosen one.
-    AgeOnly,
+    CountsForAgeOnly,
     ExtraCopy,
 }
 
-impl Scope {
-    fn of(reported: &BackupReport, status: &BackupStatus) -> Self {
+impl ReportScope {
+    fn classify(reported: &BackupReport, status: &BackupStatus) -> Self {
         let Some((at, cluster)) = reported.destination.as_ref().zip(status.destination.as_ref()) else {
-            return if reported.on_shelf { Self::Destination } else { Self::AgeOnly };
+            return if reported.on_shelf { Self::ClusterDestination } else { Self::CountsForAgeOnly };
         };
         if reported.on_shelf && at.location == cluster.location {
-            return Self::Destination;
+            return Self::ClusterDestination;
         }
         // The machine with the private key may test a copy of the newest archive.
         let is_from_there = Path::new(&at.location).starts_with(&cluster.location)
             || status.on_shelf.as_ref().is_some_and(|newest| newest.index == reported.index);
         if !cluster.is_configured() || (reported.kind == BackupOperation::Verified && is_from_there) {
-            Self::AgeOnly
+            Self::CountsForAgeOnly
         } else {
             Self::ExtraCopy
         }
     }
 }
 
-impl Details {
-    fn add(&mut self, source: ReportSource, scope: Scope, reported: &BackupReport) {
+impl DetailsRecord {
+    fn add(&mut self, source: ReportSource, scope: ReportScope, reported: &BackupReport) {
         let location = source.destination.to_api().location;
         if let Some(RestorablePeriod { from, from_index, until }) =
-            reported.restorable.clone().filter(|_| scope == Scope::Destination)
+            reported.restorable.clone().filter(|_| scope == ReportScope::ClusterDestination)
         {
-            self.restorable = Some(StoredPeriod { location, from, from_index, until });
+            self.restorable_period = Some(RestorablePeriodRecord { location, from, from_index, until });
         }
         match (reported.kind == BackupOperation::Saved, scope) {
-            (true, Scope::Destination) => {
-                self.in_destination = Some(source.clone());
+            (true, ReportScope::ClusterDestination) => {
+                self.saved_in_destination = Some(source.clone());
                 self.saved = Some(source);
             }
-            (true, Scope::AgeOnly) => self.saved = Some(source),
-            (true, Scope::ExtraCopy) => {}
-            (false, Scope::Destination | Scope::AgeOnly) => self.verified = Some(source),
-            (false, Scope::ExtraCopy) => self.verified_copy = Some(source),
+            (true, ReportScope::CountsForAgeOnly) => self.saved = Some(source),
+            (true, ReportScope::ExtraCopy) => {}
+            (false, ReportScope::ClusterDestination | ReportScope::CountsForAgeOnly) => self.verified = Some(source),
+            (false, ReportScope::ExtraCopy) => self.verified_copy = Some(source),
         }
     }
 }
@@ -101,39 +101,39 @@ impl Details {
 /// Records a saved or verified archive. Returns the effect on the failures of its job.
 pub async fn record_success(
     consensus: &Consensus,
-    kind: metrics::BackupKind,
+    kind: metrics::BackupEvent,
     reported: &BackupReport,
-    time_ms: u64,
+    reported_at_ms: u64,
 ) -> Result<Option<JobResult>, ReportError> {
-    let before = status(&consensus.state().view()?, consensus)?;
-    let scope = Scope::of(reported, &before);
-    let done = BackupRun { time_ms, index: reported.index, bytes: reported.bytes, took_ms: reported.took_ms };
+    let before = read_backup_status(&consensus.state().view()?, consensus)?;
+    let scope = ReportScope::classify(reported, &before);
+    let run = BackupRun { reported_at_ms, index: reported.index, bytes: reported.bytes, took_ms: reported.took_ms };
     let node = consensus.status().node;
-    if scope != Scope::ExtraCopy {
-        report(consensus, kind, done, scope == Scope::Destination).await?;
+    if scope != ReportScope::ExtraCopy {
+        record_backup_run(consensus, kind, run, scope == ReportScope::ClusterDestination).await?;
     }
     if let Some(destination) = &reported.destination {
         let source =
-            ReportSource { done, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
+            ReportSource { run, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
         let change = |record: Option<&[u8]>| {
-            let mut details: Details = read(VERSION, record)?;
+            let mut details: DetailsRecord = decode_or_default(RECORD_VERSION, record)?;
             details.add(source.clone(), scope, reported);
-            Ok(Some(encode_versioned(VERSION, &details)).filter(|after| Some(after.as_slice()) != record))
+            Ok(Some(encode_versioned(RECORD_VERSION, &details)).filter(|after| Some(after.as_slice()) != record))
         };
-        update(consensus, KEY, change).await?;
+        update_record(consensus, DETAILS_RECORD_KEY, change).await?;
     }
-    if scope == Scope::Destination {
-        return Ok(Some(JobResult::Succeeded { node_id: node.id }));
+    if scope == ReportScope::ClusterDestination {
+        return Ok(Some(JobResult::SucceededForCluster { node_id: node.id }));
     }
     let own = before.settings_of(&node.info.name).and_then(|own| own.destination.as_ref());
     let is_own = own.zip(reported.destination.as_ref()).is_some_and(|(own, at)| own.location == at.location);
-    Ok((reported.on_shelf && is_own).then_some(JobResult::Resolved { node_id: node.id }))
+    Ok((reported.on_shelf && is_own).then_some(JobResult::ResolvedOnNode { node_id: node.id }))
 }
 
 fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
-    let source = source.filter(|source| source.done == done);
+    let source = source.filter(|source| source.run == done);
     CompletedBackup {
-        time: rfc3339(done.time_ms),
+        time: rfc3339(done.reported_at_ms),
         index: done.index,
         bytes: done.bytes,
         took_ms: done.took_ms,
@@ -143,11 +143,11 @@ fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
 }
 
 /// Returns everything that the replicated state has about backups.
-pub fn status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
+pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
     let of_member = |(kind, failure): (BackupOperation, Failure)| {
-        let former = || failure.outlasts_its_server(kind).then(|| FORMER_SERVER.to_owned());
+        let former = || failure.outlasts_its_server(kind).then(|| FORMER_SERVER_LABEL.to_owned());
         let node = consensus.member(failure.node_id).map(|peer| peer.info.name).or_else(former)?;
-        Some(BackupFailure { kind, node, since: rfc3339(failure.since_ms), cause: failure.cause })
+        Some(BackupFailure { kind, node, since: rfc3339(failure.first_reported_ms), cause: failure.cause })
     };
     let server = |MemberStatus { peer, is_voter, .. }| MemberBackupSettings {
         id: peer.id,
@@ -155,23 +155,25 @@ pub fn status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateE
         voter: is_voter,
         ..MemberBackupSettings::default()
     };
-    let servers = with_settings(view, consensus.status().members.into_iter().map(server))?;
+    let servers = members_with_settings(view, consensus.status().members.into_iter().map(server))?;
     let destination: Option<BackupDestination> = cluster_destination(&servers).map(|(found, _)| found.clone());
-    let LastReports { saved, verified, in_destination } = LastReports::of(view)?;
-    let details: Details = read(VERSION, view.cluster_record(KEY)?.map(|(record, _)| record))?;
-    let period =
-        details.restorable.filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
+    let LastReports { saved, verified, saved_in_destination } = LastReports::read(view)?;
+    let details: DetailsRecord =
+        decode_or_default(RECORD_VERSION, view.cluster_record(DETAILS_RECORD_KEY)?.map(|(record, _)| record))?;
+    let period = details
+        .restorable_period
+        .filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
     Ok(BackupStatus {
         saved: saved.map(|done| to_api(done, details.saved)),
         verified: verified.map(|done| to_api(done, details.verified)),
-        on_shelf: in_destination.map(|done| to_api(done, details.in_destination)),
-        verified_copy: details.verified_copy.map(|source| to_api(source.done, Some(source))),
-        restorable: period.map(|StoredPeriod { from, from_index, until, .. }| RestorablePeriod {
+        on_shelf: saved_in_destination.map(|done| to_api(done, details.saved_in_destination)),
+        verified_copy: details.verified_copy.map(|source| to_api(source.run, Some(source))),
+        restorable: period.map(|RestorablePeriodRecord { from, from_index, until, .. }| RestorablePeriod {
             from,
             from_index,
             until,
         }),
-        failures: failures(view)?.into_iter().filter_map(of_member).collect(),
+        failures: read_failures(view)?.into_iter().filter_map(of_member).collect(),
         destination,
         servers,
         log_index: None,
@@ -191,19 +193,19 @@ mod tests {
                 .then(|| BackupDestination { location: location.to_owned(), encryption: String::new() })
         };
         for (cluster, kind, location, on_destination, expected) in [
-            ("s3://b", Saved, "s3://b", true, Scope::Destination),
-            ("s3://b", Saved, DEFAULT_DESTINATION, true, Scope::ExtraCopy),
-            ("s3://b", Saved, "/one.kbs", false, Scope::ExtraCopy),
-            ("s3://b", Verified, "s3://b/c/one.kbs", false, Scope::AgeOnly),
-            ("s3://b", Verified, "s3://b2/one.kbs", false, Scope::ExtraCopy),
-            ("s3://b", Saved, "", true, Scope::Destination),
-            (DEFAULT_DESTINATION, Saved, "/copy", true, Scope::AgeOnly),
-            ("", Saved, "/copy", true, Scope::Destination),
+            ("s3://b", Saved, "s3://b", true, ReportScope::ClusterDestination),
+            ("s3://b", Saved, DEFAULT_DESTINATION, true, ReportScope::ExtraCopy),
+            ("s3://b", Saved, "/one.kbs", false, ReportScope::ExtraCopy),
+            ("s3://b", Verified, "s3://b/c/one.kbs", false, ReportScope::CountsForAgeOnly),
+            ("s3://b", Verified, "s3://b2/one.kbs", false, ReportScope::ExtraCopy),
+            ("s3://b", Saved, "", true, ReportScope::ClusterDestination),
+            (DEFAULT_DESTINATION, Saved, "/copy", true, ReportScope::CountsForAgeOnly),
+            ("", Saved, "/copy", true, ReportScope::ClusterDestination),
         ] {
             let reported =
                 BackupReport { kind, on_shelf: on_destination, destination: at(location), ..BackupReport::default() };
             let status = BackupStatus { destination: at(cluster), ..BackupStatus::default() };
-            assert_eq!(Scope::of(&reported, &status), expected, "{cluster} {location}");
+            assert_eq!(ReportScope::classify(&reported, &status), expected, "{cluster} {location}");
         }
     }
 }

@@ -9,22 +9,22 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 
 /// The magic number of a skippable frame (RFC 8878, section 3.1.2).
-const SKIPPABLE: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
+const ZSTD_SKIPPABLE_MAGIC: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 /// The last bytes of the frame. The length of the name precedes them, so that the frame is found without unpacking the records.
-const MARK: &[u8] = b"KNSLDC";
+const FRAME_END_MARKER: &[u8] = b"KNSLDC";
 /// More than the frame with the longest name.
 const FRAME_BYTES_MAX: usize = 512;
 
 /// Returns the frame with this name.
 pub(super) fn encode(datacenter: &str) -> io::Result<Vec<u8>> {
     let name_bytes = u8::try_from(datacenter.len()).map_err(io::Error::other)?;
-    let payload = [datacenter.as_bytes(), &[name_bytes], MARK].concat();
+    let payload = [datacenter.as_bytes(), &[name_bytes], FRAME_END_MARKER].concat();
     let payload_bytes = u32::try_from(payload.len()).map_err(io::Error::other)?;
-    Ok([&SKIPPABLE[..], &payload_bytes.to_le_bytes(), &payload].concat())
+    Ok([&ZSTD_SKIPPABLE_MAGIC[..], &payload_bytes.to_le_bytes(), &payload].concat())
 }
 
 /// Returns the name at the end of an archive of this length; `None`: it has none.
-pub(super) fn read(archive: &File, bytes: u64) -> io::Result<Option<String>> {
+pub(super) fn read_datacenter(archive: &File, bytes: u64) -> io::Result<Option<String>> {
     let mut end = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX).min(FRAME_BYTES_MAX)];
     let from = bytes - to_u64(end.len());
     archive.read_exact_at(&mut end, from)?;
@@ -32,7 +32,7 @@ pub(super) fn read(archive: &File, bytes: u64) -> io::Result<Option<String>> {
 }
 
 fn decode(end: &[u8]) -> Option<&str> {
-    let (name_bytes, before) = end.strip_suffix(MARK)?.split_last()?;
+    let (name_bytes, before) = end.strip_suffix(FRAME_END_MARKER)?.split_last()?;
     let name = str::from_utf8(&before[before.len().checked_sub(usize::from(*name_bytes))?..]).ok()?;
     end.ends_with(&encode(name).ok()?).then_some(name)
 }

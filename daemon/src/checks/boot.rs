@@ -6,7 +6,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// A boot of this host whose id is not stored yet.
 pub(super) struct NewBoot {
@@ -22,7 +22,7 @@ impl NewBoot {
         let warn = |path: &Path, error: &std::io::Error| {
             tracing::warn!(path = %path.display(), %error, "cannot detect a reboot; checks keep their status until they run");
         };
-        let id = fs::read(BOOT_ID).inspect_err(|error| warn(Path::new(BOOT_ID), error)).ok()?;
+        let id = fs::read(BOOT_ID_PATH).inspect_err(|error| warn(Path::new(BOOT_ID_PATH), error)).ok()?;
         match fs::read(&path) {
             Ok(stored) => (stored != id).then_some(NewBoot { path, id, is_reboot: true }),
             Err(error) => {
@@ -35,7 +35,7 @@ impl NewBoot {
     }
 
     /// Records that the catalog has no status from an earlier boot any more.
-    pub(super) async fn store(self) {
+    pub(super) async fn store_boot_id(self) {
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::write(&self.path, &self.id)).await {
             tracing::warn!(
                 error = chain(&error),

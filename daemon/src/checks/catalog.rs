@@ -19,7 +19,7 @@ pub trait Catalog: Send + Sync {
     ) -> BoxFuture<'c, Result<HostRows, CatalogError>>;
 
     /// Returns whether the rows of other hosts can be read.
-    fn has_all_hosts(&self) -> bool {
+    fn can_read_other_hosts(&self) -> bool {
         true
     }
 
@@ -27,10 +27,10 @@ pub trait Catalog: Send + Sync {
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>>;
 
     /// Subscribes to changes of a host with its services and checks. The caller reads the catalog after this call, so that it misses none.
-    fn changes(&self, host: &str) -> Box<dyn Changes>;
+    fn watch_host(&self, host: &str) -> Box<dyn CatalogSubscription>;
 
     /// Subscribes to changes of the checks of a service and of its host, or of the host alone if `service` is `None`.
-    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes>;
+    fn watch_health(&self, host: &str, service: Option<&str>) -> Box<dyn CatalogSubscription>;
 }
 
 /// Returns the hash by which nodes recognize the encoded rows of a host.
@@ -43,47 +43,47 @@ pub fn rows_hash(encoded: &[u8]) -> [u8; 16] {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowSelection {
     /// Ids of services. An empty id stands for the checks of the host itself.
-    pub services: Vec<String>,
+    pub service_ids: Vec<String>,
     /// Ids of single checks.
-    pub checks: Vec<String>,
+    pub check_ids: Vec<String>,
 }
 
 impl RowSelection {
     /// Selects one service with its checks.
     pub fn service(id: &str) -> RowSelection {
-        RowSelection { services: vec![id.to_owned()], checks: Vec::new() }
+        RowSelection { service_ids: vec![id.to_owned()], check_ids: Vec::new() }
     }
 
     /// Selects one service with its checks, and the checks of its host.
-    pub fn health(service_id: &str) -> RowSelection {
-        RowSelection { services: vec![String::new(), service_id.to_owned()], checks: Vec::new() }
+    pub fn service_and_host_checks(service_id: &str) -> RowSelection {
+        RowSelection { service_ids: vec![String::new(), service_id.to_owned()], check_ids: Vec::new() }
     }
 
     /// Selects one check.
     pub fn check(id: &str) -> RowSelection {
-        RowSelection { services: Vec::new(), checks: vec![id.to_owned()] }
+        RowSelection { service_ids: Vec::new(), check_ids: vec![id.to_owned()] }
     }
 
     /// Reads this part of a host.
     pub fn read(&self, view: &View, host: &str) -> Result<HostRows, StateError> {
-        let [services, checks] = self.ids();
+        let [services, checks] = self.service_and_check_ids();
         view.host_rows_subset(host, &services, &checks)
     }
 
     /// Reads this part from the complete rows of a host.
     pub fn read_from(&self, host: &HostRows) -> Result<HostRows, DecodeError> {
-        let [services, checks] = self.ids();
+        let [services, checks] = self.service_and_check_ids();
         host.subset(&services, &checks)
     }
 
     /// Returns the ids of the services, and those of the single checks.
-    fn ids(&self) -> [Vec<&str>; 2] {
-        [&self.services, &self.checks].map(|ids| ids.iter().map(String::as_str).collect())
+    fn service_and_check_ids(&self) -> [Vec<&str>; 2] {
+        [&self.service_ids, &self.check_ids].map(|ids| ids.iter().map(String::as_str).collect())
     }
 }
 
 /// A subscription to changes of the catalog.
-pub trait Changes: Send {
+pub trait CatalogSubscription: Send {
     /// Returns when something may have changed since the subscription or since the previous call returned.
     fn next(&mut self) -> BoxFuture<'_, ()>;
 }
@@ -92,7 +92,7 @@ pub trait Changes: Send {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOutcome {
     /// Whether the changed or removed row existed.
-    pub existed: bool,
+    pub row_existed: bool,
     /// Rows that a later write changes have a greater index.
     pub index: Index,
 }
@@ -105,28 +105,28 @@ pub enum CatalogError {
     Refused(#[from] NotApplied),
     /// This host may not make the change. The same change will be refused again until the permissions of the host change.
     #[error("{text}")]
-    Denied {
+    PermissionDenied {
         text: String,
         /// The permission that is missing, for example `service:write web`; `None`: no permission would allow the change.
-        missing: Option<String>,
+        missing_permission: Option<String>,
     },
     /// The catalog cannot be reached at present, or the outcome of a write is unknown. The cause depends on where the catalog is.
     #[error(transparent)]
-    Failed(Box<dyn Error + Send + Sync>),
+    Unavailable(Box<dyn Error + Send + Sync>),
 }
 
-/// Subscribes as [`Catalog::changes`] describes, for a catalog with a state on this host.
-pub fn subscribe(watches: &Watches, host: &str) -> Box<dyn Changes> {
+/// Subscribes as [`Catalog::watch_host`] describes, for a catalog with a state on this host.
+pub fn subscribe(watches: &Watches, host: &str) -> Box<dyn CatalogSubscription> {
     Box::new(watches.subscribe(vec![Topic::key(WatchKind::HostRows, host.to_ascii_lowercase().as_bytes())]))
 }
 
 /// Subscribes to changes of the rows of all hosts.
-pub fn subscribe_to_hosts(watches: &Watches) -> Box<dyn Changes> {
+pub fn subscribe_to_hosts(watches: &Watches) -> Box<dyn CatalogSubscription> {
     Box::new(watches.subscribe(vec![Topic::prefix(WatchKind::HostRows, b"")]))
 }
 
-/// Subscribes as [`Catalog::health_changes`] describes. A change of a check of the host is reported for each service on it.
-pub fn subscribe_to_health(watches: &Watches, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+/// Subscribes as [`Catalog::watch_health`] describes. A change of a check of the host is reported for each service on it.
+pub fn subscribe_to_health(watches: &Watches, host: &str, service: Option<&str>) -> Box<dyn CatalogSubscription> {
     let key = |table, name: &str| Topic::key(table, name.to_ascii_lowercase().as_bytes());
     Box::new(watches.subscribe(match service {
         Some(name) => vec![key(WatchKind::Services, name), key(WatchKind::Checks, name)],
@@ -134,7 +134,7 @@ pub fn subscribe_to_health(watches: &Watches, host: &str, service: Option<&str>)
     }))
 }
 
-impl Changes for Watch {
+impl CatalogSubscription for Watch {
     fn next(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(self.changed())
     }

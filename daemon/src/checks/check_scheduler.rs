@@ -4,14 +4,14 @@ use super::boot::NewBoot;
 use super::catalog::RowSelection;
 use super::check_state::CheckState;
 use super::definition::{Job, Probe};
-use super::files::{Definitions, lower};
+use super::files::{Definitions, lowercase_id};
 use super::host_meta;
 use super::probe::CheckResult;
 use super::registrar::Registrar;
-use super::rows::is_own;
+use super::rows::is_agent_managed;
 use super::runner::{self, ProbeResources, Task};
 use super::running_checks::{RunningCheck, RunningChecks};
-use super::{ChecksError, HostChecks, POLL_INTERVAL, REQUESTS_MAX, ScriptChecks};
+use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks};
 use konsul_api::number::to_u64;
 use konsul_state::{Check, HostRows, Row};
 use std::collections::{HashMap, HashSet};
@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Reads that changes cause take at most 1/20 of the time, because each reads everything on this host.
-const PAUSE_FACTOR: u32 = 20;
+const PAUSE_TO_READ_RATIO: u32 = 20;
 /// Pause before definitions that could not be written are tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -39,19 +39,19 @@ pub(super) struct CheckScheduler {
     definitions: watch::Receiver<Option<Arc<Definitions>>>,
     registrar: Registrar,
     /// Whether the initial checks were started. Later ones are new; the initial ones existed when the agent started.
-    has_started: bool,
+    has_started_checks: bool,
     /// `None`: the id of this boot is stored.
-    boot: Option<NewBoot>,
+    unrecorded_boot: Option<NewBoot>,
     /// The checks with a status from an earlier boot that have not started yet; `None`: the catalog has not been read yet.
-    outdated: Option<HashSet<String>>,
+    pre_reboot_check_ids: Option<HashSet<String>>,
     /// The error of the last attempt. A repeated error is not logged again.
     last_error: Option<String>,
 }
 
 /// A request to read the catalog now. It is answered when the checks run accordingly.
-pub(super) struct Refresh {
+pub(super) struct RefreshRequest {
     /// The services and checks that changed; `None`: any.
-    pub(super) part: Option<RowSelection>,
+    pub(super) changed_rows: Option<RowSelection>,
     pub(super) done: oneshot::Sender<()>,
 }
 
@@ -60,9 +60,9 @@ impl CheckScheduler {
         agent: HostChecks,
         resources: ProbeResources,
         definitions: watch::Receiver<Option<Arc<Definitions>>>,
-        boot: Option<NewBoot>,
+        unrecorded_boot: Option<NewBoot>,
     ) -> CheckScheduler {
-        let registrar = Registrar::new(resources.home.clone());
+        let registrar = Registrar::new(resources.host_catalog.clone());
         let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
         CheckScheduler {
             agent,
@@ -71,27 +71,30 @@ impl CheckScheduler {
             tasks,
             definitions,
             registrar,
-            has_started: false,
-            outdated: boot.as_ref().is_none_or(|boot| !boot.is_reboot).then(HashSet::new),
-            boot,
+            has_started_checks: false,
+            pre_reboot_check_ids: unrecorded_boot
+                .as_ref()
+                .is_none_or(|unrecorded_boot| !unrecorded_boot.is_reboot)
+                .then(HashSet::new),
+            unrecorded_boot,
             last_error: None,
         }
     }
 
     /// Runs until `stop`, and then stops every check and waits for its task.
-    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Refresh>, stop: CancellationToken) {
-        let mut changes = self.resources.home.catalog.changes(&self.resources.home.node);
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<RefreshRequest>, stop: CancellationToken) {
+        let mut changes = self.resources.host_catalog.catalog.watch_host(&self.resources.host_catalog.node);
         // The time of the next read, and the earliest time of a read that a change causes.
         let (mut next, mut earliest) = (Instant::now(), Instant::now());
         while !stop.is_cancelled() {
             if next <= Instant::now() {
                 let begun = Instant::now();
                 next = begun + self.poll().await;
-                earliest =
-                    Instant::now() + (begun.elapsed() * PAUSE_FACTOR).clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
+                earliest = Instant::now()
+                    + (begun.elapsed() * PAUSE_TO_READ_RATIO).clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
             }
             // Requests of clients are served first, even if the next read is already due.
-            for _ in 0..REQUESTS_MAX {
+            for _ in 0..REFRESH_QUEUE_CAPACITY {
                 let Ok(request) = requests.try_recv() else { break };
                 self.handle_refresh(request).await;
             }
@@ -103,25 +106,31 @@ impl CheckScheduler {
                         break;
                     }
                     self.registrar.reset();
-                    self.stop_checks(None, |_, running| running.is_refused);
+                    self.stop_checks(None, |_, running| running.is_script_refused);
                     next = Instant::now();
                 }
                 () = changes.next(), if next > earliest => next = earliest,
                 () = sleep_until(next) => {}
             }
         }
-        self.store_boot().await;
+        self.store_boot_id_if_ready().await;
         self.stop_checks(None, |_, _| true);
         self.tasks.close();
         self.tasks.wait().await;
     }
 
-    async fn handle_refresh(&mut self, Refresh { part, done }: Refresh) {
+    async fn handle_refresh(&mut self, RefreshRequest { changed_rows, done }: RefreshRequest) {
         // After a reboot, the first read has to find all checks.
-        match part.as_ref().filter(|_| self.outdated.is_some()) {
-            Some(part) => {
-                let looked = match self.resources.home.catalog.selected_rows(&self.resources.home.node, part).await {
-                    Ok(host) => self.run_checks(&host, Some(part)),
+        match changed_rows.as_ref().filter(|_| self.pre_reboot_check_ids.is_some()) {
+            Some(changed_rows) => {
+                let looked = match self
+                    .resources
+                    .host_catalog
+                    .catalog
+                    .selected_rows(&self.resources.host_catalog.node, changed_rows)
+                    .await
+                {
+                    Ok(host) => self.sync_running_checks(&host, Some(changed_rows)),
                     Err(error) => Err(error.into()),
                 };
                 if let Err(error) = looked {
@@ -142,29 +151,29 @@ impl CheckScheduler {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
         self.last_error = failed;
-        self.store_boot().await;
-        settled.unwrap_or(RETRY_DELAY).min(if self.boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL })
+        self.store_boot_id_if_ready().await;
+        settled.unwrap_or(RETRY_DELAY).min(if self.unrecorded_boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL })
     }
 
     /// Stores the id of this boot when all outdated statuses are replaced. Until then, a restart has to replace them again.
-    async fn store_boot(&mut self) {
+    async fn store_boot_id_if_ready(&mut self) {
         let is_complete = |_: &mut NewBoot| {
-            self.outdated.as_ref().is_some_and(HashSet::is_empty)
-                && !self.agent.check_states().values().any(|live| live.is_outdated())
+            self.pre_reboot_check_ids.as_ref().is_some_and(HashSet::is_empty)
+                && !self.agent.check_states().values().any(|live| live.has_pre_reboot_status())
         };
-        if let Some(boot) = self.boot.take_if(is_complete) {
-            boot.store().await;
+        if let Some(boot) = self.unrecorded_boot.take_if(is_complete) {
+            boot.store_boot_id().await;
         }
     }
 
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
-        let host = self.agent.host().await?;
-        self.run_checks(&host, None)?;
-        host_meta::write(&self.resources.home, &self.agent.shared.config.host_meta, &host).await?;
+        let host = self.agent.host_rows().await?;
+        self.sync_running_checks(&host, None)?;
+        host_meta::write_missing_meta(&self.resources.host_catalog, &self.agent.shared.config.host_meta, &host).await?;
         // `borrow` does not mark the value as seen, so that `run` still notices that the files were read again.
         let Some(definitions) = self.definitions.borrow().clone() else { return Ok(POLL_INTERVAL) };
-        self.has_started = true;
-        let writes = self.registrar.write(&host, &definitions).await?;
+        self.has_started_checks = true;
+        let writes = self.registrar.sync_definitions(&host, &definitions).await?;
         // The written definitions have checks to start, and there may be more definitions to write.
         Ok(if writes > 0 { Duration::ZERO } else { POLL_INTERVAL })
     }
@@ -178,15 +187,17 @@ impl CheckScheduler {
     }
 
     /// Starts and stops checks until exactly those of the catalog run. With `part`, `host` contains only that part.
-    fn run_checks(&mut self, host: &HostRows, part: Option<&RowSelection>) -> Result<(), ChecksError> {
+    fn sync_running_checks(&mut self, host: &HostRows, part: Option<&RowSelection>) -> Result<(), ChecksError> {
         let rows = host.checks()?;
         let own: HashMap<String, &Row<Check<'_>>> = rows
             .iter()
-            .filter(|row| is_own(row.value.origin) && !row.value.agent_run_spec.is_empty())
-            .map(|row| (lower(row.value.id), row))
+            .filter(|row| is_agent_managed(row.value.origin) && !row.value.agent_run_spec.is_empty())
+            .map(|row| (lowercase_id(row.value.id), row))
             .collect();
         if part.is_none() {
-            self.outdated.get_or_insert_with(|| own.keys().cloned().collect()).retain(|id| own.contains_key(id));
+            self.pre_reboot_check_ids
+                .get_or_insert_with(|| own.keys().cloned().collect())
+                .retain(|id| own.contains_key(id));
         }
         let agent = self.agent.clone();
         self.stop_checks(part, |id, running| {
@@ -198,15 +209,15 @@ impl CheckScheduler {
         });
         for (id, row) in own {
             match self.agent.check_state(&id) {
-                Some(live) => live.adopt(row),
-                None => self.start(id, row),
+                Some(live) => live.adopt_catalog_result(row),
+                None => self.start_check(id, row),
             }
         }
         self.resources.metrics.checks.set(to_u64(self.running.count()));
         Ok(())
     }
 
-    fn start(&mut self, id: String, row: &Row<Check<'_>>) {
+    fn start_check(&mut self, id: String, row: &Row<Check<'_>>) {
         let Check { agent_run_spec, service_id, .. } = row.value;
         let allowed = match Job::decode(agent_run_spec) {
             // Whether a file allows this program is unknown until the files have been read.
@@ -214,15 +225,15 @@ impl CheckScheduler {
             Some(agent_run_spec) => self.script_refusal(&agent_run_spec).map_or(Ok(agent_run_spec), Err),
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
-        let (is_new, is_refused) = (self.has_started, allowed.is_err());
+        let (is_new, is_script_refused) = (self.has_started_checks, allowed.is_err());
         let ends = match &allowed {
             Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.agent.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         let (live, stop) = (Arc::new(CheckState::new(row, ends)), CancellationToken::new());
         let (resources, to) = (self.resources.clone(), Arc::clone(&live));
-        if self.outdated.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
-            let reset = Arc::clone(&live).reset(resources.home.clone());
+        if self.pre_reboot_check_ids.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
+            let reset = Arc::clone(&live).reset_to_critical(resources.host_catalog.clone());
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }
         let carried_out = match allowed {
@@ -230,12 +241,16 @@ impl CheckScheduler {
             // A check that cannot be run must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");
-                runner::report_fixed(resources.home, to, CheckResult::critical(why))
+                runner::report_constant_result(resources.host_catalog, to, CheckResult::critical(why))
             }
         };
         drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(carried_out)));
-        let running =
-            RunningCheck { job: agent_run_spec.to_owned(), service_id: service_id.to_owned(), stop, is_refused };
+        let running = RunningCheck {
+            encoded_job: agent_run_spec.to_owned(),
+            service_id: service_id.to_owned(),
+            stop,
+            is_script_refused,
+        };
         self.running.insert(id.clone(), running);
         self.agent.check_states().insert(id, live);
     }

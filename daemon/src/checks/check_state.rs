@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const IDLE_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The output of a check between a reboot and its first result.
-pub(crate) const REBOOT_OUTPUT: &str = "no result since the host has rebooted";
+pub(crate) const OUTPUT_AFTER_REBOOT: &str = "no result since the host has rebooted";
 
 /// The catalog, and the name of this host in it.
 #[derive(Clone)]
@@ -34,15 +34,15 @@ pub(super) struct HostCatalog {
 /// A check that this host runs.
 pub(super) struct CheckState {
     id: String,
-    newest: Mutex<CheckResult>,
+    newest_result: Mutex<CheckResult>,
     /// Locked during a write to the catalog, so that results are written in their order.
-    written: tokio::sync::Mutex<StoredResult>,
+    stored_result: tokio::sync::Mutex<StoredResult>,
     /// The deadline of a TTL check. A report of a client moves it.
-    deadline: Mutex<Instant>,
+    ttl_deadline: Mutex<Instant>,
     /// Wakes the task of the check after a client has reported or written a result.
-    changed: Notify,
+    client_change_signal: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
-    is_outdated: AtomicBool,
+    has_pre_reboot_status: AtomicBool,
 }
 
 /// The result that the catalog has.
@@ -51,24 +51,24 @@ struct StoredResult {
     /// The modify index of that row.
     index: u64,
     /// When the newest result has to be written; `None`: the catalog has it.
-    due: Option<Instant>,
+    next_write_at: Option<Instant>,
 }
 
-fn result_in(row: &Row<Check<'_>>) -> CheckResult {
+fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
     CheckResult { status: row.value.status, output: row.value.output.to_owned() }
 }
 
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
     pub(super) fn new(row: &Row<Check<'_>>, end: Instant) -> CheckState {
-        let written = StoredResult { result: result_in(row), index: row.modify_index.get(), due: None };
+        let written = StoredResult { result: result_from_row(row), index: row.modify_index.get(), next_write_at: None };
         CheckState {
             id: row.value.id.to_owned(),
-            newest: Mutex::new(written.result.clone()),
-            written: tokio::sync::Mutex::new(written),
-            deadline: Mutex::new(end),
-            changed: Notify::new(),
-            is_outdated: AtomicBool::new(false),
+            newest_result: Mutex::new(written.result.clone()),
+            stored_result: tokio::sync::Mutex::new(written),
+            ttl_deadline: Mutex::new(end),
+            client_change_signal: Notify::new(),
+            has_pre_reboot_status: AtomicBool::new(false),
         }
     }
 
@@ -76,25 +76,25 @@ impl CheckState {
         &self.id
     }
 
-    pub(super) fn newest(&self) -> CheckResult {
-        lock(&self.newest).clone()
+    pub(super) fn newest_result(&self) -> CheckResult {
+        lock(&self.newest_result).clone()
     }
 
-    pub(super) fn is_outdated(&self) -> bool {
-        self.is_outdated.load(Ordering::Relaxed)
+    pub(super) fn has_pre_reboot_status(&self) -> bool {
+        self.has_pre_reboot_status.load(Ordering::Relaxed)
     }
 
     /// Makes the check critical until its first result. The returned future writes this independently of the first probe, which may hang.
-    pub(super) fn reset(self: Arc<Self>, home: HostCatalog) -> impl Future<Output = ()> {
-        *lock(&self.newest) = CheckResult::critical(REBOOT_OUTPUT.to_owned());
-        self.is_outdated.store(true, Ordering::Relaxed);
+    pub(super) fn reset_to_critical(self: Arc<Self>, home: HostCatalog) -> impl Future<Output = ()> {
+        *lock(&self.newest_result) = CheckResult::critical(OUTPUT_AFTER_REBOOT.to_owned());
+        self.has_pre_reboot_status.store(true, Ordering::Relaxed);
         async move {
             loop {
-                let mut written = self.written.lock().await;
-                if !self.is_outdated() {
+                let mut written = self.stored_result.lock().await;
+                if !self.has_pre_reboot_status() {
                     return;
                 }
-                let Err(error) = self.write(&home, &mut written, self.newest()).await else { return };
+                let Err(error) = self.write(&home, &mut written, self.newest_result()).await else { return };
                 drop(written);
                 tracing::debug!(check = self.id, %error, "a check was not reset after the reboot; the node tries again");
                 sleep(RETRY_DELAY).await;
@@ -103,53 +103,53 @@ impl CheckState {
     }
 
     /// Adopts the result in the catalog, which another client may have changed. The task of the check corrects it if it is wrong.
-    pub(super) fn adopt(&self, row: &Row<Check<'_>>) {
+    pub(super) fn adopt_catalog_result(&self, row: &Row<Check<'_>>) {
         // If a write is in progress, it is newer than this row.
-        let Ok(mut written) = self.written.try_lock() else { return };
-        if row.modify_index.get() <= written.index || self.is_outdated() {
+        let Ok(mut written) = self.stored_result.try_lock() else { return };
+        if row.modify_index.get() <= written.index || self.has_pre_reboot_status() {
             return;
         }
         written.index = row.modify_index.get();
-        let result = result_in(row);
+        let result = result_from_row(row);
         if result != written.result {
-            lock(&self.newest).clone_from(&result);
-            *written = StoredResult { result, index: row.modify_index.get(), due: None };
-            self.changed.notify_one();
+            lock(&self.newest_result).clone_from(&result);
+            *written = StoredResult { result, index: row.modify_index.get(), next_write_at: None };
+            self.client_change_signal.notify_one();
         }
     }
 
     /// Starts the TTL again after a report of a client.
     pub(super) fn renew_ttl(&self, ttl: Duration) {
-        *lock(&self.deadline) = Instant::now() + ttl;
-        self.changed.notify_one();
+        *lock(&self.ttl_deadline) = Instant::now() + ttl;
+        self.client_change_signal.notify_one();
     }
 
     /// Returns the deadline of a TTL check.
-    pub(super) fn deadline(&self) -> Instant {
-        *lock(&self.deadline)
+    pub(super) fn ttl_deadline(&self) -> Instant {
+        *lock(&self.ttl_deadline)
     }
 
     /// Returns when a client has reported or written a result since the previous call returned. Only the task of the check may call this.
-    pub(super) async fn changed_by_client(&self) {
-        self.changed.notified().await;
+    pub(super) async fn wait_for_client_change(&self) {
+        self.client_change_signal.notified().await;
     }
 
     /// Records a new result. Returns when the catalog has its status.
     pub(super) async fn report(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
-        let mut written = self.written.lock().await;
-        lock(&self.newest).clone_from(&found);
+        let mut written = self.stored_result.lock().await;
+        lock(&self.newest_result).clone_from(&found);
         // The first output is written at once as well, because it explains why a new check fails.
-        let is_first =
-            ["", REBOOT_OUTPUT].contains(&written.result.output.as_str()) && found.output != written.result.output;
-        if found.status != written.result.status || is_first || self.is_outdated() {
+        let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
+            && found.output != written.result.output;
+        if found.status != written.result.status || is_first || self.has_pre_reboot_status() {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }
         if found.output == written.result.output {
-            written.due = None;
-        } else if written.due.is_none() {
+            written.next_write_at = None;
+        } else if written.next_write_at.is_none() {
             let more = rand::rng().random_range(Duration::ZERO..=OUTPUT_SYNC_DELAY / 2);
-            written.due = Some(Instant::now() + OUTPUT_SYNC_DELAY + more);
+            written.next_write_at = Some(Instant::now() + OUTPUT_SYNC_DELAY + more);
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl CheckState {
         result: CheckResult,
     ) -> Result<(), CatalogError> {
         // Set until the write succeeds: if the caller gives up, the task of the check writes the result later.
-        written.due = Some(Instant::now() + RETRY_DELAY);
+        written.next_write_at = Some(Instant::now() + RETRY_DELAY);
         let report =
             CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
         let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
@@ -169,22 +169,22 @@ impl CheckState {
             let (before, now) = (written.result.status.api_name(), result.status.api_name());
             tracing::info!(check = self.id, before, now, output = result.output, "the status of a check changed");
         }
-        *written = StoredResult { result, index: index.get(), due: None };
-        self.is_outdated.store(false, Ordering::Relaxed);
+        *written = StoredResult { result, index: index.get(), next_write_at: None };
+        self.has_pre_reboot_status.store(false, Ordering::Relaxed);
         Ok(())
     }
 
     /// Waits until `end`. Meanwhile it writes results when they are due.
-    pub(super) async fn wait_until(&self, home: &HostCatalog, end: Instant) {
+    pub(super) async fn write_results_until(&self, home: &HostCatalog, end: Instant) {
         loop {
-            let due = self.written.lock().await.due;
+            let due = self.stored_result.lock().await.next_write_at;
             sleep_until(due.map_or(end, |due| due.min(end))).await;
             if Instant::now() >= end {
                 return;
             }
-            let mut written = self.written.lock().await;
-            if written.due.is_some_and(|due| due <= Instant::now()) {
-                let newest = self.newest();
+            let mut written = self.stored_result.lock().await;
+            if written.next_write_at.is_some_and(|due| due <= Instant::now()) {
+                let newest = self.newest_result();
                 // Without a leader this write blocks, and it must not delay the next probe.
                 match timeout_at(end, Box::pin(self.write(home, &mut written, newest))).await {
                     Ok(Ok(())) => {}
@@ -201,7 +201,7 @@ impl CheckState {
     /// Writes results when they are due, and never returns.
     pub(super) async fn write_loop(&self, home: &HostCatalog) {
         loop {
-            self.wait_until(home, Instant::now() + IDLE_WAIT).await;
+            self.write_results_until(home, Instant::now() + IDLE_WAIT).await;
         }
     }
 }

@@ -6,21 +6,21 @@ use konsul_state::CheckStatus;
 
 /// Counts consecutive results of the same kind.
 #[derive(Debug)]
-pub(super) struct Counter {
+pub(super) struct ThresholdCounter {
     thresholds: Thresholds,
     successes: u32,
     failures: u32,
 }
 
-impl Counter {
+impl ThresholdCounter {
     /// The first result sets the status at once, whatever the thresholds are.
-    pub(super) fn new(thresholds: Thresholds) -> Counter {
+    pub(super) fn new(thresholds: Thresholds) -> ThresholdCounter {
         let Thresholds { success_before_passing, failures_before_critical, .. } = thresholds;
-        Counter { thresholds, successes: success_before_passing, failures: failures_before_critical }
+        ThresholdCounter { thresholds, successes: success_before_passing, failures: failures_before_critical }
     }
 
     /// Counts a result. Returns the new status, or `None` if the status does not change.
-    pub(super) fn status(&mut self, found: CheckStatus) -> Option<CheckStatus> {
+    pub(super) fn record_result(&mut self, found: CheckStatus) -> Option<CheckStatus> {
         let Thresholds { success_before_passing, failures_before_warning, failures_before_critical } = self.thresholds;
         if found == CheckStatus::Critical {
             (self.successes, self.failures) = (0, self.failures.saturating_add(1));
@@ -45,19 +45,19 @@ mod tests {
     fn a_status_changes_after_enough_equal_results() {
         let thresholds =
             Thresholds { success_before_passing: 2, failures_before_warning: 2, failures_before_critical: 3 };
-        let mut counter = Counter::new(thresholds);
+        let mut counter = ThresholdCounter::new(thresholds);
         let (ok, bad) = (CheckStatus::Passing, CheckStatus::Critical);
         let results = [ok, bad, bad, bad, ok, ok, bad, ok, ok];
-        let seen: Vec<_> = results.into_iter().map(|found| counter.status(found)).collect();
+        let seen: Vec<_> = results.into_iter().map(|found| counter.record_result(found)).collect();
         let warning = Some(CheckStatus::Warning);
         assert_eq!(seen, [Some(ok), None, warning, Some(bad), None, Some(ok), None, None, Some(ok)]);
     }
 
     #[test]
     fn without_thresholds_each_result_counts() {
-        let mut counter = Counter::new(Thresholds::default());
+        let mut counter = ThresholdCounter::new(Thresholds::default());
         for found in [CheckStatus::Critical, CheckStatus::Warning, CheckStatus::Passing, CheckStatus::Critical] {
-            assert_eq!(counter.status(found), Some(found));
+            assert_eq!(counter.record_result(found), Some(found));
         }
     }
 }

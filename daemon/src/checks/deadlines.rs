@@ -14,25 +14,25 @@ use tokio::time::Instant;
 /// Pause between two writes of the file. A crash loses the reports of this time.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// After a start, clients have this time to repeat reports that failed while the node was off.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Deadlines in milliseconds since 1970, by id of the check.
 type DeadlineMap = BTreeMap<String, u64>;
 
-pub(super) struct Deadlines {
+pub(super) struct TtlDeadlines {
     /// The file; empty: deadlines are not kept.
     path: PathBuf,
     by_check: Mutex<DeadlineMap>,
     changed: Notify,
 }
 
-fn now() -> Duration {
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-impl Deadlines {
+impl TtlDeadlines {
     /// Reads the file. If it cannot be read, each TTL starts again.
-    pub(super) fn read(path: PathBuf) -> Deadlines {
+    pub(super) fn read(path: PathBuf) -> TtlDeadlines {
         let ends = match std::fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DeadlineMap::new()),
@@ -42,7 +42,7 @@ impl Deadlines {
             tracing::warn!(path = %path.display(), %error, "cannot read when TTL checks expire; each TTL starts again");
             DeadlineMap::new()
         });
-        Deadlines { path, by_check: Mutex::new(ends), changed: Notify::new() }
+        TtlDeadlines { path, by_check: Mutex::new(ends), changed: Notify::new() }
     }
 
     fn by_check(&self) -> MutexGuard<'_, DeadlineMap> {
@@ -50,18 +50,18 @@ impl Deadlines {
     }
 
     /// Returns the deadline of a check that existed before the start. A clock that was set back does not prolong it.
-    pub(super) fn deadline(&self, id: &str, ttl: Duration) -> Instant {
+    pub(super) fn restored_deadline(&self, id: &str, ttl: Duration) -> Instant {
         let known = self.by_check().get(id).copied();
         let Some(end) = known else {
             self.extend(id, ttl);
             return Instant::now() + ttl;
         };
-        Instant::now() + Duration::from_millis(end).saturating_sub(now()).max(GRACE_PERIOD).min(ttl)
+        Instant::now() + Duration::from_millis(end).saturating_sub(unix_time()).max(STARTUP_GRACE_PERIOD).min(ttl)
     }
 
     /// Starts the TTL again, because a client has reported or the check is new.
     pub(super) fn extend(&self, id: &str, ttl: Duration) {
-        let end = millis(now() + ttl);
+        let end = millis(unix_time() + ttl);
         self.by_check().insert(id.to_owned(), end);
         self.changed.notify_one();
     }
@@ -87,7 +87,7 @@ impl Deadlines {
         }
         let text = serde_json::to_vec(&*self.by_check()).unwrap_or_default();
         let path = self.path.clone();
-        let written = tokio::task::spawn_blocking(move || replace(&path, &text)).await;
+        let written = tokio::task::spawn_blocking(move || replace_file_unsynced(&path, &text)).await;
         if let Ok(Err(error)) = written {
             tracing::debug!(path = %self.path.display(), %error, "cannot write when TTL checks expire");
         }
@@ -95,7 +95,7 @@ impl Deadlines {
 }
 
 /// Replaces the file. It is not flushed to disk: a crash of the machine ends the monitored programs as well.
-fn replace(path: &std::path::Path, text: &[u8]) -> io::Result<()> {
+fn replace_file_unsynced(path: &std::path::Path, text: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("tmp");
     #[expect(clippy::disallowed_methods, reason = "once a second, and worth no flush beside that of the log")]
     std::fs::write(&temp, text)?;

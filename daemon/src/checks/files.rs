@@ -20,8 +20,8 @@ pub struct Definitions {
     pub(super) checks: BTreeMap<String, CheckDefinition>,
     pub errors: Vec<DefinitionError>,
     /// Services and checks by type and id, and the programs that checks run. Each file is compared with the files before it.
-    ids: HashSet<String>,
-    scripts: HashSet<Vec<String>>,
+    defined_ids: HashSet<String>,
+    script_commands: HashSet<Vec<String>>,
 }
 
 /// A mistake in a file.
@@ -36,14 +36,14 @@ pub struct DefinitionError {
 }
 
 /// The beginnings of the reasons for which a file or the directory cannot be read.
-const UNREADABLE_FILE: &str = "read the file";
-const UNREADABLE_DIRECTORY: &str = "read the directory";
+const FILE_READ_ERROR_PREFIX: &str = "read the file";
+const DIR_READ_ERROR_PREFIX: &str = "read the directory";
 
 impl DefinitionError {
     /// Describes the mistake for clients of the cluster. The reason is left out if it may quote the file, which may contain secrets.
-    pub(super) fn without_content(&self) -> String {
+    pub(super) fn redacted_message(&self) -> String {
         let DefinitionError { path, line, why } = self;
-        if why.starts_with(UNREADABLE_FILE) || why.starts_with(UNREADABLE_DIRECTORY) {
+        if why.starts_with(FILE_READ_ERROR_PREFIX) || why.starts_with(DIR_READ_ERROR_PREFIX) {
             format!("{}: cannot {why}", path.display())
         } else {
             format!("{}:{line}: the definition is not valid", path.display())
@@ -56,25 +56,25 @@ impl Definitions {
     /// that does not exist defines nothing.
     pub fn read(dir: &Path) -> Definitions {
         let mut definitions = Definitions::default();
-        match files(dir) {
+        match list_files_sorted(dir) {
             Ok(files) => files.iter().for_each(|path| definitions.add_file(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => definitions.add_error(dir, 1, format!("{UNREADABLE_DIRECTORY}: {error}")),
+            Err(error) => definitions.add_error(dir, 1, format!("{DIR_READ_ERROR_PREFIX}: {error}")),
         }
         definitions
     }
 
     /// Reads the directory as the node does. Root can read every file, so it reads as the owner of the node's data directory.
-    pub fn read_as_node(dir: &Path, data_dir: &Path) -> Definitions {
+    pub fn read_as_daemon_user(dir: &Path, data_dir: &Path) -> Definitions {
         let is_root = rustix::process::geteuid().is_root();
         let Some(owner) = std::fs::metadata(data_dir).ok().filter(|owner| is_root && owner.uid() != 0) else {
             return Definitions::read(dir);
         };
-        let read = || match switch_thread_to(owner.uid(), owner.gid()) {
+        let read = || match switch_thread_user(owner.uid(), owner.gid()) {
             Ok(()) => Definitions::read(dir),
             Err(error) => {
                 let mut nothing = Definitions::default();
-                nothing.add_error(dir, 1, format!("{UNREADABLE_DIRECTORY} as user {}: {error}", owner.uid()));
+                nothing.add_error(dir, 1, format!("{DIR_READ_ERROR_PREFIX} as user {}: {error}", owner.uid()));
                 nothing
             }
         };
@@ -83,7 +83,7 @@ impl Definitions {
 
     /// Returns whether a check runs a script.
     pub fn has_scripts(&self) -> bool {
-        !self.scripts.is_empty()
+        !self.script_commands.is_empty()
     }
 
     fn add_error(&mut self, path: &Path, line: usize, why: String) {
@@ -94,11 +94,11 @@ impl Definitions {
         let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
         // Opening it would wait for a writer.
         if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
-            return self.add_error(path, 1, format!("{UNREADABLE_FILE}: it is a named pipe"));
+            return self.add_error(path, 1, format!("{FILE_READ_ERROR_PREFIX}: it is a named pipe"));
         }
         let text = match text_file::read(path) {
             Ok(text) => text,
-            Err(error) => return self.add_error(path, 1, format!("{UNREADABLE_FILE}: {error}")),
+            Err(error) => return self.add_error(path, 1, format!("{FILE_READ_ERROR_PREFIX}: {error}")),
         };
         match Document::parse(extension, &text) {
             None => {}
@@ -109,38 +109,38 @@ impl Definitions {
 
     /// Adds either everything that the file defines, or nothing.
     fn add(&mut self, path: &Path, document: Document) {
-        let services = document.services.iter().flat_map(ids_of);
-        let checks = document.checks.iter().map(|check| format!("check {}", lower(&check.id)));
+        let services = document.services.iter().flat_map(service_and_check_ids);
+        let checks = document.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
         let mut own = HashSet::new();
         for id in services.chain(checks) {
             if RESERVED_IDS.contains(&id.as_str()) {
                 let why = format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
                 return self.add_error(path, 1, why);
             }
-            if self.ids.contains(&id) || own.contains(&id) {
+            if self.defined_ids.contains(&id) || own.contains(&id) {
                 let why = format!("the id of the {id} is defined twice; change one of them");
                 return self.add_error(path, 1, why);
             }
             own.insert(id);
         }
-        self.ids.extend(own);
+        self.defined_ids.extend(own);
         let checks = document.services.iter().flat_map(|service| &service.checks).chain(&document.checks);
-        self.scripts.extend(checks.filter_map(|check| match &check.job.probe {
+        self.script_commands.extend(checks.filter_map(|check| match &check.job.probe {
             Probe::Script { args } => Some(args.clone()),
             _other => None,
         }));
-        self.services.extend(document.services.into_iter().map(|service| (lower(&service.id), service)));
-        self.checks.extend(document.checks.into_iter().map(|check| (lower(&check.id), check)));
+        self.services.extend(document.services.into_iter().map(|service| (lowercase_id(&service.id), service)));
+        self.checks.extend(document.checks.into_iter().map(|check| (lowercase_id(&check.id), check)));
     }
 
     /// Returns whether a file defines a check that runs this program.
     pub(super) fn has_script(&self, args: &[String]) -> bool {
-        self.scripts.contains(args)
+        self.script_commands.contains(args)
     }
 }
 
 /// Gives the calling thread this user with all its groups.
-fn switch_thread_to(uid: u32, gid: u32) -> io::Result<()> {
+fn switch_thread_user(uid: u32, gid: u32) -> io::Result<()> {
     let groups = match User::from_uid(uid.into())? {
         Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
         None => Vec::new(),
@@ -154,17 +154,17 @@ fn switch_thread_to(uid: u32, gid: u32) -> io::Result<()> {
 const RESERVED_IDS: [&str; 2] = ["service consul", "check serfhealth"];
 
 /// Returns an id in lower case. Ids that differ only in case are equal.
-pub(super) fn lower(id: &str) -> String {
+pub(super) fn lowercase_id(id: &str) -> String {
     id.to_ascii_lowercase()
 }
 
-fn ids_of(service: &ServiceDefinition) -> Vec<String> {
-    let checks = service.checks.iter().map(|check| format!("check {}", lower(&check.id)));
-    std::iter::once(format!("service {}", lower(&service.id))).chain(checks).collect()
+fn service_and_check_ids(service: &ServiceDefinition) -> Vec<String> {
+    let checks = service.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
+    std::iter::once(format!("service {}", lowercase_id(&service.id))).chain(checks).collect()
 }
 
 /// Returns the files, sorted by name so that each start reads them in the same order.
-fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_files_sorted(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -227,8 +227,8 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             chown(data_dir.path(), Some(65_534), Some(65_534)).unwrap();
         }
-        let mistakes = Definitions::read_as_node(dir.path(), data_dir.path()).errors;
-        let shown = mistakes[0].without_content();
+        let mistakes = Definitions::read_as_daemon_user(dir.path(), data_dir.path()).errors;
+        let shown = mistakes[0].redacted_message();
         assert!(shown.contains("cannot read the") && shown.contains("Permission denied"), "{shown}");
     }
 }

@@ -5,7 +5,11 @@ use super::check_state::HostCatalog;
 use konsul_state::{CatalogWrite, HostRows, Node, Registration};
 
 /// Writes the metadata that is missing in the catalog. Does nothing before the leader has registered this host.
-pub(super) async fn write(home: &HostCatalog, wanted: &[(String, String)], host: &HostRows) -> Result<(), ChecksError> {
+pub(super) async fn write_missing_meta(
+    home: &HostCatalog,
+    wanted: &[(String, String)],
+    host: &HostRows,
+) -> Result<(), ChecksError> {
     let Some(known) = host.node()? else { return Ok(()) };
     if let Some(node) = with_meta(&known.value, wanted) {
         home.catalog.write(&CatalogWrite::Register(Registration { node, ..Registration::default() })).await?;

@@ -22,34 +22,35 @@ mod running_checks;
 mod target;
 
 pub use catalog::{
-    Catalog, CatalogError, Changes, RowSelection, WriteOutcome, rows_hash, subscribe, subscribe_to_health,
+    Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash, subscribe, subscribe_to_health,
     subscribe_to_hosts,
 };
 pub use definition::{
-    CheckDefinition, HttpProbe, Job, JsonError, Probe, ServiceDefinition, TaggedAddress, Thresholds, Tls, Weights,
+    CheckDefinition, HttpProbe, Job, JsonError, Probe, ServiceDefinition, TaggedAddress, Thresholds, TlsVerification,
+    Weights,
 };
 pub(crate) use definition::{Document, status_word};
 pub use files::{DefinitionError, Definitions};
 pub(crate) use probe::may_descend_from_check;
-pub use probe::{CheckResult, Units};
-pub(crate) use rows::{is_maintenance, is_own};
+pub use probe::{CheckResult, SystemdClient};
+pub(crate) use rows::{is_agent_managed, is_maintenance};
 
 use crate::metrics::AgentMetrics;
-use crate::shutdown::ReloadRequests;
+use crate::shutdown::ReloadRequester;
 use crate::tls::CheckTls;
 use boot::NewBoot;
-use check_scheduler::{CheckScheduler, Refresh};
-pub(crate) use check_state::REBOOT_OUTPUT;
+use check_scheduler::{CheckScheduler, RefreshRequest};
+pub(crate) use check_state::OUTPUT_AFTER_REBOOT;
 use check_state::{CheckState, HostCatalog};
-use deadlines::Deadlines;
-use files::lower;
+use deadlines::TtlDeadlines;
+use files::lowercase_id;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
 };
 use probe::truncated;
-use rows::{CatalogChecks, Jobs, NODE_MAINTENANCE, SERVICE_MAINTENANCE, maintenance};
+use rows::{CatalogChecks, ChecksWithJobs, NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX, maintenance_check};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -90,58 +91,58 @@ pub enum ChecksError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error("read the rows of this host")]
-    Rows(#[from] DecodeError),
+    DecodeRows(#[from] DecodeError),
     #[error("this host is not in the catalog yet; retry later")]
-    NoHost,
+    HostNotRegistered,
     #[error("ServiceID {id:?} does not exist")]
     NoService { id: String },
     #[error("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.")]
     NoCheck { id: String },
     #[error("{id:?} is reserved for this node as a member of the cluster; use another ID")]
-    Reserved { id: String },
+    ReservedId { id: String },
     #[error("CheckID {id:?} does not have associated TTL")]
-    NoTtl { id: String },
+    NotTtlCheck { id: String },
     #[error(
         "Scripts are disabled on this agent; to enable them for files of this host, set agent.script_checks = \"files\", and for \
          clients of the API too, \"all\""
     )]
     ScriptsDisabled,
     #[error("AliasNode {node:?} is another host; on an agent, an alias can only follow the host itself")]
-    OtherHost { node: String },
+    AliasOnOtherHost { node: String },
 }
 
 /// The agent of this host. It is cheap to clone.
 #[derive(Clone)]
 pub struct HostChecks {
-    shared: Arc<Shared>,
+    shared: Arc<HostChecksState>,
 }
 
 /// The host of an agent, and what the agent needs there.
-pub struct CheckedHost {
+pub struct HostChecksSetup {
     /// The catalog that stores its services and checks.
     pub catalog: Arc<dyn Catalog>,
     /// The name of the host in the catalog.
     pub node: String,
     /// How long a request waits until the host is registered.
     pub registration_wait: Duration,
-    pub reload: ReloadRequests,
+    pub reload: ReloadRequester,
     /// The file with the deadlines of TTL checks.
-    pub deadlines: PathBuf,
+    pub deadlines_path: PathBuf,
     /// The file with the id of the boot to which the statuses in the catalog belong.
-    pub boot_id: PathBuf,
+    pub boot_id_path: PathBuf,
 }
 
-struct Shared {
-    home: HostCatalog,
+struct HostChecksState {
+    host_catalog: HostCatalog,
     config: AgentConfig,
     registration_wait: Duration,
-    reload: ReloadRequests,
+    reload: ReloadRequester,
     /// Checks that this host runs, by id.
-    states: Mutex<HashMap<String, Arc<CheckState>>>,
-    refresh: mpsc::Sender<Refresh>,
+    state_by_check_id: Mutex<HashMap<String, Arc<CheckState>>>,
+    refresh_requests: mpsc::Sender<RefreshRequest>,
     /// `None`: the files have not been read yet.
     definitions: watch::Sender<Option<Arc<Definitions>>>,
-    deadlines: Deadlines,
+    deadlines: TtlDeadlines,
     has_rebooted: bool,
     metrics: AgentMetrics,
 }
@@ -150,21 +151,21 @@ struct Shared {
 pub struct ChecksTask {
     agent: HostChecks,
     scheduler: CheckScheduler,
-    requests: mpsc::Receiver<Refresh>,
+    requests: mpsc::Receiver<RefreshRequest>,
 }
 
 /// The maximum time between two reads of the catalog.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Capacity of the queue of requests to read the catalog. Further requests wait for a free slot.
-const REQUESTS_MAX: usize = 64;
+const REFRESH_QUEUE_CAPACITY: usize = 64;
 
 impl ChecksTask {
     /// Runs the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
     pub async fn run(self, stop: CancellationToken) {
         let ChecksTask { agent, scheduler, requests } = self;
         let reader = agent.clone();
-        let read = tokio::task::spawn_blocking(move || drop(reader.reload()));
+        let read = tokio::task::spawn_blocking(move || drop(reader.reload_definitions()));
         let kept = stop.run_until_cancelled(agent.shared.deadlines.write_loop());
         tokio::join!(scheduler.run(requests, stop.clone()), kept, async { drop(read.await) });
         agent.shared.deadlines.write().await;
@@ -172,24 +173,24 @@ impl ChecksTask {
 }
 
 impl HostChecks {
-    pub fn new(host: CheckedHost, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
-        let CheckedHost { catalog, node, registration_wait, reload, deadlines, boot_id } = host;
-        let boot = NewBoot::detect(boot_id);
+    pub fn new(host: HostChecksSetup, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
+        let HostChecksSetup { catalog, node, registration_wait, reload, deadlines_path, boot_id_path } = host;
+        let boot = NewBoot::detect(boot_id_path);
         let has_rebooted = boot.as_ref().is_some_and(|boot| boot.is_reboot);
-        let (refresh, requests) = mpsc::channel(REQUESTS_MAX);
+        let (refresh_requests, requests) = mpsc::channel(REFRESH_QUEUE_CAPACITY);
         let (definitions, _) = watch::channel(None);
-        let home = HostCatalog { catalog, node: node.into() };
-        let resources = ProbeResources::new(home.clone(), metrics.clone(), config.tls.clone());
-        let (states, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
-        let shared = Shared {
-            home,
+        let host_catalog = HostCatalog { catalog, node: node.into() };
+        let resources = ProbeResources::new(host_catalog.clone(), metrics.clone(), config.tls.clone());
+        let (state_by_check_id, deadlines_path) = (Mutex::default(), TtlDeadlines::read(deadlines_path));
+        let shared = HostChecksState {
+            host_catalog,
             config,
             registration_wait,
             reload,
-            states,
-            refresh,
+            state_by_check_id,
+            refresh_requests,
             definitions,
-            deadlines,
+            deadlines: deadlines_path,
             has_rebooted,
             metrics,
         };
@@ -204,7 +205,7 @@ impl HostChecks {
     }
 
     /// Reads the definitions in files again, and returns the mistakes in them. The catalog is updated shortly afterwards.
-    pub fn reload(&self) -> Vec<DefinitionError> {
+    pub fn reload_definitions(&self) -> Vec<DefinitionError> {
         let definitions = Definitions::read(&self.shared.config.services_dir);
         let mistakes = definitions.errors.clone();
         for mistake in &mistakes {
@@ -221,7 +222,7 @@ impl HostChecks {
     }
 
     fn check_states(&self) -> MutexGuard<'_, HashMap<String, Arc<CheckState>>> {
-        lock(&self.shared.states)
+        lock(&self.shared.state_by_check_id)
     }
 
     fn check_state(&self, id: &str) -> Option<Arc<CheckState>> {
@@ -233,58 +234,58 @@ impl HostChecks {
         if is_new {
             self.shared.deadlines.extend(id, ttl);
         }
-        self.shared.deadlines.deadline(id, ttl)
+        self.shared.deadlines.restored_deadline(id, ttl)
     }
 
-    /// Returns when the checks that the catalog has now are running. `part`: what has changed; `None`: anything.
-    async fn refresh(&self, part: Option<RowSelection>) {
+    /// Returns when the checks that the catalog has now are running. `changed_rows`: what has changed; `None`: anything.
+    async fn refresh_running_checks(&self, changed_rows: Option<RowSelection>) {
         let (done, looked) = oneshot::channel();
         // Both calls fail only if the node is stopping.
-        if self.shared.refresh.send(Refresh { part, done }).await.is_ok() {
+        if self.shared.refresh_requests.send(RefreshRequest { changed_rows, done }).await.is_ok() {
             drop(looked.await);
         }
     }
 
     /// Returns this host with everything on it, including rows that other clients wrote to the catalog.
-    async fn host(&self) -> Result<HostRows, ChecksError> {
-        Ok(self.shared.home.catalog.host(&self.shared.home.node).await?)
+    async fn host_rows(&self) -> Result<HostRows, ChecksError> {
+        Ok(self.shared.host_catalog.catalog.host(&self.shared.host_catalog.node).await?)
     }
 
     /// Returns this host with some of its services and checks.
     async fn selected_rows(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
-        Ok(self.shared.home.catalog.selected_rows(&self.shared.home.node, part).await?)
+        Ok(self.shared.host_catalog.catalog.selected_rows(&self.shared.host_catalog.node, part).await?)
     }
 
     /// Returns everything that is registered with this agent.
-    pub async fn own_rows(&self) -> Result<OwnRows, ChecksError> {
-        self.with_latest_results(self.host().await?)
+    pub async fn agent_rows(&self) -> Result<AgentRows, ChecksError> {
+        self.with_latest_results(self.host_rows().await?)
     }
 
     /// Returns one service of this agent with its checks and those of the host.
-    pub async fn own_service(&self, id: &str) -> Result<OwnRows, ChecksError> {
-        self.with_latest_results(self.selected_rows(&RowSelection::health(id)).await?)
+    pub async fn agent_service_rows(&self, id: &str) -> Result<AgentRows, ChecksError> {
+        self.with_latest_results(self.selected_rows(&RowSelection::service_and_host_checks(id)).await?)
     }
 
-    fn with_latest_results(&self, host: HostRows) -> Result<OwnRows, ChecksError> {
+    fn with_latest_results(&self, host: HostRows) -> Result<AgentRows, ChecksError> {
         let live = self.check_states();
-        let newest = |row: &Row<Check<'_>>| {
-            let id = lower(row.value.id);
-            let found = live.get(&id)?.newest();
+        let newest_result_by_id = |row: &Row<Check<'_>>| {
+            let id = lowercase_id(row.value.id);
+            let found = live.get(&id)?.newest_result();
             Some((id, found))
         };
-        let newest = host.checks()?.iter().filter_map(newest).collect();
+        let newest_result_by_id = host.checks()?.iter().filter_map(newest_result_by_id).collect();
         drop(live);
-        Ok(OwnRows { host, newest })
+        Ok(AgentRows { host, newest_result_by_id })
     }
 
     /// Subscribes to changes of this host. The caller reads the catalog after this call.
-    pub fn changes(&self) -> Box<dyn Changes> {
-        self.shared.home.catalog.changes(&self.shared.home.node)
+    pub fn watch_host(&self) -> Box<dyn CatalogSubscription> {
+        self.shared.host_catalog.catalog.watch_host(&self.shared.host_catalog.node)
     }
 
     /// Returns a part of this host, after waiting until the leader has registered the host.
     async fn wait_registered(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
-        let mut changes = self.changes();
+        let mut changes = self.watch_host();
         let wait = async {
             loop {
                 let host = self.selected_rows(part).await?;
@@ -294,7 +295,7 @@ impl HostChecks {
                 changes.next().await;
             }
         };
-        tokio::time::timeout(self.shared.registration_wait, wait).await.unwrap_or(Err(ChecksError::NoHost))
+        tokio::time::timeout(self.shared.registration_wait, wait).await.unwrap_or(Err(ChecksError::HostNotRegistered))
     }
 
     /// Registers a service with its checks. `replace_checks` removes its other checks, except the one that marks maintenance.
@@ -303,34 +304,35 @@ impl HostChecks {
         definition: &ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChecksError> {
-        definition.checks.iter().try_for_each(|check| self.refuse_unavailable(check))?;
+        definition.checks.iter().try_for_each(|check| self.require_runnable(check))?;
         let mut part = RowSelection::service(&definition.id);
-        part.checks.extend(definition.checks.iter().map(|check| check.id.clone()));
+        part.check_ids.extend(definition.checks.iter().map(|check| check.id.clone()));
         let host = self.wait_registered(&part).await?;
         let services = host.services()?;
-        if services.iter().any(|row| is_reserved(row.value.origin, row.value.id, &definition.id)) {
-            return Err(ChecksError::Reserved { id: definition.id.clone() });
+        if services.iter().any(|row| is_reserved_by_leader(row.value.origin, row.value.id, &definition.id)) {
+            return Err(ChecksError::ReservedId { id: definition.id.clone() });
         }
         let known = CatalogChecks::of(&host)?;
         for check in &definition.checks {
             refuse_reserved(&known, &check.id)?;
         }
-        let jobs = Jobs::of(&definition.checks);
+        let jobs = ChecksWithJobs::of(&definition.checks);
         let mut checks = jobs.rows(&known, Origin::Agent);
         if replace_checks {
-            checks.extend(known.0.get(&lower(&format!("{SERVICE_MAINTENANCE}{}", definition.id))).cloned());
+            checks
+                .extend(known.0.get(&lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id))).cloned());
         }
-        let service = rows::service(definition, Origin::Agent);
+        let service = rows::service_row(definition, Origin::Agent);
         self.register(Some(service), checks, replace_checks, part).await?;
-        self.restart_after_reboot(&definition.checks).await
+        self.reset_pre_reboot_statuses(&definition.checks).await
     }
 
     /// Registers a check of the host, or of a service on it.
     pub async fn register_check(&self, definition: &CheckDefinition) -> Result<(), ChecksError> {
-        self.refuse_unavailable(definition)?;
+        self.require_runnable(definition)?;
         let id = &definition.service_id;
         let mut part = RowSelection::check(&definition.id);
-        part.services.extend((!id.is_empty()).then(|| id.clone()));
+        part.service_ids.extend((!id.is_empty()).then(|| id.clone()));
         let host = self.wait_registered(&part).await?;
         if !id.is_empty() && !has_service(&host, id)? {
             return Err(ChecksError::NoService { id: id.clone() });
@@ -338,7 +340,7 @@ impl HostChecks {
         let mut known = CatalogChecks::of(&host)?;
         refuse_reserved(&known, &definition.id)?;
         if definition.status.is_some() {
-            let id = lower(&definition.id);
+            let id = lowercase_id(&definition.id);
             known.0.remove(&id);
             // The status counts as a report, so it lasts for the TTL.
             if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, self.check_state(&id)) {
@@ -346,36 +348,38 @@ impl HostChecks {
                 live.renew_ttl(*ttl);
             }
         }
-        let jobs = Jobs::of([definition]);
+        let jobs = ChecksWithJobs::of([definition]);
         self.register(None, jobs.rows(&known, Origin::Agent), false, part).await?;
-        self.restart_after_reboot(std::slice::from_ref(definition)).await
+        self.reset_pre_reboot_statuses(std::slice::from_ref(definition)).await
     }
 
     /// Gives checks without a result since a reboot their initial status, because the application that registers them has started again.
-    async fn restart_after_reboot(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
+    async fn reset_pre_reboot_statuses(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
         for check in checks {
-            let live = self.check_state(&lower(&check.id)).filter(|live| live.newest().output == REBOOT_OUTPUT);
+            let live = self
+                .check_state(&lowercase_id(&check.id))
+                .filter(|live| live.newest_result().output == OUTPUT_AFTER_REBOOT);
             let (Some(live), Some(status)) = (live, check.status) else { continue };
             if let Probe::Ttl(_) = check.job.probe {
-                self.report(&check.id, status, "").await?;
+                self.report_ttl_result(&check.id, status, "").await?;
             } else {
-                live.report(&self.shared.home, CheckResult { status, output: String::new() }).await?;
+                live.report(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
             }
         }
         Ok(())
     }
 
     /// Refuses a check that this host may not or cannot run.
-    pub(crate) fn refuse_unavailable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
-        let HostCatalog { catalog, node: own } = &self.shared.home;
+    pub(crate) fn require_runnable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
+        let HostCatalog { catalog, node: own } = &self.shared.host_catalog;
         match &check.job.probe {
             Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => {
                 Err(ChecksError::ScriptsDisabled)
             }
             Probe::Alias { node, .. }
-                if !(node.is_empty() || node.eq_ignore_ascii_case(own) || catalog.has_all_hosts()) =>
+                if !(node.is_empty() || node.eq_ignore_ascii_case(own) || catalog.can_read_other_hosts()) =>
             {
-                Err(ChecksError::OtherHost { node: node.clone() })
+                Err(ChecksError::AliasOnOtherHost { node: node.clone() })
             }
             _available => Ok(()),
         }
@@ -388,16 +392,20 @@ impl HostChecks {
         replace_checks: bool,
         part: RowSelection,
     ) -> Result<(), ChecksError> {
-        let node = Node { name: &self.shared.home.node, ..Node::default() };
+        let node = Node { name: &self.shared.host_catalog.node, ..Node::default() };
         let registration = Registration { node, skip_node_update: true, service, checks, replace_checks };
-        self.write(&CatalogWrite::Register(registration), part).await?;
+        self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
         Ok(())
     }
 
     /// Writes to the catalog, then updates the running checks. `part`: what the write changes.
-    async fn write(&self, write: &CatalogWrite<'_>, part: RowSelection) -> Result<WriteOutcome, ChecksError> {
-        let written = self.shared.home.catalog.write(write).await?;
-        self.refresh(Some(part)).await;
+    async fn write_and_refresh(
+        &self,
+        write: &CatalogWrite<'_>,
+        part: RowSelection,
+    ) -> Result<WriteOutcome, ChecksError> {
+        let written = self.shared.host_catalog.catalog.write(write).await?;
+        self.refresh_running_checks(Some(part)).await;
         Ok(written)
     }
 
@@ -407,63 +415,65 @@ impl HostChecks {
         if !has_service(&self.selected_rows(&part).await?, id)? {
             return Ok(false);
         }
-        let deregistration = Deregistration { node: &self.shared.home.node, service_id: id, check_id: "" };
-        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.existed)
+        let deregistration = Deregistration { node: &self.shared.host_catalog.node, service_id: id, check_id: "" };
+        Ok(self.write_and_refresh(&CatalogWrite::Deregister(deregistration), part).await?.row_existed)
     }
 
     /// Removes a check. Returns whether it was registered here.
     pub async fn deregister_check(&self, id: &str) -> Result<bool, ChecksError> {
         let part = RowSelection::check(id);
-        if !self.selected_rows(&part).await?.checks()?.iter().any(|row| is_own(row.value.origin)) {
+        if !self.selected_rows(&part).await?.checks()?.iter().any(|row| is_agent_managed(row.value.origin)) {
             return Ok(false);
         }
-        let deregistration = Deregistration { node: &self.shared.home.node, service_id: "", check_id: id };
-        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.existed)
+        let deregistration = Deregistration { node: &self.shared.host_catalog.node, service_id: "", check_id: id };
+        Ok(self.write_and_refresh(&CatalogWrite::Deregister(deregistration), part).await?.row_existed)
     }
 
     /// Records the result of a TTL check that a client reports.
-    pub async fn report(&self, id: &str, status: CheckStatus, output: &str) -> Result<(), ChecksError> {
-        let key = lower(id);
+    pub async fn report_ttl_result(&self, id: &str, status: CheckStatus, output: &str) -> Result<(), ChecksError> {
+        let key = lowercase_id(id);
         if self.check_state(&key).is_none() {
             // The check may have been registered just now, or the node may have just started.
-            self.refresh(Some(RowSelection::check(id))).await;
+            self.refresh_running_checks(Some(RowSelection::check(id))).await;
         }
         let host = self.selected_rows(&RowSelection::check(id)).await?;
         let rows = host.checks()?;
-        let row = rows.iter().find(|row| is_own(row.value.origin) && lower(row.value.id) == key);
+        let row = rows.iter().find(|row| is_agent_managed(row.value.origin) && lowercase_id(row.value.id) == key);
         let check = row.ok_or_else(|| ChecksError::NoCheck { id: id.to_owned() })?;
-        let no_ttl = || ChecksError::NoTtl { id: id.to_owned() };
+        let no_ttl = || ChecksError::NotTtlCheck { id: id.to_owned() };
         let job = Job::decode(check.value.agent_run_spec).ok_or_else(no_ttl)?;
         let Probe::Ttl(ttl) = job.probe else { return Err(no_ttl()) };
         let live = self.check_state(&key).ok_or_else(no_ttl)?;
         self.shared.deadlines.extend(&key, ttl);
         live.renew_ttl(ttl);
         let found = CheckResult { status, output: truncated(output, job.output_bytes_max) };
-        let reported = live.report(&self.shared.home, found).await;
+        let reported = live.report(&self.shared.host_catalog, found).await;
         // Wakes the task of the check again, so that it notices output that is to be written later.
         live.renew_ttl(ttl);
         Ok(reported?)
     }
 
     /// Starts maintenance of a service, or ends it if `reason` is `None`.
-    pub async fn maintain_service(&self, id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
+    pub async fn set_service_maintenance(&self, id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
         if !has_service(&self.selected_rows(&RowSelection::service(id)).await?, id)? {
             return Err(ChecksError::NoService { id: id.to_owned() });
         }
-        self.maintain(&format!("{SERVICE_MAINTENANCE}{id}"), id, reason).await
+        self.set_maintenance(&format!("{SERVICE_MAINTENANCE_PREFIX}{id}"), id, reason).await
     }
 
     /// Starts maintenance of this host, or ends it if `reason` is `None`.
-    pub async fn maintain_node(&self, reason: Option<&str>) -> Result<(), ChecksError> {
-        self.maintain(NODE_MAINTENANCE, "", reason).await
+    pub async fn set_node_maintenance(&self, reason: Option<&str>) -> Result<(), ChecksError> {
+        self.set_maintenance(NODE_MAINTENANCE_CHECK_ID, "", reason).await
     }
 
     /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.
-    async fn maintain(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
+    async fn set_maintenance(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
         let part = RowSelection::check(id);
         let is_on = !self.wait_registered(&part).await?.checks()?.is_empty();
         match reason {
-            Some(reason) if !is_on => self.register(None, vec![maintenance(id, service_id, reason)], false, part).await,
+            Some(reason) if !is_on => {
+                self.register(None, vec![maintenance_check(id, service_id, reason)], false, part).await
+            }
             None if is_on => self.deregister_check(id).await.map(drop),
             Some(_) | None => Ok(()),
         }
@@ -472,24 +482,24 @@ impl HostChecks {
 
 /// The rows that were registered with this agent.
 #[derive(Debug)]
-pub struct OwnRows {
+pub struct AgentRows {
     host: HostRows,
     /// The newest result of each running check, by id. The catalog receives new output later.
-    newest: HashMap<String, CheckResult>,
+    newest_result_by_id: HashMap<String, CheckResult>,
 }
 
-impl OwnRows {
+impl AgentRows {
     /// Returns the services, sorted by id.
     pub fn services(&self) -> Result<Vec<Row<Service<'_>>>, ChecksError> {
-        Ok(self.host.services()?.into_iter().filter(|row| is_own(row.value.origin)).collect())
+        Ok(self.host.services()?.into_iter().filter(|row| is_agent_managed(row.value.origin)).collect())
     }
 
     /// Returns the checks with their newest results, sorted by id.
     pub fn checks(&self) -> Result<Vec<Row<Check<'_>>>, ChecksError> {
         let mut rows = self.host.checks()?;
-        rows.retain(|row| is_own(row.value.origin));
+        rows.retain(|row| is_agent_managed(row.value.origin));
         for row in &mut rows {
-            if let Some(found) = self.newest.get(&lower(row.value.id)) {
+            if let Some(found) = self.newest_result_by_id.get(&lowercase_id(row.value.id)) {
                 (row.value.status, row.value.output) = (found.status, &found.output);
             }
         }
@@ -498,19 +508,19 @@ impl OwnRows {
 }
 
 /// Returns whether this is a row with this id that the leader maintains.
-fn is_reserved(origin: Origin, known: &str, id: &str) -> bool {
+fn is_reserved_by_leader(origin: Origin, known: &str, id: &str) -> bool {
     origin == Origin::Cluster && known.eq_ignore_ascii_case(id)
 }
 
 fn refuse_reserved(known: &CatalogChecks<'_>, check_id: &str) -> Result<(), ChecksError> {
-    match known.0.get(&lower(check_id)) {
-        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::Reserved { id: check_id.to_owned() }),
+    match known.0.get(&lowercase_id(check_id)) {
+        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::ReservedId { id: check_id.to_owned() }),
         Some(_) | None => Ok(()),
     }
 }
 
 fn has_service(host: &HostRows, id: &str) -> Result<bool, DecodeError> {
-    Ok(host.services()?.iter().any(|row| is_own(row.value.origin) && row.value.id.eq_ignore_ascii_case(id)))
+    Ok(host.services()?.iter().any(|row| is_agent_managed(row.value.origin) && row.value.id.eq_ignore_ascii_case(id)))
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@
 use super::catalog::CatalogError;
 use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::{DefinitionError, Definitions, lower};
+use super::files::{DefinitionError, Definitions, lowercase_id};
 use super::probe::truncated;
-use super::rows::{CatalogChecks, Jobs, definition_errors, service};
+use super::rows::{CatalogChecks, ChecksWithJobs, definition_errors_check, service_row};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
@@ -20,27 +20,27 @@ use tokio::time::Instant;
 /// Number of concurrent writes. Concurrent writes share entries in the log of the cluster.
 const CONCURRENT_WRITES: usize = 64;
 /// Marks a service that was deregistered: no row has this create index.
-const DEREGISTERED: u64 = 0;
+const DEREGISTERED_CREATE_INDEX: u64 = 0;
 /// Maximum number of writes in one pass. Between two passes the agent handles requests of clients.
-const WRITES_MAX: usize = 512;
+const WRITES_PER_PASS_MAX: usize = 512;
 /// Maximum size of the list of mistakes in the catalog.
 const ERRORS_BYTES_MAX: usize = 4096;
 
 /// Writes the definitions in files to the catalog.
 pub(super) struct Registrar {
-    home: HostCatalog,
+    host_catalog: HostCatalog,
     /// The create index of the host to which the other fields refer.
     host_create_index: u64,
     /// The create index of each service at its comparison; `None`: the service was written, and has not been read back yet.
-    services: HashMap<String, Option<u64>>,
+    create_index_by_service: HashMap<String, Option<u64>>,
     /// For each check, the create index of its service at the comparison; 0: the check belongs to the host.
-    checks: HashMap<String, u64>,
+    service_index_by_check: HashMap<String, u64>,
     /// Definitions that the catalog refused, by type and id.
-    refused: BTreeMap<String, Refusal>,
+    refusal_by_definition: BTreeMap<String, Refusal>,
     /// Checks whose service is not registered yet.
-    awaiting_service: HashSet<String>,
+    checks_awaiting_service: HashSet<String>,
     /// Whether the rows of deleted definitions were removed.
-    has_removed: bool,
+    has_removed_undefined: bool,
 }
 
 struct Refusal {
@@ -70,72 +70,79 @@ impl CatalogRows<'_> {
 }
 
 impl Registrar {
-    pub(super) fn new(home: HostCatalog) -> Registrar {
+    pub(super) fn new(host_catalog: HostCatalog) -> Registrar {
         Registrar {
-            home,
+            host_catalog,
             host_create_index: 0,
-            services: HashMap::new(),
-            checks: HashMap::new(),
-            refused: BTreeMap::new(),
-            awaiting_service: HashSet::new(),
-            has_removed: false,
+            create_index_by_service: HashMap::new(),
+            service_index_by_check: HashMap::new(),
+            refusal_by_definition: BTreeMap::new(),
+            checks_awaiting_service: HashSet::new(),
+            has_removed_undefined: false,
         }
     }
 
     /// Forgets all comparisons, because the files were read again.
     pub(super) fn reset(&mut self) {
-        *self = Registrar::new(self.home.clone());
+        *self = Registrar::new(self.host_catalog.clone());
     }
 
     /// Registers the definitions in files, and removes the rows of deleted definitions. Returns the number of writes; more may be
     /// left. A definition that the catalog refuses does not block the others.
-    pub(super) async fn write(&mut self, host: &HostRows, definitions: &Definitions) -> Result<usize, ChecksError> {
+    pub(super) async fn sync_definitions(
+        &mut self,
+        host: &HostRows,
+        definitions: &Definitions,
+    ) -> Result<usize, ChecksError> {
         let Some(node) = host.node()? else { return Ok(0) };
         if self.host_create_index != node.create_index.get() {
             self.reset();
             self.host_create_index = node.create_index.get();
         }
-        let services = host.services()?.into_iter().map(|row| (lower(row.value.id), row)).collect();
+        let services = host.services()?.into_iter().map(|row| (lowercase_id(row.value.id), row)).collect();
         let found = CatalogRows { services, checks: CatalogChecks::of(host)? };
         let mut writes = self.write_services(definitions, &found).await?;
         writes += self.write_checks(definitions, &found).await?;
-        if definitions.errors.is_empty() && !self.has_removed {
+        if definitions.errors.is_empty() && !self.has_removed_undefined {
             writes += self.remove_undefined(definitions, &found).await?;
-            self.has_removed = true;
+            self.has_removed_undefined = true;
         }
         if writes > 0 {
             let services = definitions.services.len();
             tracing::info!(services, writes, "the definitions in files were registered in the catalog");
         }
-        Ok(writes + self.write_errors(&definitions.errors, &found).await?)
+        Ok(writes + self.publish_definition_errors(&definitions.errors, &found).await?)
     }
 
     /// Describes the refused definitions.
     fn refusals(&self) -> impl Iterator<Item = String> {
-        let of_files =
-            self.refused.iter().filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITION_ERRORS_CHECK_ID));
+        let of_files = self
+            .refusal_by_definition
+            .iter()
+            .filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITION_ERRORS_CHECK_ID));
         of_files.map(|(what, refusal)| format!("the cluster refuses the {what}: {}", refusal.why))
     }
 
     /// Reports the mistakes and the refusals in the catalog, where operators see them without the log of this host.
-    async fn write_errors(
+    async fn publish_definition_errors(
         &mut self,
         mistakes: &[DefinitionError],
         found: &CatalogRows<'_>,
     ) -> Result<usize, ChecksError> {
-        let lines: Vec<String> = mistakes.iter().map(DefinitionError::without_content).chain(self.refusals()).collect();
+        let lines: Vec<String> =
+            mistakes.iter().map(DefinitionError::redacted_message).chain(self.refusals()).collect();
         let output = truncated(&lines.join("\n"), ERRORS_BYTES_MAX);
-        let check = definition_errors(&output);
+        let check = definition_errors_check(&output);
         let what = format!("check {}", check.id);
-        if lines.is_empty() || found.checks.has(&check) || !self.may_be_tried(&what) {
+        if lines.is_empty() || found.checks.contains_equal(&check) || !self.is_attempt_due(&what) {
             return Ok(0);
         }
         let outcome = self.register(None, vec![check]).await?;
-        Ok(usize::from(self.is_settled(what, &outcome)))
+        Ok(usize::from(self.record_outcome(what, &outcome)))
     }
 
-    fn may_be_tried(&self, what: &str) -> bool {
-        self.refused.get(what).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
+    fn is_attempt_due(&self, what: &str) -> bool {
+        self.refusal_by_definition.get(what).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
     }
 
     async fn write_services(
@@ -146,9 +153,9 @@ impl Registrar {
         let mut due = Vec::new();
         for (id, definition) in &definitions.services {
             let created = found.create_index(id);
-            let is_known = match self.services.get(id).copied() {
+            let is_known = match self.create_index_by_service.get(id).copied() {
                 Some(None) => {
-                    self.services.insert(id.clone(), created.or(Some(DEREGISTERED)));
+                    self.create_index_by_service.insert(id.clone(), created.or(Some(DEREGISTERED_CREATE_INDEX)));
                     true
                 }
                 // A client has deregistered the service.
@@ -156,19 +163,19 @@ impl Registrar {
                 Some(seen) => seen == created,
                 None => false,
             };
-            if !is_known && self.may_be_tried(&format!("service {id}")) {
+            if !is_known && self.is_attempt_due(&format!("service {id}")) {
                 due.push((id, definition));
             }
         }
-        due.truncate(WRITES_MAX);
+        due.truncate(WRITES_PER_PASS_MAX);
         let mut writes = 0;
         for due in due.chunks(CONCURRENT_WRITES) {
             let outcomes = join_all(due.iter().map(|(_, definition)| self.write_service(definition, found))).await;
             for ((id, _), outcome) in due.iter().zip(outcomes) {
                 let outcome = outcome?;
                 let created = if let Outcome::Unchanged = outcome { found.create_index(id) } else { None };
-                if self.is_settled(format!("service {id}"), &outcome) {
-                    self.services.insert((*id).clone(), created);
+                if self.record_outcome(format!("service {id}"), &outcome) {
+                    self.create_index_by_service.insert((*id).clone(), created);
                 }
                 writes += usize::from(matches!(outcome, Outcome::Written));
             }
@@ -180,8 +187,10 @@ impl Registrar {
         let mut due = Vec::new();
         for (id, definition) in &definitions.checks {
             let of = &definition.service_id;
-            let Some(owner) = (if of.is_empty() { Some(0) } else { found.create_index(&lower(of)) }) else {
-                if !definitions.services.contains_key(&lower(of)) && self.awaiting_service.insert(id.clone()) {
+            let Some(owner) = (if of.is_empty() { Some(0) } else { found.create_index(&lowercase_id(of)) }) else {
+                if !definitions.services.contains_key(&lowercase_id(of))
+                    && self.checks_awaiting_service.insert(id.clone())
+                {
                     tracing::info!(
                         check = id,
                         service = of,
@@ -190,19 +199,19 @@ impl Registrar {
                 }
                 continue;
             };
-            self.awaiting_service.remove(id);
-            if self.checks.get(id) != Some(&owner) && self.may_be_tried(&format!("check {id}")) {
+            self.checks_awaiting_service.remove(id);
+            if self.service_index_by_check.get(id) != Some(&owner) && self.is_attempt_due(&format!("check {id}")) {
                 due.push((id, owner, definition));
             }
         }
-        due.truncate(WRITES_MAX);
+        due.truncate(WRITES_PER_PASS_MAX);
         let mut writes = 0;
         for due in due.chunks(CONCURRENT_WRITES) {
             let outcomes = join_all(due.iter().map(|(_, _, definition)| self.write_check(definition, found))).await;
             for ((id, owner, _), outcome) in due.iter().zip(outcomes) {
                 let outcome = outcome?;
-                if self.is_settled(format!("check {id}"), &outcome) {
-                    self.checks.insert((*id).clone(), *owner);
+                if self.record_outcome(format!("check {id}"), &outcome) {
+                    self.service_index_by_check.insert((*id).clone(), *owner);
                 }
                 writes += usize::from(matches!(outcome, Outcome::Written));
             }
@@ -212,16 +221,16 @@ impl Registrar {
 
     /// Returns whether the catalog now has the definition. A refused one is tried again later, because each attempt is an entry in
     /// the log of the cluster.
-    fn is_settled(&mut self, what: String, outcome: &Outcome) -> bool {
+    fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
         let Outcome::Refused(why) = outcome else {
             // The report of the last refusal is removed like a deleted definition.
-            self.has_removed &= self.refused.remove(&what).is_none();
+            self.has_removed_undefined &= self.refusal_by_definition.remove(&what).is_none();
             return true;
         };
-        if !self.refused.contains_key(&what) {
+        if !self.refusal_by_definition.contains_key(&what) {
             tracing::warn!(what, why, "the catalog refused a definition from a file; the node tries again");
         }
-        self.refused.insert(what, Refusal { why: why.clone(), retry_at: Instant::now() + POLL_INTERVAL });
+        self.refusal_by_definition.insert(what, Refusal { why: why.clone(), retry_at: Instant::now() + POLL_INTERVAL });
         false
     }
 
@@ -230,36 +239,36 @@ impl Registrar {
         definition: &ServiceDefinition,
         found: &CatalogRows<'_>,
     ) -> Result<Outcome, ChecksError> {
-        let mut wanted = service(definition, Origin::ConfigFile);
-        let before = found.services.get(&lower(&definition.id)).map(|row| &row.value);
+        let mut wanted = service_row(definition, Origin::ConfigFile);
+        let before = found.services.get(&lowercase_id(&definition.id)).map(|row| &row.value);
         if definition.enable_tag_override
             && let Some(before) = before
         {
             wanted.tags.clone_from(&before.tags);
         }
-        let jobs = Jobs::of(&definition.checks);
+        let jobs = ChecksWithJobs::of(&definition.checks);
         let checks = jobs.rows(&found.checks, Origin::ConfigFile);
-        if before == Some(&wanted) && checks.iter().all(|check| found.checks.has(check)) {
+        if before == Some(&wanted) && checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
         self.register(Some(wanted), checks).await
     }
 
     async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
-        let jobs = Jobs::of([definition]);
+        let jobs = ChecksWithJobs::of([definition]);
         let checks = jobs.rows(&found.checks, Origin::ConfigFile);
-        if checks.iter().all(|check| found.checks.has(check)) {
+        if checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
         self.register(None, checks).await
     }
 
     async fn register(&self, service: Option<Service<'_>>, checks: Vec<Check<'_>>) -> Result<Outcome, ChecksError> {
-        let node = Node { name: &self.home.node, ..Node::default() };
+        let node = Node { name: &self.host_catalog.node, ..Node::default() };
         let registration = Registration { node, skip_node_update: true, service, checks, replace_checks: false };
-        match self.home.catalog.write(&CatalogWrite::Register(registration)).await {
+        match self.host_catalog.catalog.write(&CatalogWrite::Register(registration)).await {
             Ok(_) => Ok(Outcome::Written),
-            Err(why @ (CatalogError::Refused(_) | CatalogError::Denied { .. })) => {
+            Err(why @ (CatalogError::Refused(_) | CatalogError::PermissionDenied { .. })) => {
                 Ok(Outcome::Refused(why.to_string()))
             }
             Err(error) => Err(error.into()),
@@ -269,10 +278,10 @@ impl Registrar {
     /// Removes the rows of deleted definitions. Not called while a file has a mistake, because its definitions are unknown then.
     async fn remove_undefined(&self, definitions: &Definitions, found: &CatalogRows<'_>) -> Result<usize, ChecksError> {
         let is_defined = |id: &String, check: &Check<'_>| {
-            let of_service = definitions.services.get(&lower(check.service_id));
+            let of_service = definitions.services.get(&lowercase_id(check.service_id));
             definitions.checks.contains_key(id)
                 || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
-                || of_service.is_some_and(|service| service.checks.iter().any(|check| lower(&check.id) == *id))
+                || of_service.is_some_and(|service| service.checks.iter().any(|check| lowercase_id(&check.id) == *id))
         };
         let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::ConfigFile);
         let gone_services: HashMap<&String, &str> = services
@@ -280,14 +289,15 @@ impl Registrar {
             .map(|(id, row)| (id, row.value.id))
             .collect();
         let checks = found.checks.0.iter().filter(|(_, check)| check.origin == Origin::ConfigFile);
-        let gone_checks = checks
-            .filter(|(id, check)| !is_defined(id, check) && !gone_services.contains_key(&lower(check.service_id)));
+        let gone_checks = checks.filter(|(id, check)| {
+            !is_defined(id, check) && !gone_services.contains_key(&lowercase_id(check.service_id))
+        });
         let gone: Vec<(&str, &str)> =
             gone_services.values().map(|id| (*id, "")).chain(gone_checks.map(|(_, check)| ("", check.id))).collect();
         for together in gone.chunks(CONCURRENT_WRITES) {
             let removed = together.iter().map(|(service_id, check_id)| async move {
-                let deregistration = Deregistration { node: &self.home.node, service_id, check_id };
-                self.home.catalog.write(&CatalogWrite::Deregister(deregistration)).await
+                let deregistration = Deregistration { node: &self.host_catalog.node, service_id, check_id };
+                self.host_catalog.catalog.write(&CatalogWrite::Deregister(deregistration)).await
             });
             join_all(removed).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         }

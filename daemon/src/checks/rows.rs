@@ -1,26 +1,26 @@
 //! Converts definitions to rows of the catalog.
 
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::lower;
+use super::files::lowercase_id;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Origin, Service};
 use std::collections::BTreeMap;
 
 /// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
-pub(super) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
-pub(super) const NODE_MAINTENANCE: &str = "_node_maintenance";
+pub(super) const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+pub(super) const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
 
 /// Returns whether this check says that its host or its service is in maintenance.
 pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
-    check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE)
+    check.id == NODE_MAINTENANCE_CHECK_ID || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX)
 }
 
 /// Returns whether the agent of the host maintains this row, because it was registered with that agent.
-pub(crate) fn is_own(origin: Origin) -> bool {
+pub(crate) fn is_agent_managed(origin: Origin) -> bool {
     matches!(origin, Origin::Agent | Origin::ConfigFile)
 }
 
-pub(super) fn service(definition: &ServiceDefinition, origin: Origin) -> Service<'_> {
+pub(super) fn service_row(definition: &ServiceDefinition, origin: Origin) -> Service<'_> {
     let addresses = definition.tagged_addresses.iter();
     Service {
         id: &definition.id,
@@ -39,17 +39,17 @@ pub(super) fn service(definition: &ServiceDefinition, origin: Origin) -> Service
 }
 
 /// Checks with their jobs in the stored form.
-pub(super) struct Jobs<'d>(Vec<(&'d CheckDefinition, String)>);
+pub(super) struct ChecksWithJobs<'d>(Vec<(&'d CheckDefinition, String)>);
 
-impl<'d> Jobs<'d> {
-    pub(super) fn of(definitions: impl IntoIterator<Item = &'d CheckDefinition>) -> Jobs<'d> {
-        Jobs(definitions.into_iter().map(|definition| (definition, definition.job.encode())).collect())
+impl<'d> ChecksWithJobs<'d> {
+    pub(super) fn of(definitions: impl IntoIterator<Item = &'d CheckDefinition>) -> ChecksWithJobs<'d> {
+        ChecksWithJobs(definitions.into_iter().map(|definition| (definition, definition.job.encode())).collect())
     }
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
     pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: Origin) -> Vec<Check<'r>> {
         let row = |(definition, agent_run_spec): &'r (&'d CheckDefinition, String)| {
-            let before = known.0.get(&lower(&definition.id));
+            let before = known.0.get(&lowercase_id(&definition.id));
             let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
             let (status, output) = match before {
                 Some(check) => (check.status, check.output),
@@ -77,12 +77,12 @@ pub(super) struct CatalogChecks<'r>(pub(super) BTreeMap<String, Check<'r>>);
 
 impl<'r> CatalogChecks<'r> {
     pub(super) fn of(host: &'r HostRows) -> Result<CatalogChecks<'r>, DecodeError> {
-        Ok(CatalogChecks(host.checks()?.into_iter().map(|row| (lower(row.value.id), row.value)).collect()))
+        Ok(CatalogChecks(host.checks()?.into_iter().map(|row| (lowercase_id(row.value.id), row.value)).collect()))
     }
 
     /// Returns whether the catalog already has an equal check.
-    pub(super) fn has(&self, check: &Check<'_>) -> bool {
-        self.0.get(&lower(check.id)).is_some_and(|known| {
+    pub(super) fn contains_equal(&self, check: &Check<'_>) -> bool {
+        self.0.get(&lowercase_id(check.id)).is_some_and(|known| {
             // The catalog fills in these fields from the service.
             let filled = Check {
                 node: known.node,
@@ -96,7 +96,7 @@ impl<'r> CatalogChecks<'r> {
 }
 
 /// Returns the check that marks a service as in maintenance, or the host if `service_id` is empty.
-pub(super) fn maintenance<'r>(id: &'r str, service_id: &'r str, reason: &'r str) -> Check<'r> {
+pub(super) fn maintenance_check<'r>(id: &'r str, service_id: &'r str, reason: &'r str) -> Check<'r> {
     let (name, usual) = if service_id.is_empty() {
         (
             "Node Maintenance Mode",
@@ -122,7 +122,7 @@ pub(super) fn maintenance<'r>(id: &'r str, service_id: &'r str, reason: &'r str)
 
 /// Returns the check that reports mistakes in the files of a host. It passes, because any other status would withdraw the services that
 /// work. Like the rows of deleted definitions, it is removed when the files have no mistake.
-pub(super) fn definition_errors(output: &str) -> Check<'_> {
+pub(super) fn definition_errors_check(output: &str) -> Check<'_> {
     Check {
         id: DEFINITION_ERRORS_CHECK_ID,
         name: "Ignored files with definitions",

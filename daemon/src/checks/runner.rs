@@ -3,9 +3,9 @@
 use super::alias;
 use super::catalog::{CatalogError, RowSelection};
 use super::check_state::{CheckState, HostCatalog};
-use super::counter::Counter;
+use super::counter::ThresholdCounter;
 use super::definition::{Job, Probe, Thresholds};
-use super::probe::{self, CheckResult, Units};
+use super::probe::{self, CheckResult, SystemdClient};
 use crate::metrics::AgentMetrics;
 use crate::tls::CheckTls;
 use futures_util::future::BoxFuture;
@@ -18,34 +18,34 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of concurrent programs. Checks that wait for a slot are visible in the metrics.
-const SCRIPTS_MAX: usize = 64;
+const CONCURRENT_SCRIPTS_MAX: usize = 64;
 /// Maximum number of concurrent probes over the network, and the part (1/4) of this process's descriptors that they may use.
 const SOCKETS_MAX: u64 = 4096;
-const SOCKETS_SHARE: u64 = 4;
+const FD_LIMIT_DIVISOR: u64 = 4;
 /// A probe that starts later than this counts as late in the metrics.
-const LATE_THRESHOLD: Duration = Duration::from_secs(1);
+const LATE_PROBE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Pause after a probe that this host could not run.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time between two reads of the state of a unit.
 const UNIT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval of a unit whose thresholds require several results.
-const UNIT_INTERVAL: Duration = Duration::from_secs(10);
+const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Each check runs its first probe within this time, also after a start: its service may have failed while the node was off.
-const FIRST_DELAY_MAX: Duration = Duration::from_secs(1);
+const FIRST_PROBE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// While the host cannot run the probe, a check keeps its status for this time: the failure says nothing about the service.
-const UNAVAILABLE_TIME_MAX: Duration = Duration::from_secs(30);
+const NO_PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Minimum time between two reads of an aliased service, and of one that does not exist.
-const ALIAS_INTERVAL: Duration = Duration::from_millis(50);
+const ALIAS_READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const ABSENT_ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resources that all checks of this host share.
 #[derive(Clone)]
 pub(super) struct ProbeResources {
-    pub(super) home: HostCatalog,
+    pub(super) host_catalog: HostCatalog,
     pub(super) metrics: AgentMetrics,
-    scripts: Arc<Semaphore>,
-    sockets: Arc<Semaphore>,
-    units: Arc<Units>,
+    script_permits: Arc<Semaphore>,
+    socket_permits: Arc<Semaphore>,
+    systemd: Arc<SystemdClient>,
     tls: Arc<CheckTls>,
 }
 
@@ -57,28 +57,29 @@ pub(super) struct Task {
 }
 
 impl ProbeResources {
-    pub(super) fn new(home: HostCatalog, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
+    pub(super) fn new(host_catalog: HostCatalog, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let sockets = (descriptors / SOCKETS_SHARE).clamp(1, SOCKETS_MAX);
-        let sockets = Arc::new(Semaphore::new(usize::try_from(sockets).unwrap_or(SCRIPTS_MAX)));
+        let socket_permits = (descriptors / FD_LIMIT_DIVISOR).clamp(1, SOCKETS_MAX);
+        let socket_permits =
+            Arc::new(Semaphore::new(usize::try_from(socket_permits).unwrap_or(CONCURRENT_SCRIPTS_MAX)));
         ProbeResources {
-            home,
+            host_catalog,
             metrics,
-            scripts: Arc::new(Semaphore::new(SCRIPTS_MAX)),
-            sockets,
-            units: Arc::default(),
+            script_permits: Arc::new(Semaphore::new(CONCURRENT_SCRIPTS_MAX)),
+            socket_permits,
+            systemd: Arc::default(),
             tls: Arc::new(tls),
         }
     }
 
     /// Returns the semaphore for a probe. Network probes use little processor time, so only programs have a low limit.
     fn permits(&self, probe: &Probe) -> &Semaphore {
-        if let Probe::Script { .. } = probe { &self.scripts } else { &self.sockets }
+        if let Probe::Script { .. } = probe { &self.script_permits } else { &self.socket_permits }
     }
 
     async fn report(&self, state: &CheckState, found: CheckResult) {
         self.metrics.count_run(found.status.api_name());
-        log_failure(state.report(&self.home, found).await);
+        log_failure(state.report(&self.host_catalog, found).await);
     }
 }
 
@@ -90,12 +91,16 @@ fn log_failure(reported: Result<(), CatalogError>) {
 }
 
 /// Reports a fixed result, for a check that is not run.
-pub(super) fn report_fixed(home: HostCatalog, state: Arc<CheckState>, found: CheckResult) -> BoxFuture<'static, ()> {
+pub(super) fn report_constant_result(
+    home: HostCatalog,
+    state: Arc<CheckState>,
+    found: CheckResult,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
             log_failure(state.report(&home, found.clone()).await);
             tokio::select! {
-                () = state.changed_by_client() => {}
+                () = state.wait_for_client_change() => {}
                 () = state.write_loop(&home) => {}
             }
         }
@@ -107,13 +112,13 @@ pub(super) fn report_fixed(home: HostCatalog, state: Arc<CheckState>, found: Che
 pub(super) fn run_check(task: Task) -> BoxFuture<'static, ()> {
     let Task { resources, state, job } = task;
     match job.probe {
-        Probe::Ttl(_) => Box::pin(expire(resources.home, state)),
+        Probe::Ttl(_) => Box::pin(run_ttl_check(resources.host_catalog, state)),
         // systemd reports changes, so the unit need not be polled. Thresholds count probes, so they require polling.
         Probe::Unit { unit } if job.thresholds == Thresholds::default() => {
             Box::pin(async move { follow_unit(&resources, &state, &unit).await })
         }
         Probe::Alias { node, service_id } => Box::pin(async move {
-            let node = if node.is_empty() { &*resources.home.node } else { node.as_str() };
+            let node = if node.is_empty() { &*resources.host_catalog.node } else { node.as_str() };
             follow_alias(&resources, &state, node, &service_id).await;
         }),
         Probe::Http(_)
@@ -122,49 +127,49 @@ pub(super) fn run_check(task: Task) -> BoxFuture<'static, ()> {
         | Probe::Grpc { .. }
         | Probe::H2Ping { .. }
         | Probe::Unit { .. }
-        | Probe::Script { .. } => Box::pin(poll(Task { resources, state, job })),
+        | Probe::Script { .. } => Box::pin(run_interval_check(Task { resources, state, job })),
     }
 }
 
 /// Runs a check whose service is probed at an interval.
-async fn poll(task: Task) {
+async fn run_interval_check(task: Task) {
     let Task { resources, state, job } = &task;
-    let interval = if job.interval.is_zero() { UNIT_INTERVAL } else { job.interval };
-    let mut counter = Counter::new(job.thresholds);
+    let interval = if job.interval.is_zero() { UNIT_POLL_INTERVAL } else { job.interval };
+    let mut counter = ThresholdCounter::new(job.thresholds);
     // The first probes are spread out, so that they do not all run at once after a start.
-    let within = FIRST_DELAY_MAX.min(interval);
+    let within = FIRST_PROBE_DELAY_MAX.min(interval);
     let mut next = Instant::now() + rand::rng().random_range(Duration::ZERO..=within);
     let (mut seen, mut is_hindered) = (Instant::now(), false);
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {
-        state.wait_until(&resources.home, next).await;
+        state.write_results_until(&resources.host_catalog, next).await;
         let Ok(place) = resources.permits(&job.probe).acquire().await else { return };
-        if next.elapsed() > LATE_THRESHOLD {
-            resources.metrics.late.inc();
+        if next.elapsed() > LATE_PROBE_THRESHOLD {
+            resources.metrics.late_check_runs.inc();
         }
         // On the heap, because a probe needs much more memory than the pause between two of them.
-        let Some(looked) = Box::pin(probe::run_probe(job, &resources.units, &resources.tls)).await else { return };
+        let Some(looked) = Box::pin(probe::run_probe(job, &resources.systemd, &resources.tls)).await else { return };
         drop(place);
         next = Instant::now() + pause;
         pause = interval;
         let found = match looked {
             Ok(found) => found,
-            Err(hindered) if seen.elapsed() < UNAVAILABLE_TIME_MAX => {
+            Err(hindered) if seen.elapsed() < NO_PROBE_GRACE_PERIOD => {
                 if !is_hindered {
                     tracing::warn!(check = state.id(), %hindered, "the status of a check could not be updated; the node \
                                                                   tries again");
                 }
                 is_hindered = true;
-                resources.metrics.late.inc();
+                resources.metrics.late_check_runs.inc();
                 next = next.min(Instant::now() + RETRY_DELAY);
                 continue;
             }
             Err(hindered) => CheckResult::critical(hindered.to_string()),
         };
         (seen, is_hindered) = (Instant::now(), false);
-        if let Some(status) = counter.status(found.status) {
-            // Without a leader a report blocks. It must not delay the next probe; `wait_until` writes the result later.
+        if let Some(status) = counter.record_result(found.status) {
+            // Without a leader a report blocks. It must not delay the next probe; `write_results_until` writes the result later.
             let reported = resources.report(state, CheckResult { status, ..found });
             let _elapsed = tokio::time::timeout_at(next, reported).await;
         }
@@ -172,17 +177,17 @@ async fn poll(task: Task) {
 }
 
 /// Runs a TTL check: it becomes critical when no client reports in time.
-async fn expire(home: HostCatalog, state: Arc<CheckState>) {
+async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
     loop {
-        let end = state.deadline();
+        let end = state.ttl_deadline();
         let is_expired = tokio::select! {
-            () = state.changed_by_client() => false,
-            () = state.wait_until(&home, end) => true,
+            () = state.wait_for_client_change() => false,
+            () = state.write_results_until(&home, end) => true,
         };
         if !is_expired {
             continue;
         }
-        let last = state.newest().output;
+        let last = state.newest_result().output;
         let output = if last.is_empty() || last.starts_with("TTL expired") {
             "TTL expired".to_owned()
         } else {
@@ -190,7 +195,7 @@ async fn expire(home: HostCatalog, state: Arc<CheckState>) {
         };
         log_failure(state.report(&home, CheckResult::critical(output)).await);
         tokio::select! {
-            () = state.changed_by_client() => {}
+            () = state.wait_for_client_change() => {}
             () = state.write_loop(&home) => {}
         }
     }
@@ -201,23 +206,23 @@ async fn expire(home: HostCatalog, state: Arc<CheckState>) {
 async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str) {
     let mut seen: Option<Instant> = None;
     loop {
-        let Err(error) = follow_bus(resources, state, unit, &mut seen).await;
-        if seen.is_none_or(|seen| seen.elapsed() >= UNAVAILABLE_TIME_MAX) {
+        let Err(error) = follow_until_disconnect(resources, state, unit, &mut seen).await;
+        if seen.is_none_or(|seen| seen.elapsed() >= NO_PROBE_GRACE_PERIOD) {
             let output = format!("{unit}: systemd cannot be queried: {error}");
             resources.report(state, CheckResult::critical(output)).await;
         }
-        state.wait_until(&resources.home, Instant::now() + RETRY_DELAY).await;
+        state.write_results_until(&resources.host_catalog, Instant::now() + RETRY_DELAY).await;
     }
 }
 
 /// Follows a unit until the connection to the bus fails. `seen`: when the state was last known.
-async fn follow_bus(
+async fn follow_until_disconnect(
     resources: &ProbeResources,
     state: &CheckState,
     unit: &str,
     seen: &mut Option<Instant>,
 ) -> zbus::Result<Infallible> {
-    let mut watched = resources.units.watch(unit).await?;
+    let mut watched = resources.systemd.watch(unit).await?;
     loop {
         let found = watched.status().await?;
         *seen = Some(Instant::now());
@@ -230,8 +235,8 @@ async fn follow_bus(
             Some(changed) => changed,
             None => tokio::select! {
                 changed = watched.changed() => changed,
-                () = state.changed_by_client() => Ok(()),
-                () = state.wait_until(&resources.home, Instant::now() + UNIT_REFRESH_INTERVAL) => Ok(()),
+                () = state.wait_for_client_change() => Ok(()),
+                () = state.write_results_until(&resources.host_catalog, Instant::now() + UNIT_REFRESH_INTERVAL) => Ok(()),
             },
         };
         // Until now every change was reported, so the last result was still valid.
@@ -242,17 +247,17 @@ async fn follow_bus(
 
 /// Follows another service through the changes that the catalog reports for it and its host.
 async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str, service_id: &str) {
-    let part = RowSelection::health(service_id);
+    let part = RowSelection::service_and_host_checks(service_id);
     let mut name = None;
-    let mut changes = resources.home.catalog.health_changes(node, None);
+    let mut changes = resources.host_catalog.catalog.watch_health(node, None);
     loop {
         let looked = Instant::now();
-        let found = match resources.home.catalog.selected_rows(node, &part).await {
+        let found = match resources.host_catalog.catalog.selected_rows(node, &part).await {
             Ok(host) => {
                 let now = alias::service_name(&host, service_id);
                 if now != name {
                     // The host is read again after subscribing, so that no change is missed.
-                    changes = resources.home.catalog.health_changes(node, now.as_deref());
+                    changes = resources.host_catalog.catalog.watch_health(node, now.as_deref());
                     name = now;
                     continue;
                 }
@@ -260,14 +265,14 @@ async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str
             }
             Err(error) => CheckResult::critical(format!("read the checks of {node}: {error}")),
         };
-        if found != state.newest() {
+        if found != state.newest_result() {
             resources.report(state, found).await;
         }
-        let pause = if name.is_none() { ABSENT_ALIAS_INTERVAL } else { ALIAS_INTERVAL };
+        let pause = if name.is_none() { ABSENT_ALIAS_INTERVAL } else { ALIAS_READ_INTERVAL_MIN };
         tokio::select! {
             () = async { changes.next().await; sleep_until(looked + pause).await } => {}
-            () = state.changed_by_client() => {}
-            () = state.write_loop(&resources.home) => {}
+            () = state.wait_for_client_change() => {}
+            () = state.write_loop(&resources.host_catalog) => {}
         }
     }
 }
@@ -283,13 +288,13 @@ mod tests {
 
     #[test]
     fn a_check_that_waits_for_its_next_probe_needs_little_memory() {
-        let bytes = future_bytes(poll);
+        let bytes = future_bytes(run_interval_check);
         assert!(bytes <= 4096, "{bytes} bytes for each check");
     }
 
     #[test]
     fn a_ttl_check_needs_less_memory_than_a_probe() {
-        let bytes = future_bytes(|(home, state): (HostCatalog, Arc<CheckState>)| expire(home, state));
+        let bytes = future_bytes(|(home, state): (HostCatalog, Arc<CheckState>)| run_ttl_check(home, state));
         assert!(bytes <= 2048, "{bytes} bytes for each check");
     }
 }

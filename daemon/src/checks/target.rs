@@ -75,7 +75,7 @@ pub(super) struct Url {
 }
 
 /// Characters that must be escaped in a request.
-const ESCAPED: &AsciiSet =
+const CHARS_TO_ESCAPE: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 impl Url {
@@ -117,12 +117,12 @@ impl Url {
                 let (user, password) = text.split_once(':').unwrap_or((text, ""));
                 [user, password].map(|text| percent_decode_str(text).collect::<Vec<u8>>()).join(&b':')
             }),
-            path: escaped(path),
+            path: percent_encode_path(path),
         })
     }
 
     /// Returns the value of the `Host` header.
-    pub(super) fn host(&self) -> String {
+    pub(super) fn host_header(&self) -> String {
         let name = self.address.name();
         let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
         if self.has_port { format!("{name}:{}", self.address.port) } else { name }
@@ -145,17 +145,17 @@ impl Url {
             Some(b'?') | None => format!("{own}{location}"),
             Some(_) => format!("{}/{location}", own.rsplit_once('/').map_or("", |(dir, _)| dir)),
         };
-        Ok(Url { path: escaped(&without_dots(&path)), credentials: None, ..self.clone() })
+        Ok(Url { path: percent_encode_path(&remove_dot_segments(&path)), credentials: None, ..self.clone() })
     }
 }
 
-fn escaped(path: &str) -> String {
+fn percent_encode_path(path: &str) -> String {
     let root = if path.starts_with('/') { "" } else { "/" };
-    format!("{root}{}", utf8_percent_encode(path, ESCAPED))
+    format!("{root}{}", utf8_percent_encode(path, CHARS_TO_ESCAPE))
 }
 
 /// Removes the segments `.` and `..` from a path.
-fn without_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
     let mut parts: Vec<&str> = Vec::new();
     let last = path.split('/').count().saturating_sub(1);
@@ -223,7 +223,7 @@ mod tests {
             ("http://h:99999/", None),
         ];
         for (text, expected) in table {
-            let url = Url::parse(text).ok().map(|url| format!("{} {} {}", url.address, url.host(), url.path));
+            let url = Url::parse(text).ok().map(|url| format!("{} {} {}", url.address, url.host_header(), url.path));
             assert_eq!(url.as_deref(), expected, "{text}");
         }
     }

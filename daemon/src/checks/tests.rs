@@ -51,7 +51,11 @@ impl TestCatalog {
     }
 
     fn read<T>(&self, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, CatalogError> {
-        self.scratch.store().view().and_then(|view| read(&view)).map_err(|error| CatalogError::Failed(error.into()))
+        self.scratch
+            .store()
+            .view()
+            .and_then(|view| read(&view))
+            .map_err(|error| CatalogError::Unavailable(error.into()))
     }
 
     fn status(&self, id: &str) -> Option<(CheckStatus, String)> {
@@ -71,8 +75,8 @@ impl Catalog for TestCatalog {
             let mut command = Vec::new();
             write.encode(&mut command);
             let (outcome, index) = self.apply(&command);
-            let existed = CatalogWrite::outcome(outcome)?;
-            Ok(WriteOutcome { existed, index })
+            let row_existed = CatalogWrite::outcome(outcome)?;
+            Ok(WriteOutcome { row_existed, index })
         })
     }
 
@@ -84,11 +88,11 @@ impl Catalog for TestCatalog {
         Box::pin(async move { self.read(|view| part.read(view, name)) })
     }
 
-    fn changes(&self, host: &str) -> Box<dyn Changes> {
+    fn watch_host(&self, host: &str) -> Box<dyn CatalogSubscription> {
         subscribe(&self.watches, host)
     }
 
-    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+    fn watch_health(&self, host: &str, service: Option<&str>) -> Box<dyn CatalogSubscription> {
         subscribe_to_health(&self.watches, host, service)
     }
 }
@@ -109,16 +113,16 @@ impl TestAgent {
             tls: CheckTls::default(),
         };
         let catalog: Arc<dyn Catalog> = Arc::clone(state) as _;
-        let reload = crate::shutdown::hangups().unwrap().requests();
-        let deadlines = state.dir.path().join("ttl-checks.json");
-        let boot_id = state.dir.path().join("boot-id");
-        let host = CheckedHost {
+        let reload = crate::shutdown::install_reload_signals().unwrap().requests();
+        let deadlines_path = state.dir.path().join("ttl-checks.json");
+        let boot_id_path = state.dir.path().join("boot-id");
+        let host = HostChecksSetup {
             catalog,
             node: "n1".to_owned(),
             registration_wait: Duration::from_secs(5),
             reload,
-            deadlines,
-            boot_id,
+            deadlines_path,
+            boot_id_path,
         };
         let (agent, task) = HostChecks::new(host, config, AgentMetrics::default());
         let stop = CancellationToken::new();
@@ -152,15 +156,15 @@ async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
     let web = service(r#"{"Name":"web","Check":{"TTL":"1h","Notes":"n"}}"#);
     running.agent.register_service(&web, false).await.unwrap();
     assert_eq!(state.status("service:web"), Some((CheckStatus::Critical, String::new())));
-    running.agent.report("service:web", CheckStatus::Passing, "good").await.unwrap();
+    running.agent.report_ttl_result("service:web", CheckStatus::Passing, "good").await.unwrap();
     assert_eq!(state.status("service:web"), Some((CheckStatus::Passing, "good".to_owned())));
     running.stop().await;
 
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
-    running.agent.report("service:web", CheckStatus::Passing, "better").await.unwrap();
+    running.agent.report_ttl_result("service:web", CheckStatus::Passing, "better").await.unwrap();
     let written = state.status("service:web");
     assert_eq!(written, Some((CheckStatus::Passing, "good".to_owned())), "other output alone is written later");
-    let own = running.agent.own_rows().await.unwrap();
+    let own = running.agent.agent_rows().await.unwrap();
     assert_eq!(own.checks().unwrap()[0].value.output, "better", "and shown at once");
     // Clients register again when they start.
     running.agent.register_service(&web, true).await.unwrap();
@@ -175,10 +179,10 @@ async fn a_ttl_check_is_critical_when_no_client_reports() {
     let check = CheckDefinition::parse(br#"{"Name":"beat","TTL":"200ms","Status":"passing"}"#).unwrap();
     running.agent.register_check(&check).await.unwrap();
     until("it expires", || state.status("beat") == Some((CheckStatus::Critical, "TTL expired".to_owned()))).await;
-    running.agent.report("beat", CheckStatus::Passing, "back").await.unwrap();
+    running.agent.report_ttl_result("beat", CheckStatus::Passing, "back").await.unwrap();
     let expired = "TTL expired (last output before timeout follows): back".to_owned();
     until("it expires again", || state.status("beat") == Some((CheckStatus::Critical, expired.clone()))).await;
-    let unknown = running.agent.report("none", CheckStatus::Passing, "").await.unwrap_err();
+    let unknown = running.agent.report_ttl_result("none", CheckStatus::Passing, "").await.unwrap_err();
     assert!(matches!(unknown, ChecksError::NoCheck { .. }), "{unknown}");
     running.stop().await;
 }
@@ -213,13 +217,13 @@ async fn the_catalog_is_reconciled_with_the_files() {
         view.service("n1", "db").unwrap().map(|row| row.value.port)
     };
     until("the service is registered", || port() == Some(5432)).await;
-    running.agent.report("service:db", CheckStatus::Passing, "").await.unwrap();
+    running.agent.report_ttl_result("service:db", CheckStatus::Passing, "").await.unwrap();
 
     // A file with a mistake changes nothing, and the mistake is reported.
     std::fs::write(&file, "service {\n  name = \"db\"\n  prot = 1\n}\n").unwrap();
-    assert_eq!(running.agent.reload()[0].line, 3);
+    assert_eq!(running.agent.reload_definitions()[0].line, 3);
     std::fs::write(dir.path().join("other.json"), r#"{"service":{"name":"other"}}"#).unwrap();
-    running.agent.reload();
+    running.agent.reload_definitions();
     until("the right file is used", || state.scratch.store().view().unwrap().service("n1", "other").unwrap().is_some())
         .await;
     assert_eq!(port(), Some(5432));
@@ -228,13 +232,13 @@ async fn the_catalog_is_reconciled_with_the_files() {
     until("the catalog names the file", || errors().as_ref() == Some(&named)).await;
 
     std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5433\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
-    assert!(running.agent.reload().is_empty());
+    assert!(running.agent.reload_definitions().is_empty());
     until("the port changes", || port() == Some(5433)).await;
     until("the mistake is gone", || errors().is_none()).await;
     assert_eq!(state.status("service:db").unwrap().0, CheckStatus::Passing, "the check keeps its status");
 
     std::fs::remove_file(&file).unwrap();
-    running.agent.reload();
+    running.agent.reload_definitions();
     until("the service goes with its file", || port().is_none()).await;
     running.stop().await;
 }
@@ -245,17 +249,17 @@ async fn maintenance_is_a_critical_check_that_stays_when_the_service_is_register
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web"}"#);
     running.agent.register_service(&web, false).await.unwrap();
-    running.agent.maintain_service("web", Some("why")).await.unwrap();
-    running.agent.maintain_service("web", Some("another reason")).await.unwrap();
+    running.agent.set_service_maintenance("web", Some("why")).await.unwrap();
+    running.agent.set_service_maintenance("web", Some("another reason")).await.unwrap();
     running.agent.register_service(&web, true).await.unwrap();
     {
         let view = state.scratch.store().view().unwrap();
         let check = view.check("n1", "_service_maintenance:web").unwrap().unwrap().value;
         assert_eq!((check.status, check.notes), (CheckStatus::Critical, "why"));
     }
-    running.agent.maintain_service("web", None).await.unwrap();
+    running.agent.set_service_maintenance("web", None).await.unwrap();
     assert_eq!(state.status("_service_maintenance:web"), None);
-    let unknown = running.agent.maintain_service("none", Some("")).await.unwrap_err();
+    let unknown = running.agent.set_service_maintenance("none", Some("")).await.unwrap_err();
     assert!(matches!(unknown, ChecksError::NoService { .. }), "{unknown}");
     running.stop().await;
 }
@@ -279,12 +283,12 @@ async fn scripts_run_only_if_the_configuration_allows_it() {
     // While the file has a mistake it defines nothing, but its check stays in the catalog.
     let (right, file) = (std::fs::read(dir.path().join("s.json")).unwrap(), dir.path().join("s.json"));
     std::fs::write(&file, "{").unwrap();
-    running.agent.reload();
+    running.agent.reload_definitions();
     running.stop().await;
     let running = TestAgent::start(&state, dir.path(), ScriptChecks::Files);
     until("the program is refused", || state.status("s").is_some_and(|found| found.0 == CheckStatus::Critical)).await;
     std::fs::write(&file, right).unwrap();
-    running.agent.reload();
+    running.agent.reload_definitions();
     until("the program runs again", ran).await;
     assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::ScriptsDisabled)));
     running.stop().await;
@@ -313,8 +317,8 @@ async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
     let running = TestAgent::start(&state, dir.path(), ScriptChecks::Off);
     until("the other check is there", || state.status("of-host").is_some()).await;
     let before = *state.index.lock().unwrap();
-    running.agent.refresh(None).await;
-    running.agent.refresh(None).await;
+    running.agent.refresh_running_checks(None).await;
+    running.agent.refresh_running_checks(None).await;
     assert_eq!(*state.index.lock().unwrap(), before, "nothing is written for a check that has to wait");
     running.agent.register_service(&service(r#"{"Name":"later"}"#), false).await.unwrap();
     until("it is registered after its service", || state.status("early").is_some()).await;
@@ -332,7 +336,7 @@ async fn checks_of_a_file_return_with_their_service() {
     for round in 1..=3 {
         for (service_id, check) in [("web", "alone"), ("db", "service:db")] {
             running.agent.deregister_service(service_id).await.unwrap();
-            running.agent.refresh(None).await;
+            running.agent.refresh_running_checks(None).await;
             assert!(!has(check), "{check}, round {round}: a service that a client deregisters stays away");
             let text = format!(r#"{{"Name":"{service_id}","Port":1}}"#);
             running.agent.register_service(&service(&text), true).await.unwrap();
@@ -421,7 +425,7 @@ async fn clients_cannot_register_the_check_of_the_member() {
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     let web = service(r#"{"Name":"web","Check":{"CheckID":"SerfHealth","TTL":"1h"}}"#);
     let refused = running.agent.register_service(&web, false).await.unwrap_err();
-    assert!(matches!(refused, ChecksError::Reserved { .. }), "{refused}");
+    assert!(matches!(refused, ChecksError::ReservedId { .. }), "{refused}");
     running.stop().await;
 }
 
@@ -456,8 +460,8 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
     running.stop().await;
     let passing_after_start = async || {
         let running = start();
-        running.agent.refresh(None).await;
-        let own = running.agent.own_rows().await.unwrap();
+        running.agent.refresh_running_checks(None).await;
+        let own = running.agent.agent_rows().await.unwrap();
         running.stop().await;
         own.checks().unwrap().iter().filter(|row| row.value.status == CheckStatus::Passing).count()
     };
@@ -467,9 +471,9 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
 
     std::fs::write(&file, "an earlier boot").unwrap();
     let running = start();
-    let reset = Some((CheckStatus::Critical, REBOOT_OUTPUT.to_owned()));
+    let reset = Some((CheckStatus::Critical, OUTPUT_AFTER_REBOOT.to_owned()));
     until("both are critical", || state.status("ttl") == reset && state.status("hangs") == reset).await;
-    running.agent.report("ttl", CheckStatus::Passing, "").await.unwrap();
+    running.agent.report_ttl_result("ttl", CheckStatus::Passing, "").await.unwrap();
     running.stop().await;
     assert_eq!(passing_after_start().await, 1, "a reboot counts once");
 

@@ -19,76 +19,76 @@ const PROCESSES_MAX: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AgentProcess {
     /// A random number that the process chose at its start.
-    pub number: u64,
+    pub random_id: u64,
     /// The time since its start.
     pub age: Duration,
 }
 
 /// The processes that are heard in the name of one host.
 #[derive(Debug, Default)]
-pub(super) struct Processes(Vec<LiveProcess>);
+pub(super) struct HostProcesses(Vec<LiveProcess>);
 
 /// A process that is heard without interruption.
 #[derive(Debug)]
 struct LiveProcess {
-    /// The process at the time `first`.
+    /// The process at the time `first_heard_at`.
     process: AgentProcess,
-    first: Timestamp,
-    last: Timestamp,
+    first_heard_at: Timestamp,
+    last_heard_at: Timestamp,
 }
 
 impl LiveProcess {
     fn is_older_than(&self, other: &LiveProcess) -> bool {
-        self.first.plus(other.process.age) < other.first.plus(self.process.age)
+        self.first_heard_at.plus(other.process.age) < other.first_heard_at.plus(self.process.age)
     }
 
     /// Returns for how long both processes were heard.
     fn overlap(&self, other: &LiveProcess) -> Duration {
-        self.last.min(other.last).since(self.first.max(other.first))
+        self.last_heard_at.min(other.last_heard_at).since(self.first_heard_at.max(other.first_heard_at))
     }
 }
 
-impl Processes {
+impl HostProcesses {
     /// Notes a heartbeat.
     pub(super) fn record_heartbeat(&mut self, process: AgentProcess, now: Timestamp) {
-        self.0.retain(|heard| now.since(heard.last) < HEARTBEAT_TIMEOUT);
+        self.0.retain(|heard| now.since(heard.last_heard_at) < HEARTBEAT_TIMEOUT);
         let has_place = self.0.len() < PROCESSES_MAX;
-        match self.0.iter_mut().find(|heard| heard.process.number == process.number) {
-            Some(heard) => heard.last = now,
-            None if has_place => self.0.push(LiveProcess { process, first: now, last: now }),
+        match self.0.iter_mut().find(|heard| heard.process.random_id == process.random_id) {
+            Some(heard) => heard.last_heard_at = now,
+            None if has_place => self.0.push(LiveProcess { process, first_heard_at: now, last_heard_at: now }),
             None => {}
         }
     }
 
     /// Returns the processes that were heard since this time, with their present age.
     pub(super) fn heard_since(&self, since: Timestamp, now: Timestamp) -> Vec<AgentProcess> {
-        let heard = self.0.iter().filter(|heard| heard.last >= since);
-        let present = |LiveProcess { process, first, .. }: &LiveProcess| AgentProcess {
-            number: process.number,
-            age: process.age.saturating_add(now.since(*first)),
+        let heard = self.0.iter().filter(|heard| heard.last_heard_at >= since);
+        let present = |LiveProcess { process, first_heard_at, .. }: &LiveProcess| AgentProcess {
+            random_id: process.random_id,
+            age: process.age.saturating_add(now.since(*first_heard_at)),
         };
         heard.map(present).collect()
     }
 
     /// Returns whether one of them may run on a copy.
-    pub(super) fn are_several(&self) -> bool {
+    pub(super) fn may_include_copy(&self) -> bool {
         self.0.len() > 1
     }
 
     /// Returns the numbers of the processes that run on copies.
-    pub(super) fn copies(&self) -> Vec<u64> {
+    pub(super) fn ids_of_copies(&self) -> Vec<u64> {
         let is_copy = |heard: &&LiveProcess| {
             self.0.iter().any(|other| other.is_older_than(heard) && other.overlap(heard) >= OVERLAP_THRESHOLD)
         };
-        self.0.iter().filter(is_copy).map(|heard| heard.process.number).collect()
+        self.0.iter().filter(is_copy).map(|heard| heard.process.random_id).collect()
     }
 
     /// Returns the number of the process that started first, if several were heard lately. The others may run on copies.
-    pub(super) fn oldest(&self, now: Timestamp) -> Option<u64> {
+    pub(super) fn oldest_id_if_several(&self, now: Timestamp) -> Option<u64> {
         let lately: Vec<&LiveProcess> =
-            self.0.iter().filter(|heard| now.since(heard.last) < HEARTBEAT_TIMEOUT).collect();
+            self.0.iter().filter(|heard| now.since(heard.last_heard_at) < HEARTBEAT_TIMEOUT).collect();
         let first = lately.iter().find(|heard| !lately.iter().any(|other| other.is_older_than(heard)))?;
-        (lately.len() > 1).then_some(first.process.number)
+        (lately.len() > 1).then_some(first.process.random_id)
     }
 }
 
@@ -100,14 +100,14 @@ mod tests {
     type Heartbeat = (u64, u64, u64);
 
     /// Returns the copies that a leader finds. Its clock reads 1,000 s at second 0, so that processes can be older than the heartbeats.
-    fn copies(heartbeats: &[Heartbeat]) -> Vec<u64> {
-        let mut processes = Processes::default();
+    fn detect_copies(heartbeats: &[Heartbeat]) -> Vec<u64> {
+        let mut processes = HostProcesses::default();
         for (second, number, started) in heartbeats {
             let now = Timestamp::from_start(Duration::from_secs(1_000 + second));
             processes
-                .record_heartbeat(AgentProcess { number: *number, age: Duration::from_secs(second - started) }, now);
+                .record_heartbeat(AgentProcess { random_id: *number, age: Duration::from_secs(second - started) }, now);
         }
-        processes.copies()
+        processes.ids_of_copies()
     }
 
     #[test]
@@ -139,28 +139,28 @@ mod tests {
             ("a new leader", &[(20, 2, 11), (21, 1, 0), (22, 2, 11), (23, 1, 0), (24, 2, 11), (25, 1, 0)], &[2]),
         ];
         for (what, heartbeats, expected) in table {
-            assert_eq!(copies(heartbeats), expected, "{what}");
+            assert_eq!(detect_copies(heartbeats), expected, "{what}");
         }
     }
 
     #[test]
     fn a_later_process_may_run_on_a_copy_until_the_first_one_is_silent() {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
-        let process = |number, age| AgentProcess { number, age: Duration::from_secs(age) };
-        let mut processes = Processes::default();
+        let process = |random_id, age| AgentProcess { random_id, age: Duration::from_secs(age) };
+        let mut processes = HostProcesses::default();
         processes.record_heartbeat(process(1, 60), at(100));
-        assert_eq!(processes.oldest(at(100)), None, "no other process was heard");
+        assert_eq!(processes.oldest_id_if_several(at(100)), None, "no other process was heard");
         processes.record_heartbeat(process(2, 0), at(102));
-        assert_eq!(processes.oldest(at(104)), Some(1));
+        assert_eq!(processes.oldest_id_if_several(at(104)), Some(1));
         processes.record_heartbeat(process(2, 2), at(104));
-        assert_eq!(processes.oldest(at(105)), None, "the first process has ended");
+        assert_eq!(processes.oldest_id_if_several(at(105)), None, "the first process has ended");
     }
 
     #[test]
     fn a_process_is_reported_with_its_present_age() {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
-        let aged = |seconds| AgentProcess { number: 7, age: Duration::from_secs(seconds) };
-        let mut processes = Processes::default();
+        let aged = |seconds| AgentProcess { random_id: 7, age: Duration::from_secs(seconds) };
+        let mut processes = HostProcesses::default();
         processes.record_heartbeat(aged(100), at(10));
         processes.record_heartbeat(aged(102), at(12));
         assert_eq!(processes.heard_since(at(11), at(13)), [aged(103)]);

@@ -3,8 +3,8 @@
 
 use super::datacenter::ReportedDatacenter;
 use super::enrol::{self, Applicant, JoinOutcome, RefusalCode};
-use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
-use super::entry_requests::EnterError;
+use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
+use super::entry_requests::InitOrJoinError;
 use super::identity::IdentityFiles;
 use super::token::{Purpose, Token};
 use crate::durable::{self, DurableError};
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 /// The file with the identity in the data directory.
-const FILE: &str = "agent.json";
+const IDENTITY_FILE: &str = "agent.json";
 
 /// What an agent must not forget.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum AgentIdentityError {
 impl AgentIdentity {
     /// Loads the identity of this host; `None`: it has no agent.
     pub fn load(data_dir: &Path) -> Result<Option<AgentIdentity>, AgentIdentityError> {
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(IDENTITY_FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             // A directory that this process cannot use is reported, with advice, when the storage is opened there.
@@ -84,7 +84,7 @@ impl AgentIdentity {
     /// Stores the identity of this host.
     pub fn store(&self, data_dir: &Path) -> Result<(), DurableError> {
         let text = serde_json::to_vec(self).expect("it consists of texts and numbers");
-        durable::write(&data_dir.join(FILE), &text)?;
+        durable::write(&data_dir.join(IDENTITY_FILE), &text)?;
         if let Err(error) = IdentityFiles::in_data_dir(data_dir).remove_joining_key() {
             tracing::debug!(%error, "the key for joining was not removed");
         }
@@ -93,29 +93,29 @@ impl AgentIdentity {
 
     /// Deletes the identity, after this host was removed from the cluster.
     pub fn remove(data_dir: &Path) -> Result<(), DurableError> {
-        durable::remove(&data_dir.join(FILE)).map(drop)
+        durable::remove(&data_dir.join(IDENTITY_FILE)).map(drop)
     }
 }
 
 /// A host that asks to be admitted.
-struct Candidate<'t> {
+struct JoiningAgent<'t> {
     token: &'t Token,
     /// The key of the cluster's CA, according to the token.
-    pin: [u8; 32],
+    ca_pin: [u8; 32],
     applicant: Applicant,
 }
 
 /// The results of one round of requests.
 #[derive(Debug, Default)]
-struct Round {
-    refused: Option<(RefusalCode, String)>,
+struct JoinFailures {
+    refusal: Option<(RefusalCode, String)>,
     /// The reason why the last contact point did not decide.
     last_error: Option<String>,
 }
 
 /// Asks the addresses in the token once. The caller stores the identity.
-pub async fn try_join(token: &Token, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
-    Candidate::new(token, name, data_dir)?.try_contacts(token.contacts()).await.map_err(Round::error)
+pub async fn try_join(token: &Token, name: &str, data_dir: &Path) -> Result<AgentIdentity, InitOrJoinError> {
+    JoiningAgent::new(token, name, data_dir)?.try_contacts(token.contacts()).await.map_err(JoinFailures::into_error)
 }
 
 /// Lets a host join again that has lost its servers, under the same key. `found`: addresses to ask after those of the token.
@@ -123,34 +123,38 @@ pub async fn join_again(
     token: &Token,
     found: Vec<String>,
     identity: &AgentIdentity,
-) -> Result<AgentIdentity, EnterError> {
-    let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| EnterError::Failed { why: chain(&error) })?;
+) -> Result<AgentIdentity, InitOrJoinError> {
+    let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
     let contacts: Vec<String> = token.contacts().iter().cloned().chain(found).collect();
-    Candidate::with_key(token, &identity.name, key)?.try_contacts(&contacts).await.map_err(Round::error)
+    JoiningAgent::with_key(token, &identity.name, key)?.try_contacts(&contacts).await.map_err(JoinFailures::into_error)
 }
 
-/// Asks the addresses in `via`, those of the token and those that discovery finds, until one admits this host. If an operator waits, a refusal
+/// Asks the addresses in `preferred_contacts`, those of the token and those that discovery finds, until one admits this host. If an operator waits, a refusal
 /// or a long silence is reported instead of retried. The caller stores the identity.
-pub async fn join(parameters: &JoinParameters<'_>, name: &str, data_dir: &Path) -> Result<AgentIdentity, EnterError> {
-    let JoinParameters { token, via, discovery, is_interactive, .. } = parameters;
-    let candidate = Candidate::new(token, name, data_dir)?;
+pub async fn join(
+    parameters: &JoinParameters<'_>,
+    name: &str,
+    data_dir: &Path,
+) -> Result<AgentIdentity, InitOrJoinError> {
+    let JoinParameters { token, preferred_contacts, discovery, is_interactive, .. } = parameters;
+    let candidate = JoiningAgent::new(token, name, data_dir)?;
     let started = Instant::now();
     let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
     loop {
-        let found = discovery.round().await.into_iter().map(|point| point.address);
-        let contacts: Vec<String> = via.iter().chain(token.contacts()).cloned().chain(found).collect();
+        let found = discovery.find_contact_points().await.into_iter().map(|point| point.address);
+        let contacts: Vec<String> = preferred_contacts.iter().chain(token.contacts()).cloned().chain(found).collect();
         let round = match candidate.try_contacts(&contacts).await {
             Ok(identity) => return Ok(identity),
             Err(round) => round,
         };
-        let is_final = round.refused.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
-        let error = round.error();
+        let is_final = round.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
+        let error = round.into_error();
         if *is_interactive && (is_final || started.elapsed() >= JOIN_TIMEOUT) {
             return Err(error);
         }
         if reported.as_ref() != Some(&error) {
             tracing::warn!(%error, "the agent of this host has not joined its cluster yet; it tries again");
-            parameters.report(&format!("joining with a token; {error}"));
+            parameters.report_waiting_reason(&format!("joining with a token; {error}"));
             reported = Some(error);
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
@@ -158,41 +162,41 @@ pub async fn join(parameters: &JoinParameters<'_>, name: &str, data_dir: &Path) 
     }
 }
 
-impl Candidate<'_> {
-    fn new<'t>(token: &'t Token, name: &str, data_dir: &Path) -> Result<Candidate<'t>, EnterError> {
+impl JoiningAgent<'_> {
+    fn new<'t>(token: &'t Token, name: &str, data_dir: &Path) -> Result<JoiningAgent<'t>, InitOrJoinError> {
         // The key is the same after a crash, so that a host that missed the response is not refused because of its own name.
-        let key = IdentityFiles::in_data_dir(data_dir).joining_key();
-        Candidate::with_key(token, name, key.map_err(|error| EnterError::Failed { why: chain(&error) })?)
+        let key = IdentityFiles::in_data_dir(data_dir).load_or_create_joining_key();
+        JoiningAgent::with_key(token, name, key.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?)
     }
 
-    fn with_key<'t>(token: &'t Token, name: &str, key: KeyPair) -> Result<Candidate<'t>, EnterError> {
+    fn with_key<'t>(token: &'t Token, name: &str, key: KeyPair) -> Result<JoiningAgent<'t>, InitOrJoinError> {
         let Purpose::Agent { ca_pin } = token.purpose() else {
             let why = "this token is for members; create one with `konsulctl cluster generate-token --role agent`";
-            return Err(EnterError::Refused { why: why.to_owned() });
+            return Err(InitOrJoinError::Refused { why: why.to_owned() });
         };
-        let (name, rpc, http) = (name.to_owned(), String::new(), String::new());
+        let (name, rpc_address, http_url) = (name.to_owned(), String::new(), String::new());
         // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
         let datacenter = ReportedDatacenter(None);
         let applicant = Applicant {
             name,
-            rpc,
-            http,
-            wants_to_form: false,
+            rpc_address,
+            http_url,
+            wants_to_form_cluster: false,
             versions: SupportedVersions::THIS_BINARY,
             datacenter,
             key,
         };
-        Ok(Candidate { token, pin: ca_pin, applicant })
+        Ok(JoiningAgent { token, ca_pin, applicant })
     }
 
     /// Returns the identity of this host if one of these addresses admits it.
-    async fn try_contacts(&self, contacts: &[String]) -> Result<AgentIdentity, Round> {
-        let mut round = Round::default();
+    async fn try_contacts(&self, contacts: &[String]) -> Result<AgentIdentity, JoinFailures> {
+        let mut round = JoinFailures::default();
         for contact in contacts {
             match enrol::join(self.token, contact, &self.applicant).await {
                 Ok(JoinOutcome::AgentAdmitted {
                     cluster_id,
-                    contacts: servers,
+                    member_addresses: servers,
                     datacenter: ReportedDatacenter(datacenter),
                 }) => {
                     let cluster = uuid::Uuid::from_bytes(cluster_id);
@@ -201,14 +205,14 @@ impl Candidate<'_> {
                     return Ok(AgentIdentity {
                         cluster_id,
                         name,
-                        pin: self.pin,
+                        pin: self.ca_pin,
                         servers,
                         key_pem,
                         is_unused: true,
                         datacenter,
                     });
                 }
-                Ok(JoinOutcome::Refused { code, why }) => round.refused = Some((code, why)),
+                Ok(JoinOutcome::Refused { code, why }) => round.refusal = Some((code, why)),
                 Ok(JoinOutcome::NotLeader { .. }) => {
                     round.last_error = Some("the cluster has no leader at present".to_owned())
                 }
@@ -222,11 +226,15 @@ impl Candidate<'_> {
     }
 }
 
-impl Round {
-    fn error(self) -> EnterError {
-        match self.refused {
-            Some((_, why)) => EnterError::Refused { why: format!("this host was not admitted to the cluster: {why}") },
-            None => EnterError::Unreachable { why: self.last_error.unwrap_or_else(|| NO_CONTACT.to_owned()) },
+impl JoinFailures {
+    fn into_error(self) -> InitOrJoinError {
+        match self.refusal {
+            Some((_, why)) => {
+                InitOrJoinError::Refused { why: format!("this host was not admitted to the cluster: {why}") }
+            }
+            None => {
+                InitOrJoinError::Unreachable { why: self.last_error.unwrap_or_else(|| NO_CONTACT_MESSAGE.to_owned()) }
+            }
         }
     }
 }
@@ -240,7 +248,7 @@ mod tests {
     fn an_identity_is_found_as_it_was_stored_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(AgentIdentity::load(dir.path()).unwrap(), None);
-        let key = IdentityFiles::in_data_dir(dir.path()).joining_key().unwrap();
+        let key = IdentityFiles::in_data_dir(dir.path()).load_or_create_joining_key().unwrap();
         let identity = AgentIdentity {
             cluster_id: [7; 16],
             name: "web7".to_owned(),
@@ -252,9 +260,9 @@ mod tests {
         };
         identity.store(dir.path()).unwrap();
         assert_eq!(AgentIdentity::load(dir.path()).unwrap(), Some(identity));
-        let mode = std::fs::metadata(dir.path().join(FILE)).unwrap().permissions().mode();
+        let mode = std::fs::metadata(dir.path().join(IDENTITY_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        std::fs::write(dir.path().join(FILE), "{}").unwrap();
+        std::fs::write(dir.path().join(IDENTITY_FILE), "{}").unwrap();
         let error = AgentIdentity::load(dir.path()).unwrap_err();
         assert!(error.to_string().contains("agent.json is damaged"), "{error}");
         AgentIdentity::remove(dir.path()).unwrap();

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 /// Number of failed attempts that an origin may make at once.
-const BURST: u32 = 10;
+const FAILURE_BURST_MAX: u32 = 10;
 /// Time after which one failed attempt is forgotten.
 const DECAY_INTERVAL: Duration = Duration::from_secs(6);
 /// Number of origins that are remembered. Beyond it, those with the fewest failures are forgotten.
@@ -14,37 +14,37 @@ const ORIGINS_MAX: usize = 4096;
 
 /// Failed attempts by origin: an address, or an address with further details.
 #[derive(Debug)]
-pub struct Attempts<O> {
+pub struct FailureRateLimiter<O> {
     failed: HashMap<O, FailureCount>,
 }
 
-impl<O> Default for Attempts<O> {
-    fn default() -> Attempts<O> {
-        Attempts { failed: HashMap::new() }
+impl<O> Default for FailureRateLimiter<O> {
+    fn default() -> FailureRateLimiter<O> {
+        FailureRateLimiter { failed: HashMap::new() }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 struct FailureCount {
     count: u32,
-    since: Timestamp,
+    last_decay_at: Timestamp,
 }
 
 impl FailureCount {
     fn decayed(self, now: Timestamp) -> FailureCount {
-        let forgotten = now.since(self.since).as_nanos() / DECAY_INTERVAL.as_nanos();
+        let forgotten = now.since(self.last_decay_at).as_nanos() / DECAY_INTERVAL.as_nanos();
         let forgotten = u32::try_from(forgotten).unwrap_or(u32::MAX);
         match self.count.checked_sub(forgotten) {
-            None | Some(0) => FailureCount { count: 0, since: now },
-            Some(count) => FailureCount { count, since: self.since.plus(DECAY_INTERVAL * forgotten) },
+            None | Some(0) => FailureCount { count: 0, last_decay_at: now },
+            Some(count) => FailureCount { count, last_decay_at: self.last_decay_at.plus(DECAY_INTERVAL * forgotten) },
         }
     }
 }
 
-impl<O: Eq + Hash> Attempts<O> {
+impl<O: Eq + Hash> FailureRateLimiter<O> {
     /// Returns whether this origin may try again.
     pub fn may_try(&self, from: &O, now: Timestamp) -> bool {
-        self.failed.get(from).is_none_or(|failed| failed.decayed(now).count < BURST)
+        self.failed.get(from).is_none_or(|failed| failed.decayed(now).count < FAILURE_BURST_MAX)
     }
 
     /// Records a failed attempt. Returns whether the origin must wait from now on.
@@ -52,14 +52,15 @@ impl<O: Eq + Hash> Attempts<O> {
         if self.failed.len() >= ORIGINS_MAX && !self.failed.contains_key(&from) {
             self.evict(now);
         }
-        let before = self.failed.get(&from).map_or(FailureCount { count: 0, since: now }, |failed| failed.decayed(now));
-        let count = before.count.saturating_add(1).min(BURST);
+        let before =
+            self.failed.get(&from).map_or(FailureCount { count: 0, last_decay_at: now }, |failed| failed.decayed(now));
+        let count = before.count.saturating_add(1).min(FAILURE_BURST_MAX);
         self.failed.insert(from, FailureCount { count, ..before });
-        count == BURST && before.count < BURST
+        count == FAILURE_BURST_MAX && before.count < FAILURE_BURST_MAX
     }
 
     fn evict(&mut self, now: Timestamp) {
-        for threshold in 0..=BURST {
+        for threshold in 0..=FAILURE_BURST_MAX {
             self.failed.retain(|_, failed| failed.decayed(now).count > threshold);
             if self.failed.len() < ORIGINS_MAX {
                 return;
@@ -80,7 +81,7 @@ mod tests {
     #[test]
     fn only_an_address_with_many_failures_is_throttled() {
         let (bad, good) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let mut attempts = Attempts::default();
+        let mut attempts = FailureRateLimiter::default();
         let tried = (0..1000).filter(|_| {
             let may = attempts.may_try(&bad, at(0));
             attempts.failed(bad, at(0));
@@ -99,7 +100,7 @@ mod tests {
 
     #[test]
     fn the_number_of_remembered_addresses_is_bounded() {
-        let mut attempts = Attempts::default();
+        let mut attempts = FailureRateLimiter::default();
         let guesser = IpAddr::from([10, 0, 0, 1]);
         for _ in 0..20 {
             attempts.failed(guesser, at(0));

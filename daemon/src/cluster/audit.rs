@@ -17,7 +17,7 @@ use crate::raft::{Consensus, DuplicateProcess, ProposeError};
 use crate::tls::is_node_name;
 use konsul_api::sync::lock;
 use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
-use repeats::{FirstOfDay, Repeats};
+use repeats::{OncePerDayLimiter, RepeatLimiter};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Number of rows that wait to be written, which is impossible without a leader.
-const QUEUE_MAX: usize = 1024;
+const QUEUED_ROWS_MAX: usize = 1024;
 /// Pause between two tries to write, and between two sums of events without a row.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the one attempt to write the remaining rows when the node stops.
@@ -34,19 +34,19 @@ const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The outcome of a successful event.
 const OUTCOME_OK: &str = "ok";
 /// Separates the address of a client from the node that received its request.
-const NODE_SEPARATOR: &str = " on ";
+const ADDRESS_NODE_SEPARATOR: &str = " on ";
 
 /// Returns the origin of an event for its row: the client's address, and the node that received the request. Both are in
 /// one text, because rows have no separate field for the node that earlier releases could read.
-pub fn origin(from: &str, node: &str) -> String {
-    format!("{from}{NODE_SEPARATOR}{node}").trim_start().to_owned()
+pub fn format_origin(from: &str, node: &str) -> String {
+    format!("{from}{ADDRESS_NODE_SEPARATOR}{node}").trim_start().to_owned()
 }
 
 /// Splits such a text into the address and the node. Rows of earlier releases name no node; it is empty for them.
 pub fn split_origin(text: &str) -> (&str, &str) {
-    let (from, node) = match text.strip_prefix(NODE_SEPARATOR.trim_start()) {
+    let (from, node) = match text.strip_prefix(ADDRESS_NODE_SEPARATOR.trim_start()) {
         Some(node) => ("", node),
-        None => text.rsplit_once(NODE_SEPARATOR).unwrap_or((text, "")),
+        None => text.rsplit_once(ADDRESS_NODE_SEPARATOR).unwrap_or((text, "")),
     };
     if is_node_name(node) { (from, node) } else { (text, "") }
 }
@@ -55,13 +55,13 @@ pub fn split_origin(text: &str) -> (&str, &str) {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The kind of event: one of [`event`], or another noun and verb of the same form.
-    pub event: &'static str,
+    pub kind: &'static str,
     /// The client that did it, or tried to: a node's name, or the known facts about another client.
-    pub who: String,
+    pub actor: String,
     /// The address that the request came from.
-    pub from: String,
+    pub client_address: String,
     /// The object of the event.
-    pub what: String,
+    pub target: String,
     pub outcome: Outcome,
 }
 
@@ -77,45 +77,45 @@ pub enum Outcome {
 
 /// The reason why a node may not join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum JoinRefusalReason {
     Token(JoinTokenRefusal),
     /// The proof was made with another token, or for another connection.
     BadProof,
     /// The request cannot be read.
     Malformed,
     /// There were too many attempts from this address.
-    TooMany,
+    TooManyAttempts,
     /// The node id was removed from the cluster, or belongs to another node.
-    NotAllowed,
+    NodeIdNotAllowed,
 }
 
 /// Records events. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Audit {
-    shared: Arc<Shared>,
+    shared: Arc<AuditState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct AuditState {
     clock: Clock,
     metrics: ClusterMetrics,
     queue: Mutex<Queue>,
-    wake: Notify,
+    wake_writer: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     rows: VecDeque<Row>,
     /// Refused requests of API clients, and refused attempts to join.
-    denied: Repeats,
+    denied_attempts: RepeatLimiter,
     /// Refused connections. They have a limit of their own, so that they do not hide refused attempts to join.
-    peer_rejected: Repeats,
+    rejected_peers: RepeatLimiter,
     /// Failed logins, which are only logged.
-    login_failed: Repeats,
+    failed_logins: RepeatLimiter,
     /// Operations that programs repeat all day.
-    routine: FirstOfDay,
+    routine_operations: OncePerDayLimiter,
     /// Number of events that were dropped because the queue was full, since the last sum.
-    lost: u64,
+    dropped_event_count: u64,
 }
 
 /// An event with its time.
@@ -126,7 +126,7 @@ struct Row {
     outcome: String,
 }
 
-impl Refusal {
+impl JoinRefusalReason {
     /// Returns one word for metrics and log searches.
     pub fn label(self) -> &'static str {
         self.metric().word()
@@ -134,14 +134,14 @@ impl Refusal {
 
     fn metric(self) -> JoinMetric {
         match self {
-            Refusal::Token(JoinTokenRefusal::Unknown) => JoinMetric::Unknown,
-            Refusal::Token(JoinTokenRefusal::Expired) => JoinMetric::Expired,
-            Refusal::Token(JoinTokenRefusal::UsedUp) => JoinMetric::UsedUp,
-            Refusal::Token(JoinTokenRefusal::Revoked) => JoinMetric::Revoked,
-            Refusal::BadProof => JoinMetric::BadProof,
-            Refusal::Malformed => JoinMetric::Malformed,
-            Refusal::TooMany => JoinMetric::TooMany,
-            Refusal::NotAllowed => JoinMetric::NotAllowed,
+            JoinRefusalReason::Token(JoinTokenRefusal::Unknown) => JoinMetric::Unknown,
+            JoinRefusalReason::Token(JoinTokenRefusal::Expired) => JoinMetric::Expired,
+            JoinRefusalReason::Token(JoinTokenRefusal::UsedUp) => JoinMetric::UsedUp,
+            JoinRefusalReason::Token(JoinTokenRefusal::Revoked) => JoinMetric::Revoked,
+            JoinRefusalReason::BadProof => JoinMetric::BadProof,
+            JoinRefusalReason::Malformed => JoinMetric::Malformed,
+            JoinRefusalReason::TooManyAttempts => JoinMetric::TooMany,
+            JoinRefusalReason::NodeIdNotAllowed => JoinMetric::NotAllowed,
         }
     }
 }
@@ -149,31 +149,31 @@ impl Refusal {
 impl Audit {
     /// Creates an audit. It writes no rows before [`Audit::run`].
     pub fn new(clock: Clock, metrics: ClusterMetrics) -> Audit {
-        let shared = Shared { clock, metrics, queue: Mutex::default(), wake: Notify::new() };
+        let shared = AuditState { clock, metrics, queue: Mutex::default(), wake_writer: Notify::new() };
         Audit { shared: Arc::new(shared) }
     }
 
     /// Records an event of a known client, whether it was done or refused.
-    pub fn event(&self, event: Event) {
+    pub fn record(&self, event: Event) {
         log(&event);
-        self.queue(event);
+        self.enqueue(event);
     }
 
     /// Records that a request of an API client was refused, or that the client disconnected before the response. The first attempts get
     /// rows, and the others are counted.
-    pub fn record_attempt(&self, event: Event) {
-        if event.outcome == Outcome::Done || self.lock().denied.has_row(&event, "") {
-            self.event(event);
+    pub fn record_failed_attempt(&self, event: Event) {
+        if event.outcome == Outcome::Done || self.lock().denied_attempts.try_claim_row(&event, "") {
+            self.record(event);
         } else {
             self.shared.metrics.audit_suppressed.inc();
         }
     }
 
     /// Records a successful operation that programs repeat all day. The first one of each client and topic in a day gets a row.
-    pub fn record_routine(&self, event: Event, topic: String) {
-        let has_row = self.lock().routine.has_row(&event, topic, self.shared.clock.now());
+    pub fn record_once_per_day(&self, event: Event, topic: String) {
+        let has_row = self.lock().routine_operations.try_claim_row(&event, topic, self.shared.clock.now());
         if has_row {
-            self.event(event);
+            self.record(event);
         }
     }
 
@@ -185,54 +185,64 @@ impl Audit {
     /// Records that this node formed the cluster. `by` is the client that requested it; `None`: the configuration did.
     pub fn cluster_formed(&self, cluster_id: [u8; 16], by: Option<Requester>) {
         let by = by.unwrap_or_else(|| Requester {
-            who: "configuration".to_owned(),
-            from: String::new(),
-            has_admin_socket: false,
+            actor: "configuration".to_owned(),
+            address: String::new(),
+            used_admin_socket: false,
         });
-        let what = format!("cluster {}", uuid::Uuid::from_bytes(cluster_id));
-        let Requester { who, from, .. } = by;
-        self.event(Event { event: event::CLUSTER_INIT, who, from, what, outcome: Outcome::Done });
+        let target = format!("cluster {}", uuid::Uuid::from_bytes(cluster_id));
+        let Requester { actor, address, .. } = by;
+        self.record(Event {
+            kind: event::CLUSTER_INIT,
+            actor,
+            client_address: address,
+            target,
+            outcome: Outcome::Done,
+        });
     }
 
     /// Records that a node joined. `by` describes what admitted it. The node id of an agent is 0.
-    pub fn join_granted(&self, from: &str, name: &str, by: &str, node_id: u64) {
-        self.shared.metrics.join(JoinMetric::Granted);
-        let (who, from) = (name.to_owned(), from.to_owned());
-        let what = if node_id == 0 { format!("agent {by}") } else { format!("node {node_id} {by}") };
-        self.event(Event { event: event::JOIN, who, from, what, outcome: Outcome::Done });
+    pub fn join_granted(&self, client_address: &str, name: &str, by: &str, node_id: u64) {
+        self.shared.metrics.count_join(JoinMetric::Granted);
+        let (actor, client_address) = (name.to_owned(), client_address.to_owned());
+        let target = if node_id == 0 { format!("agent {by}") } else { format!("node {node_id} {by}") };
+        self.record(Event { kind: event::JOIN, actor, client_address, target, outcome: Outcome::Done });
     }
 
     /// Records that an unknown client tried to join. Every attempt is counted, and the first ones are logged.
-    pub fn join_refused(&self, from: &str, name: &str, token: Option<TokenId>, why: Refusal) {
-        self.shared.metrics.join(why.metric());
-        let (who, from, outcome) = (name.to_owned(), from.to_owned(), Outcome::Refused(why.label().to_owned()));
-        let event = Event { event: event::JOIN, who, from, what: by_token(token), outcome };
+    pub fn join_refused(&self, client_address: &str, name: &str, token: Option<TokenId>, why: JoinRefusalReason) {
+        self.shared.metrics.count_join(why.metric());
+        let (actor, client_address, outcome) =
+            (name.to_owned(), client_address.to_owned(), Outcome::Refused(why.label().to_owned()));
+        let event = Event { kind: event::JOIN, actor, client_address, target: describe_token(token), outcome };
         // A host with an old token tries again and again.
-        let has_row = self.lock().denied.has_row(&event, why.label());
+        let has_row = self.lock().denied_attempts.try_claim_row(&event, why.label());
         if has_row {
-            self.event(event);
+            self.record(event);
         } else {
             self.shared.metrics.audit_suppressed.inc();
         }
     }
 
     /// Records that a connection to the peer port was refused. The first ones are logged; the node's own metrics count all.
-    pub fn peer_rejected(&self, from: &str, why: &str) {
-        let (who, from, outcome) = (String::new(), from.to_owned(), Outcome::Refused(why.to_owned()));
-        let event = Event { event: event::PEER_REFUSED, who, from, what: "connection".to_owned(), outcome };
-        let has_row = self.lock().peer_rejected.has_row(&event, why);
+    pub fn peer_rejected(&self, client_address: &str, why: &str) {
+        let (actor, client_address, outcome) =
+            (String::new(), client_address.to_owned(), Outcome::Refused(why.to_owned()));
+        let event =
+            Event { kind: event::PEER_REFUSED, actor, client_address, target: "connection".to_owned(), outcome };
+        let has_row = self.lock().rejected_peers.try_claim_row(&event, why);
         if has_row {
-            self.event(event);
+            self.record(event);
         }
     }
 
     /// Records that an unknown client failed to log in, or to get a signed token. The first attempts are logged; metrics count all.
-    pub fn login_failed(&self, event: &'static str, from: &str, what: &str, why: &str) {
-        let (from, what, outcome) = (from.to_owned(), what.to_owned(), Outcome::Refused(why.to_owned()));
-        let event = Event { event, who: String::new(), from, what, outcome };
-        let is_logged = self.lock().login_failed.has_row(&event, &event.what);
+    pub fn login_failed(&self, kind: &'static str, client_address: &str, target: &str, why: &str) {
+        let (client_address, target, outcome) =
+            (client_address.to_owned(), target.to_owned(), Outcome::Refused(why.to_owned()));
+        let kind = Event { kind, actor: String::new(), client_address, target, outcome };
+        let is_logged = self.lock().failed_logins.try_claim_row(&kind, &kind.target);
         if is_logged {
-            log(&event);
+            log(&kind);
         }
     }
 
@@ -241,27 +251,27 @@ impl Audit {
         let mut duplicate_processes = consensus.announcer().watch_duplicate_processes();
         while !stop.is_cancelled() {
             tokio::select! {
-                () = self.shared.wake.notified() => {}
+                () = self.shared.wake_writer.notified() => {}
                 // `consensus` keeps the sender alive.
                 _ = duplicate_processes.changed() => {
                     let second = duplicate_processes.borrow_and_update().clone();
-                    second.into_iter().for_each(|second| self.event(duplicate_process(second)));
+                    second.into_iter().for_each(|second| self.record(duplicate_process_event(second)));
                 }
                 // Also wakes up without a new event, to log the sums.
                 () = tokio::time::sleep(WRITE_INTERVAL) => {}
                 () = stop.cancelled() => break,
             }
-            self.summarize();
+            self.summarize_suppressed();
             // A write that is given up may still succeed. In that case the last try writes its rows twice.
-            let Some(written) = stop.run_until_cancelled(self.write(&consensus)).await else { break };
+            let Some(written) = stop.run_until_cancelled(self.write_queued_rows(&consensus)).await else { break };
             if let Err(error) = written {
                 tracing::debug!(%error, "the audit cannot be written; the node tries again");
-                self.shared.wake.notify_one();
+                self.shared.wake_writer.notify_one();
                 stop.run_until_cancelled(tokio::time::sleep(WRITE_INTERVAL)).await;
             }
         }
-        self.summarize();
-        let written = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.write(&consensus)).await;
+        self.summarize_suppressed();
+        let written = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.write_queued_rows(&consensus)).await;
         let left = self.lock().rows.len();
         if left > 0 {
             tracing::warn!(
@@ -273,7 +283,7 @@ impl Audit {
     }
 
     /// Writes all queued rows.
-    async fn write(&self, consensus: &Consensus) -> Result<(), ProposeError> {
+    async fn write_queued_rows(&self, consensus: &Consensus) -> Result<(), ProposeError> {
         let node = &consensus.identity().name;
         loop {
             let rows: Vec<Row> = {
@@ -284,10 +294,11 @@ impl Audit {
                 return Ok(());
             }
             let taken = rows.len();
-            let rows = repeats::within_quota(consensus, rows, self.shared.clock.wall().as_millis());
-            let origins: Vec<String> = rows.iter().map(|row| origin(truncated(&row.event.from), node)).collect();
+            let rows = repeats::drop_rows_over_quota(consensus, rows, self.shared.clock.wall().as_millis());
+            let origins: Vec<String> =
+                rows.iter().map(|row| format_origin(truncated(&row.event.client_address), node)).collect();
             let events: Vec<AuditEvent<'_>> =
-                rows.iter().zip(&origins).map(|(row, origin)| row.to_state(origin)).collect();
+                rows.iter().zip(&origins).map(|(row, origin)| row.to_state_event(origin)).collect();
             let written = if events.is_empty() { Ok(()) } else { consensus.propose(&events).await.map(drop) };
             match written {
                 Ok(()) => {}
@@ -304,34 +315,36 @@ impl Audit {
     }
 
     /// Reports the numbers of events without a row, if there are any.
-    fn summarize(&self) {
+    fn summarize_suppressed(&self) {
         let mut queue = self.lock();
-        let lost = std::mem::take(&mut queue.lost);
+        let lost = std::mem::take(&mut queue.dropped_event_count);
         let now = self.shared.clock.now();
-        let (denied, turned_away) = (queue.denied.summaries(now), queue.peer_rejected.summaries(now));
-        let not_logged_in = queue.login_failed.summaries(now);
+        let (denied, turned_away) =
+            (queue.denied_attempts.take_due_summaries(now), queue.rejected_peers.take_due_summaries(now));
+        let not_logged_in = queue.failed_logins.take_due_summaries(now);
         drop(queue);
-        denied.into_iter().chain(turned_away).for_each(|event| self.event(event));
+        denied.into_iter().chain(turned_away).for_each(|event| self.record(event));
         not_logged_in.iter().for_each(log);
         if lost > 0 {
-            let (who, from, outcome) = (String::new(), String::new(), Outcome::Refused("left out".to_owned()));
-            let what = format!("and {lost} more events while the audit could not be written");
-            self.event(Event { event: event::AUDIT, who, from, what, outcome });
+            let (actor, client_address, outcome) =
+                (String::new(), String::new(), Outcome::Refused("left out".to_owned()));
+            let target = format!("and {lost} more events while the audit could not be written");
+            self.record(Event { kind: event::SUPPRESSED_SUMMARY, actor, client_address, target, outcome });
         }
     }
 
-    fn queue(&self, event: Event) {
+    fn enqueue(&self, event: Event) {
         let time_ms = self.shared.clock.wall().as_millis();
         let outcome = event.outcome.text();
         let mut queue = self.lock();
-        if queue.rows.len() >= QUEUE_MAX {
-            queue.lost += 1;
+        if queue.rows.len() >= QUEUED_ROWS_MAX {
+            queue.dropped_event_count += 1;
             self.shared.metrics.audit_lost.inc();
             return;
         }
         queue.rows.push_back(Row { time_ms, event, outcome });
         drop(queue);
-        self.shared.wake.notify_one();
+        self.shared.wake_writer.notify_one();
     }
 
     /// Locks the queue, which is consistent even after a panic.
@@ -351,26 +364,34 @@ impl Outcome {
 }
 
 impl Row {
-    fn to_state<'r>(&'r self, origin: &'r str) -> AuditEvent<'r> {
-        let Event { event, who, from: _, what, outcome: _ } = &self.event;
+    fn to_state_event<'r>(&'r self, origin: &'r str) -> AuditEvent<'r> {
+        let Event { kind, actor, client_address: _, target, outcome: _ } = &self.event;
         AuditEvent {
             time_ms: self.time_ms,
-            event: truncated(event),
-            client: truncated(who),
+            event: truncated(kind),
+            client: truncated(actor),
             client_address: truncated(origin),
-            target: truncated(what),
+            target: truncated(target),
             outcome: truncated(&self.outcome),
         }
     }
 }
 
-fn duplicate_process(DuplicateProcess { id, name, rpc_address, original_rpc_address }: DuplicateProcess) -> Event {
-    let (what, why) =
+fn duplicate_process_event(
+    DuplicateProcess { id, name, rpc_address, original_rpc_address }: DuplicateProcess,
+) -> Event {
+    let (target, why) =
         (format!("node {id}"), format!("another process with this identity runs at {original_rpc_address}"));
-    Event { event: event::MEMBER_DUPLICATE, who: name, from: rpc_address, what, outcome: Outcome::Refused(why) }
+    Event {
+        kind: event::MEMBER_DUPLICATE,
+        actor: name,
+        client_address: rpc_address,
+        target,
+        outcome: Outcome::Refused(why),
+    }
 }
 
-pub(super) fn by_token(token: Option<TokenId>) -> String {
+pub(super) fn describe_token(token: Option<TokenId>) -> String {
     token.map_or_else(String::new, |id| format!("token {id}"))
 }
 
@@ -382,7 +403,7 @@ fn truncated(text: &str) -> &str {
 
 /// Logs an event. The names of the fields are an interface: log searches and alerts use them.
 fn log(event: &Event) {
-    let Event { event, who, from, what, outcome } = event;
+    let Event { kind: event, actor: who, client_address: from, target: what, outcome } = event;
     match outcome {
         Outcome::Done => tracing::info!(event, who, from, what, outcome = OUTCOME_OK, "audit"),
         Outcome::Refused(_) | Outcome::Unknown(_) => {
@@ -396,21 +417,21 @@ mod tests {
     use super::*;
     use crate::metrics::Metrics;
 
-    fn audit() -> (Audit, Metrics) {
+    fn audit_with_metrics() -> (Audit, Metrics) {
         let metrics = Metrics::new("n", "c");
         (Audit::new(Clock::start(), metrics.cluster.clone()), metrics)
     }
 
-    fn event(what: &str) -> Event {
-        let (who, from, what) = ("n1".to_owned(), "10.0.0.1:1".to_owned(), what.to_owned());
-        Event { event: event::JOIN, who, from, what, outcome: Outcome::Done }
+    fn event(target: &str) -> Event {
+        let (actor, client_address, target) = ("n1".to_owned(), "10.0.0.1:1".to_owned(), target.to_owned());
+        Event { kind: event::JOIN, actor, client_address, target, outcome: Outcome::Done }
     }
 
     #[test]
     fn few_failed_joins_get_rows_and_all_are_counted() {
-        let (audit, metrics) = audit();
+        let (audit, metrics) = audit_with_metrics();
         for _ in 0..1000 {
-            audit.join_refused("10.0.0.9:1", "stranger", TokenId::parse("abcdefg2"), Refusal::BadProof);
+            audit.join_refused("10.0.0.9:1", "stranger", TokenId::parse("abcdefg2"), JoinRefusalReason::BadProof);
         }
         let reported = audit.lock().rows.len();
         assert_eq!(reported, 3, "as for other attempts of one client");
@@ -425,7 +446,7 @@ mod tests {
             "{text}"
         );
         let row = audit.lock().rows[0].clone();
-        let reported = row.to_state(&row.event.from);
+        let reported = row.to_state_event(&row.event.client_address);
         assert_eq!((reported.event, reported.client, reported.target), ("join", "stranger", "token abcdefg2"));
         assert_eq!((reported.client_address, reported.outcome), ("10.0.0.9:1", "refused: bad_proof"));
     }
@@ -435,15 +456,15 @@ mod tests {
     fn events_are_logged_with_stable_fields() {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let written = Arc::clone(&lines);
-        let writer = move || Lines(Arc::clone(&written));
+        let writer = move || CapturedLog(Arc::clone(&written));
         // If the process has a single dispatcher, another test's thread that reaches these events first disables them
         // for all threads.
         let _other = tracing::Dispatch::new(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
         let json = tracing_subscriber::fmt().json().without_time().with_writer(writer).finish();
         tracing::subscriber::with_default(json, || {
-            let (audit, _) = audit();
+            let (audit, _) = audit_with_metrics();
             audit.join_granted("10.0.0.1:1", "n4", "token abcdefg2", 9);
-            audit.join_refused("10.0.0.9:1", "n5", None, Refusal::Token(JoinTokenRefusal::Expired));
+            audit.join_refused("10.0.0.9:1", "n5", None, JoinRefusalReason::Token(JoinTokenRefusal::Expired));
         });
         let lines = String::from_utf8(lines.lock().unwrap().clone()).unwrap();
         let reported: Vec<serde_json::Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -460,9 +481,9 @@ mod tests {
         }
     }
 
-    struct Lines(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-    impl std::io::Write for Lines {
+    impl std::io::Write for CapturedLog {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -475,7 +496,7 @@ mod tests {
 
     #[test]
     fn refused_connections_have_rows_by_reason_and_do_not_hide_refused_attempts_to_join() {
-        let (audit, _) = audit();
+        let (audit, _) = audit_with_metrics();
         for why in ["certificate", "handshake"] {
             (0..1000).for_each(|_| audit.peer_rejected("10.0.0.9", why));
         }
@@ -484,30 +505,30 @@ mod tests {
         }
         let before = audit.lock().rows.len();
         assert_eq!(before, 2 * 3 + 30);
-        audit.join_refused("10.0.0.9:1", "stranger", None, Refusal::BadProof);
+        audit.join_refused("10.0.0.9:1", "stranger", None, JoinRefusalReason::BadProof);
         assert_eq!(audit.lock().rows.len(), before + 1);
     }
 
     #[test]
     fn unwritten_events_are_bounded_and_their_loss_is_reported() {
-        let (audit, metrics) = audit();
-        for n in 0..QUEUE_MAX + 5 {
-            audit.event(event(&n.to_string()));
+        let (audit, metrics) = audit_with_metrics();
+        for n in 0..QUEUED_ROWS_MAX + 5 {
+            audit.record(event(&n.to_string()));
         }
-        assert_eq!(audit.lock().rows.len(), QUEUE_MAX);
+        assert_eq!(audit.lock().rows.len(), QUEUED_ROWS_MAX);
         assert!(metrics.encode().contains("konsul_audit_lost_total{cluster=\"c\",node=\"n\"} 5"));
         audit.lock().rows.clear();
-        audit.summarize();
-        let rows: Vec<String> = audit.lock().rows.iter().map(|row| row.event.what.clone()).collect();
+        audit.summarize_suppressed();
+        let rows: Vec<String> = audit.lock().rows.iter().map(|row| row.event.target.clone()).collect();
         assert_eq!(rows, ["and 5 more events while the audit could not be written"]);
     }
 
     #[test]
     fn a_long_text_of_an_unknown_node_is_cut_between_characters() {
         let row = Row { time_ms: 1, event: event(&"é".repeat(400)), outcome: OUTCOME_OK.to_owned() };
-        assert_eq!(row.to_state("").target.len(), 512);
+        assert_eq!(row.to_state_event("").target.len(), 512);
         let row = Row { event: event(&format!("x{}", "é".repeat(400))), ..row };
-        assert_eq!(row.to_state("").target.len(), 511);
+        assert_eq!(row.to_state_event("").target.len(), 511);
     }
 
     #[test]
@@ -524,7 +545,7 @@ mod tests {
         for ((from, node), text) in table {
             assert_eq!(split_origin(text), (from, node));
             if !node.is_empty() {
-                assert_eq!(origin(from, node), text);
+                assert_eq!(format_origin(from, node), text);
             }
         }
     }

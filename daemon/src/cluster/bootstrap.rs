@@ -17,9 +17,9 @@ use std::time::Duration;
 
 /// Whether this node may form a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MayForm {
+pub enum MayFormCluster {
     /// This is the only configured node.
-    Alone,
+    AsOnlyNode,
     /// This is the node among its peers that may form the cluster.
     Yes,
     /// This node only joins.
@@ -31,11 +31,11 @@ pub enum MayForm {
 pub struct NewNode {
     pub name: String,
     pub preferred_id: u64,
-    pub rpc: String,
-    pub http: String,
+    pub rpc_address: String,
+    pub http_url: String,
     /// Addresses of the other configured nodes.
-    pub others: Vec<String>,
-    pub may_form: MayForm,
+    pub peer_addresses: Vec<String>,
+    pub may_form_cluster: MayFormCluster,
     /// The name of the datacenter in its configuration.
     pub datacenter: ReportedDatacenter,
 }
@@ -45,27 +45,27 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
-const HOPS_MAX: usize = 3;
+const LEADER_REDIRECTS_MAX: usize = 3;
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
 /// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
 pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (Identity, ReportedDatacenter) {
-    if seat.may_form == MayForm::Alone {
-        return (form(seat), ReportedDatacenter(None));
+    if seat.may_form_cluster == MayFormCluster::AsOnlyNode {
+        return (new_founder_identity(seat), ReportedDatacenter(None));
     }
     let mut pause = RETRY_DELAY_MIN;
     let mut reported = None;
     loop {
         let mut promised = 0;
         let mut reached = 0;
-        for address in &seat.others {
+        for address in &seat.peer_addresses {
             match request_join(seat, pool, address).await {
                 Some(JoinResponse::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
                     let identity = Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: false, epoch };
                     return (identity, datacenter);
                 }
-                Some(JoinResponse::NotMember { promised: given }) => {
+                Some(JoinResponse::NotMember { allows_founding: given }) => {
                     reached += 1;
                     promised += usize::from(given);
                 }
@@ -77,12 +77,12 @@ pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise
                 None => {}
             }
         }
-        let agreed = promised + 1 >= majority(seat.others.len() + 1);
-        if seat.may_form == MayForm::Yes && agreed && promise.give(&seat.name) {
-            return (form(seat), ReportedDatacenter(None));
+        let agreed = promised + 1 >= majority(seat.peer_addresses.len() + 1);
+        if seat.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&seat.name) {
+            return (new_founder_identity(seat), ReportedDatacenter(None));
         }
         if reported != Some(reached) {
-            let (of, former) = (seat.others.len(), seat.may_form == MayForm::Yes);
+            let (of, former) = (seat.peer_addresses.len(), seat.may_form_cluster == MayFormCluster::Yes);
             tracing::info!(reached, of, former, "no cluster found yet: waiting for a majority of the peers");
             reported = Some(reached);
         }
@@ -91,7 +91,7 @@ pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise
     }
 }
 
-fn form(seat: &NewNode) -> Identity {
+fn new_founder_identity(seat: &NewNode) -> Identity {
     let cluster_id = uuid::Uuid::new_v4().into_bytes();
     let node_id = if seat.preferred_id == 0 { 1 } else { seat.preferred_id };
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
@@ -103,16 +103,16 @@ async fn request_join(node: &NewNode, pool: &Pool, address: &str) -> Option<Join
     let request = JoinRequest {
         name: node.name.clone(),
         preferred_id: node.preferred_id,
-        rpc: node.rpc.clone(),
-        http: node.http.clone(),
-        wants_to_form: node.may_form == MayForm::Yes,
+        rpc_address: node.rpc_address.clone(),
+        http_url: node.http_url.clone(),
+        wants_to_form_cluster: node.may_form_cluster == MayFormCluster::Yes,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: node.datacenter.clone(),
     };
     let request = Bytes::from(request.encode());
     let mut address = address.to_owned();
     let mut last = None;
-    for _ in 0..HOPS_MAX {
+    for _ in 0..LEADER_REDIRECTS_MAX {
         let response = match pool.send_join_request(&address, request.clone(), JOIN_TIMEOUT).await {
             Ok((_, response)) => response,
             Err(error) => {
@@ -121,9 +121,11 @@ async fn request_join(node: &NewNode, pool: &Pool, address: &str) -> Option<Join
             }
         };
         match JoinResponse::decode(&response) {
-            Ok(JoinResponse::NotLeader { rpc }) if !rpc.is_empty() && rpc != address => {
-                last = Some(JoinResponse::NotLeader { rpc: rpc.clone() });
-                address = rpc;
+            Ok(JoinResponse::NotLeader { leader_address })
+                if !leader_address.is_empty() && leader_address != address =>
+            {
+                last = Some(JoinResponse::NotLeader { leader_address: leader_address.clone() });
+                address = leader_address;
             }
             Ok(response) => return Some(response),
             Err(error) => return Some(JoinResponse::Refused { why: error.to_string() }),

@@ -20,7 +20,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of the member, which may have to wait for its resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
 /// The limit of Linux.
-const INTERFACE_BYTES_MAX: usize = 15;
+const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// The value of `node.address`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl AddressChoice {
         let (name, number) = text.split_once(['.', ':']).unwrap_or((text, "0"));
         let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        let is_interface = is_name && number.parse::<u16>().is_ok() && text.len() <= INTERFACE_BYTES_MAX;
+        let is_interface = is_name && number.parse::<u16>().is_ok() && text.len() <= INTERFACE_NAME_BYTES_MAX;
         is_interface.then(|| AddressChoice::Interface(text.to_owned()))
     }
 
@@ -81,8 +81,8 @@ pub fn is_unicast(ip: IpAddr) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WantedAddress {
     /// The one that other nodes connect to.
-    SameAsPeer,
-    Own(IpAddr),
+    SameAsPeerAddress,
+    Specific(IpAddr),
     /// The member does not respond, or cannot determine it now. The catalog keeps the present one.
     Unknown,
 }
@@ -90,47 +90,49 @@ pub enum WantedAddress {
 impl WantedAddress {
     pub fn encode(self) -> Bytes {
         match self {
-            WantedAddress::SameAsPeer => Bytes::new(),
-            WantedAddress::Own(ip) => [&[MESSAGE_TAG], ip.to_string().as_bytes()].concat().into(),
+            WantedAddress::SameAsPeerAddress => Bytes::new(),
+            WantedAddress::Specific(ip) => [&[MESSAGE_TAG], ip.to_string().as_bytes()].concat().into(),
             WantedAddress::Unknown => Bytes::from_static(&[MESSAGE_TAG]),
         }
     }
 
     /// Reads a response. Those of versions up to 0.4.0 have no mark.
     fn decode(response: &[u8]) -> WantedAddress {
-        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return WantedAddress::SameAsPeer };
-        String::from_utf8_lossy(text).parse().map_or(WantedAddress::Unknown, WantedAddress::Own)
+        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return WantedAddress::SameAsPeerAddress };
+        String::from_utf8_lossy(text).parse().map_or(WantedAddress::Unknown, WantedAddress::Specific)
     }
 }
 
 /// Determines the address of this member. Cheap to clone.
 #[derive(Clone)]
-pub struct OwnAddress {
+pub struct OwnAddressResolver {
     consensus: Consensus,
     choice: Option<AddressChoice>,
     /// The value of `peer.listen`.
-    listen: SocketAddr,
+    peer_listen: SocketAddr,
     /// Whether the last lookup has failed. Locked during a lookup, so that a resolver that hangs occupies only one thread.
-    has_failed: Arc<Mutex<bool>>,
+    has_last_lookup_failed: Arc<Mutex<bool>>,
 }
 
-impl OwnAddress {
-    pub fn new(consensus: Consensus, choice: Option<AddressChoice>, listen: SocketAddr) -> OwnAddress {
-        OwnAddress { consensus, choice, listen, has_failed: Arc::default() }
+impl OwnAddressResolver {
+    pub fn new(consensus: Consensus, choice: Option<AddressChoice>, peer_listen: SocketAddr) -> OwnAddressResolver {
+        OwnAddressResolver { consensus, choice, peer_listen, has_last_lookup_failed: Arc::default() }
     }
 
     /// Returns the address that this member wants.
-    pub async fn wanted(&self) -> WantedAddress {
+    pub async fn wanted_address(&self) -> WantedAddress {
         let advertised = self.consensus.status().node.info.peer_or_client_address().to_owned();
         if self.choice.is_none() && advertised.parse::<SocketAddr>().is_ok() {
-            return WantedAddress::SameAsPeer;
+            return WantedAddress::SameAsPeerAddress;
         }
-        let Ok(mut has_failed) = Arc::clone(&self.has_failed).try_lock_owned() else { return WantedAddress::Unknown };
-        let OwnAddress { choice, listen, .. } = self.clone();
+        let Ok(mut has_failed) = Arc::clone(&self.has_last_lookup_failed).try_lock_owned() else {
+            return WantedAddress::Unknown;
+        };
+        let OwnAddressResolver { choice, peer_listen, .. } = self.clone();
         let lookup = spawn_blocking(move || {
             let found = match &choice {
                 Some(choice) => choice.select(&local::permanent_addresses()),
-                None => resolve(&advertised, listen),
+                None => resolve(&advertised, peer_listen),
             };
             if !std::mem::replace(&mut *has_failed, found.is_none()) && found.is_none() {
                 let sought = choice.map_or(advertised, |choice| choice.to_string());
@@ -142,13 +144,13 @@ impl OwnAddress {
             found
         });
         let found = timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).flatten();
-        found.map_or(WantedAddress::Unknown, WantedAddress::Own)
+        found.map_or(WantedAddress::Unknown, WantedAddress::Specific)
     }
 
     /// Returns the address that the member with this id wants.
-    pub async fn of_member(&self, id: u64) -> WantedAddress {
+    pub async fn query_member(&self, id: u64) -> WantedAddress {
         if id == self.consensus.identity().node_id {
-            return self.wanted().await;
+            return self.wanted_address().await;
         }
         let Some(peer) = self.consensus.member(id) else { return WantedAddress::Unknown };
         let response = self.consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await;
@@ -165,7 +167,7 @@ fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
         return Some(ip);
     }
     // Debian's /etc/hosts gives the name of the host the address 127.0.1.1, which other hosts cannot use.
-    local::advertised(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
+    local::advertised_address(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
 }
 
 #[cfg(test)]
@@ -202,9 +204,11 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_version_has_its_peer_address() {
-        for wanted in [WantedAddress::SameAsPeer, WantedAddress::Unknown, WantedAddress::Own([10, 0, 0, 7].into())] {
+        for wanted in
+            [WantedAddress::SameAsPeerAddress, WantedAddress::Unknown, WantedAddress::Specific([10, 0, 0, 7].into())]
+        {
             assert_eq!(WantedAddress::decode(&wanted.encode()), wanted);
         }
-        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::SameAsPeer);
+        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::SameAsPeerAddress);
     }
 }

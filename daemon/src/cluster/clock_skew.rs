@@ -12,13 +12,13 @@ pub const MESSAGE_TAG: u8 = b'w';
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers the request of another member with the milliseconds since 1970, in decimal.
-pub fn respond(clock: Clock) -> Bytes {
+pub fn respond_with_time(clock: Clock) -> Bytes {
     clock.wall().as_millis().to_string().into()
 }
 
 /// Returns by how many milliseconds the clocks differ from that of this node, by node id. Silent members are missing, and so are those with
 /// a version up to 0.4.
-pub async fn measure(consensus: &Consensus, clock: Clock) -> BTreeMap<u64, u64> {
+pub async fn measure_skew_ms_by_node(consensus: &Consensus, clock: Clock) -> BTreeMap<u64, u64> {
     let requests = consensus.status().members.into_iter().map(|member| member.peer).map(|peer| async move {
         if peer.id == consensus.identity().node_id {
             return Some((peer.id, 0));

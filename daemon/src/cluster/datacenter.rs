@@ -36,7 +36,7 @@ impl Decode<'_> for ReportedDatacenter {
 
 impl ReportedDatacenter {
     /// Returns the reason why a host that is configured with this name does not fit its cluster, or `None` if it does.
-    pub fn mismatch(&self, of_cluster: &str) -> Option<String> {
+    pub fn describe_mismatch(&self, of_cluster: &str) -> Option<String> {
         let configured = self.0.as_ref().filter(|configured| *configured != of_cluster)?;
         Some(format!(
             "the cluster is the datacenter {of_cluster}, but this host has http.datacenter = {configured:?}; remove or \
@@ -48,31 +48,34 @@ impl ReportedDatacenter {
 /// The name that the HTTP API of this host uses. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Datacenter {
-    configured: Option<Arc<String>>,
-    of_cluster: Arc<ArcSwap<String>>,
+    configured_name: Option<Arc<String>>,
+    name_in_cluster: Arc<ArcSwap<String>>,
 }
 
 impl Datacenter {
     /// `of_cluster`: the name of the cluster, as far as this host knows it.
     pub fn new(configured: Option<String>, of_cluster: String) -> Datacenter {
-        Datacenter { configured: configured.map(Arc::new), of_cluster: Arc::new(ArcSwap::from_pointee(of_cluster)) }
+        Datacenter {
+            configured_name: configured.map(Arc::new),
+            name_in_cluster: Arc::new(ArcSwap::from_pointee(of_cluster)),
+        }
     }
 
     pub fn name(&self) -> Arc<String> {
-        self.configured.clone().unwrap_or_else(|| self.of_cluster.load_full())
+        self.configured_name.clone().unwrap_or_else(|| self.name_in_cluster.load_full())
     }
 
     /// Records the name that a server uses, and warns if another one is configured.
-    pub fn learn(&self, of_cluster: &str) {
-        self.of_cluster.store(Arc::new(of_cluster.to_owned()));
-        if let Some(why) = self.mismatch() {
+    pub fn set_name_in_cluster(&self, of_cluster: &str) {
+        self.name_in_cluster.store(Arc::new(of_cluster.to_owned()));
+        if let Some(why) = self.describe_mismatch() {
             tracing::warn!("{why}");
         }
     }
 
     /// Describes a configured name that differs from that of the cluster.
-    pub fn mismatch(&self) -> Option<String> {
-        ReportedDatacenter(self.configured.as_deref().cloned()).mismatch(&self.of_cluster.load())
+    pub fn describe_mismatch(&self) -> Option<String> {
+        ReportedDatacenter(self.configured_name.as_deref().cloned()).describe_mismatch(&self.name_in_cluster.load())
     }
 }
 
@@ -84,7 +87,7 @@ pub struct MemberDatacenter {
 }
 
 /// Answers the request of another member.
-pub fn respond(own: &str) -> Bytes {
+pub fn respond_with_name(own: &str) -> Bytes {
     [&[MESSAGE_TAG], own.as_bytes()].concat().into()
 }
 

@@ -10,50 +10,50 @@ use tokio::sync::{mpsc, oneshot};
 
 /// An operator's request to a node without a cluster.
 #[derive(Debug)]
-pub enum EntryKind {
+pub enum InitOrJoin {
     /// Form a new cluster.
     Init,
     /// Join the cluster that this token is for.
     Join {
         token: Box<Token>,
         /// Members to ask (`host:port`), before those that the token and discovery name.
-        via: Vec<String>,
+        preferred_contacts: Vec<String>,
     },
 }
 
 /// The client that made the request, for the audit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requester {
-    pub who: String,
-    pub from: String,
+    pub actor: String,
+    pub address: String,
     /// Whether the client used the admin socket. If so, a cluster that it forms can be administered from its hosts.
-    pub has_admin_socket: bool,
+    pub used_admin_socket: bool,
 }
 
 /// A request, with the channel to the client that waits for the result.
 #[derive(Debug)]
-pub struct EntryRequest {
-    pub kind: EntryKind,
-    reply: oneshot::Sender<Result<EntryOutcome, EnterError>>,
+pub struct InitOrJoinRequest {
+    pub kind: InitOrJoin,
+    reply: oneshot::Sender<Result<InitOrJoinOutcome, InitOrJoinError>>,
 }
 
-impl EntryRequest {
+impl InitOrJoinRequest {
     /// Sends the result. A client that has disconnected can query the status instead.
-    pub fn reply(self, result: Result<EntryOutcome, EnterError>) {
+    pub fn reply(self, result: Result<InitOrJoinOutcome, InitOrJoinError>) {
         drop(self.reply.send(result));
     }
 }
 
 /// The node is a member of this cluster and serves clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EntryOutcome {
+pub struct InitOrJoinOutcome {
     pub cluster_id: [u8; 16],
     pub node_id: u64,
 }
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EnterError {
+pub enum InitOrJoinError {
     #[error("this node is busy: {activity}; see `konsulctl cluster status`")]
     Busy { activity: String },
     /// Another node refused the request.
@@ -70,8 +70,8 @@ pub enum EnterError {
 
 /// Sends requests to the node and reports its status. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct EntryHandle {
-    requests: mpsc::Sender<EntryRequest>,
+pub struct InitOrJoinHandle {
+    requests: mpsc::Sender<InitOrJoinRequest>,
     activity: Arc<Mutex<Activity>>,
     /// The client whose request was accepted last.
     requester: Arc<Mutex<Option<Requester>>>,
@@ -83,7 +83,7 @@ pub struct Activity {
     /// Description for the health check and the status.
     pub description: String,
     /// Whether the node would accept a request now.
-    pub idle: bool,
+    pub is_idle: bool,
     /// Addresses that may belong to members.
     pub contacts: Vec<String>,
     /// Whether the node is a member already, and still waits for the state.
@@ -92,35 +92,36 @@ pub struct Activity {
 
 /// Receives the requests in the node.
 #[derive(Debug)]
-pub struct EntryRequests {
-    queue: mpsc::Receiver<EntryRequest>,
+pub struct InitOrJoinReceiver {
+    queue: mpsc::Receiver<InitOrJoinRequest>,
 }
 
 /// Creates both sides of the channel for entry requests.
-pub fn entry_channel() -> (EntryHandle, EntryRequests) {
+pub fn init_or_join_channel() -> (InitOrJoinHandle, InitOrJoinReceiver) {
     // With a capacity of one, a second client gets the error that the node is busy.
     let (requests, queue) = mpsc::channel(1);
-    let doing = Activity { description: "starting".to_owned(), idle: false, contacts: Vec::new(), has_joined: false };
+    let doing =
+        Activity { description: "starting".to_owned(), is_idle: false, contacts: Vec::new(), has_joined: false };
     (
-        EntryHandle { requests, activity: Arc::new(Mutex::new(doing)), requester: Arc::default() },
-        EntryRequests { queue },
+        InitOrJoinHandle { requests, activity: Arc::new(Mutex::new(doing)), requester: Arc::default() },
+        InitOrJoinReceiver { queue },
     )
 }
 
-impl EntryHandle {
+impl InitOrJoinHandle {
     /// Sends a request, and waits until the node is in a cluster and serves clients, or until it failed.
-    pub async fn request(&self, kind: EntryKind, by: Requester) -> Result<EntryOutcome, EnterError> {
+    pub async fn request(&self, kind: InitOrJoin, by: Requester) -> Result<InitOrJoinOutcome, InitOrJoinError> {
         let doing = self.activity();
-        let busy = || EnterError::Busy { activity: doing.description.clone() };
-        if !doing.idle {
+        let busy = || InitOrJoinError::Busy { activity: doing.description.clone() };
+        if !doing.is_idle {
             return Err(busy());
         }
         let (reply, answered) = oneshot::channel();
         let place = self.requests.try_reserve().map_err(|_| busy())?;
         // Set before the node takes the request, because a node that forms a cluster records who requested it.
         *lock(&self.requester) = Some(by);
-        place.send(EntryRequest { kind, reply });
-        answered.await.unwrap_or(Err(EnterError::Stopping))
+        place.send(InitOrJoinRequest { kind, reply });
+        answered.await.unwrap_or(Err(InitOrJoinError::Stopping))
     }
 
     /// Returns the client whose request was accepted last; `None`: the node joined or formed its cluster as configured.
@@ -137,7 +138,7 @@ impl EntryHandle {
     pub fn set_activity(&self, what: impl Into<String>, idle: bool) {
         let mut doing = lock(&self.activity);
         doing.description = what.into();
-        doing.idle = idle;
+        doing.is_idle = idle;
     }
 
     /// Reports that the node is a member. It serves clients as soon as it has received the state of its cluster.
@@ -147,14 +148,14 @@ impl EntryHandle {
     }
 
     /// Sets the addresses that may belong to members.
-    pub fn contacts(&self, contacts: Vec<String>) {
+    pub fn set_contacts(&self, contacts: Vec<String>) {
         lock(&self.activity).contacts = contacts;
     }
 }
 
-impl EntryRequests {
+impl InitOrJoinReceiver {
     /// Waits for the next request. Cancel safe.
-    pub async fn next(&mut self) -> EntryRequest {
+    pub async fn next(&mut self) -> InitOrJoinRequest {
         match self.queue.recv().await {
             Some(requested) => requested,
             // All clients are gone.
@@ -169,30 +170,34 @@ mod tests {
 
     #[tokio::test]
     async fn an_idle_node_accepts_one_request_at_a_time() {
-        let (entry_handle, mut wishes) = entry_channel();
-        let by = |who: &str| Requester { who: who.to_owned(), from: "admin socket".to_owned(), has_admin_socket: true };
+        let (entry_handle, mut wishes) = init_or_join_channel();
+        let by = |who: &str| Requester {
+            actor: who.to_owned(),
+            address: "admin socket".to_owned(),
+            used_admin_socket: true,
+        };
         assert_eq!(
-            entry_handle.request(EntryKind::Init, by("a")).await,
-            Err(EnterError::Busy { activity: "starting".to_owned() })
+            entry_handle.request(InitOrJoin::Init, by("a")).await,
+            Err(InitOrJoinError::Busy { activity: "starting".to_owned() })
         );
         entry_handle.set_activity("waiting", true);
         assert_eq!(entry_handle.requester(), None, "nothing was taken yet");
         let first = tokio::spawn({
             let (entry_handle, by) = (entry_handle.clone(), by("b"));
-            async move { entry_handle.request(EntryKind::Init, by).await }
+            async move { entry_handle.request(InitOrJoin::Init, by).await }
         });
         let requested = wishes.next().await;
         assert_eq!(entry_handle.requester(), Some(by("b")));
         entry_handle.set_activity("forming", false);
         assert_eq!(
-            entry_handle.request(EntryKind::Init, by("c")).await,
-            Err(EnterError::Busy { activity: "forming".to_owned() })
+            entry_handle.request(InitOrJoin::Init, by("c")).await,
+            Err(InitOrJoinError::Busy { activity: "forming".to_owned() })
         );
-        let entered = EntryOutcome { cluster_id: [7; 16], node_id: 1 };
+        let entered = InitOrJoinOutcome { cluster_id: [7; 16], node_id: 1 };
         requested.reply(Ok(entered.clone()));
         assert_eq!(first.await.unwrap(), Ok(entered));
         entry_handle.set_activity("waiting", true);
         drop(wishes);
-        assert!(matches!(entry_handle.request(EntryKind::Init, by("d")).await, Err(EnterError::Busy { .. })));
+        assert!(matches!(entry_handle.request(InitOrJoin::Init, by("d")).await, Err(InitOrJoinError::Busy { .. })));
     }
 }

@@ -11,7 +11,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names
 /// it.
-pub async fn find_member(points: &[ContactPoint]) -> Option<String> {
+pub async fn describe_existing_member(points: &[ContactPoint]) -> Option<String> {
     let requested = points.iter().map(|point| async move {
         match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
             Ok(shown) => shown.map(|certified| {

@@ -13,13 +13,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// A node must form the cluster within this time after it asked for the promises. Otherwise it asks again.
-pub(super) const FORM_WINDOW: Duration = Duration::from_secs(5);
+pub(super) const FORM_CLUSTER_WINDOW: Duration = Duration::from_secs(5);
 /// How long a promise to a static peer holds: far longer than that node needs from its first promise to its first entry. Only one of the
 /// static peers ever asks.
 const PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
 /// How long a promise to a node with a bootstrap token holds. Any such node may ask. If the first one is cut off right after it formed
 /// the cluster, the others must not form a second one meanwhile.
-const NEWCOMER_PROMISE_TTL: Duration = Duration::from_secs(600);
+const BOOTSTRAP_PROMISE_TTL: Duration = Duration::from_secs(600);
 
 /// This node's promise to let another node form the cluster. It is given to one node at a time.
 #[derive(Debug)]
@@ -27,23 +27,23 @@ pub struct FoundingPromise {
     clock: Clock,
     ttl: Duration,
     /// The node with the promise, and when it asked last.
-    holder: Mutex<Option<(String, Timestamp)>>,
+    granted_to: Mutex<Option<(String, Timestamp)>>,
 }
 
 impl FoundingPromise {
     /// Creates a promise for static peers.
     pub fn new(clock: Clock) -> FoundingPromise {
-        FoundingPromise { clock, ttl: PEER_PROMISE_TTL, holder: Mutex::new(None) }
+        FoundingPromise { clock, ttl: PEER_PROMISE_TTL, granted_to: Mutex::new(None) }
     }
 
     /// Creates a promise for nodes that find each other with a bootstrap token.
-    pub fn among_newcomers(clock: Clock) -> FoundingPromise {
-        FoundingPromise { ttl: NEWCOMER_PROMISE_TTL, ..FoundingPromise::new(clock) }
+    pub fn for_bootstrap_token(clock: Clock) -> FoundingPromise {
+        FoundingPromise { ttl: BOOTSTRAP_PROMISE_TTL, ..FoundingPromise::new(clock) }
     }
 
     /// Promises `name` that it may form the cluster. Returns false if the promise to another node still holds.
-    pub fn give(&self, name: &str) -> bool {
-        self.give_at(name, self.clock.now())
+    pub fn try_grant(&self, name: &str) -> bool {
+        self.try_grant_at(name, self.clock.now())
     }
 
     /// Releases the promise to `name`, which no longer wants to form the cluster.
@@ -51,8 +51,8 @@ impl FoundingPromise {
         self.release_at(name, self.clock.now());
     }
 
-    fn give_at(&self, name: &str, now: Timestamp) -> bool {
-        let mut to = lock(&self.holder);
+    fn try_grant_at(&self, name: &str, now: Timestamp) -> bool {
+        let mut to = lock(&self.granted_to);
         if to.as_ref().is_some_and(|(other, requested)| other != name && now < requested.plus(self.ttl)) {
             return false;
         }
@@ -62,29 +62,29 @@ impl FoundingPromise {
 
     /// Releases only a promise that was given a while ago. This message may arrive late, when `name` has asked again and forms the cluster.
     fn release_at(&self, name: &str, now: Timestamp) {
-        let mut to = lock(&self.holder);
-        to.take_if(|(other, requested)| other == name && now >= requested.plus(FORM_WINDOW));
+        let mut to = lock(&self.granted_to);
+        to.take_if(|(other, requested)| other == name && now >= requested.plus(FORM_CLUSTER_WINDOW));
     }
 }
 
 /// The nodes that answered in one round that they are in no cluster, and whether they promised to let the asking node
 /// form one.
 #[derive(Debug, Default)]
-pub(super) struct Newcomers(BTreeMap<SocketAddr, bool>);
+pub(super) struct NonMemberResponses(BTreeMap<SocketAddr, bool>);
 
-impl Newcomers {
+impl NonMemberResponses {
     pub(super) fn add(&mut self, address: SocketAddr, promised: bool) {
         self.0.insert(address, promised);
     }
 
     /// Returns whether the node at `own` should ask for promises: it has the lowest address of a majority. A node that sees fewer
     /// nodes is the lowest of them only by chance, and promises to it would block another node.
-    pub(super) fn is_founder(&self, own: SocketAddr, nodes: usize) -> bool {
+    pub(super) fn is_lowest_of_majority(&self, own: SocketAddr, nodes: usize) -> bool {
         self.0.len() + 1 >= majority(nodes) && self.0.keys().all(|other| own < *other)
     }
 
     /// Returns whether a majority, including the node that asked, lets that node form the cluster.
-    pub(super) fn have_promised(&self, nodes: usize) -> bool {
+    pub(super) fn majority_allows_founding(&self, nodes: usize) -> bool {
         self.0.values().filter(|promised| **promised).count() + 1 >= majority(nodes)
     }
 }
@@ -101,68 +101,76 @@ mod tests {
     #[test]
     fn a_promise_is_given_to_one_node_at_a_time() {
         let promise = FoundingPromise::new(Clock::start());
-        assert!(promise.give("a"));
-        assert!(!promise.give("b"));
-        assert!(promise.give("a"));
+        assert!(promise.try_grant("a"));
+        assert!(!promise.try_grant("b"));
+        assert!(promise.try_grant("a"));
     }
 
     #[test]
     fn a_release_ends_a_promise_unless_the_message_is_late() {
-        let promise = FoundingPromise::among_newcomers(Clock::start());
-        assert!(promise.give_at("a", at(0)));
+        let promise = FoundingPromise::for_bootstrap_token(Clock::start());
+        assert!(promise.try_grant_at("a", at(0)));
         promise.release_at("b", at(9_000));
-        assert!(!promise.give_at("b", at(9_000)), "it is not b's to give back");
-        assert!(promise.give_at("a", at(9_000)));
+        assert!(!promise.try_grant_at("b", at(9_000)), "it is not b's to give back");
+        assert!(promise.try_grant_at("a", at(9_000)));
         promise.release_at("a", at(9_100));
-        assert!(!promise.give_at("b", at(9_100)), "a asked again just now");
+        assert!(!promise.try_grant_at("b", at(9_100)), "a asked again just now");
         promise.release_at("a", at(14_000));
-        assert!(promise.give_at("b", at(14_000)));
+        assert!(promise.try_grant_at("b", at(14_000)));
     }
 
     #[test]
-    fn a_node_that_sees_no_other_is_not_the_lowest() {
+    fn a_node_that_sees_no_other_does_not_become_the_founder() {
         let [low, high]: [SocketAddr; 2] = ["10.0.0.1:8300", "10.0.0.2:8300"].map(|address| address.parse().unwrap());
-        let mut seen = Newcomers::default();
-        assert!(seen.is_founder(low, 1));
-        assert!(!seen.is_founder(low, 3));
+        let mut seen = NonMemberResponses::default();
+        assert!(seen.is_lowest_of_majority(low, 1));
+        assert!(!seen.is_lowest_of_majority(low, 3));
         seen.add(high, false);
-        assert!(seen.is_founder(low, 3) && !seen.is_founder(low, 4));
-        assert!(!seen.have_promised(3));
+        assert!(seen.is_lowest_of_majority(low, 3) && !seen.is_lowest_of_majority(low, 4));
+        assert!(!seen.majority_allows_founding(3));
         seen.add(high, true);
-        assert!(seen.have_promised(3));
+        assert!(seen.majority_allows_founding(3));
         seen.add(low, true);
-        assert!(!seen.is_founder(high, 3));
+        assert!(!seen.is_lowest_of_majority(high, 3));
     }
 
-    /// A node that acts like `entry::by_token`, one request at a time.
-    struct Node {
+    /// A node that acts like `entry::describe_token`, one request at a time.
+    struct SimulatedNode {
         address: SocketAddr,
-        promise: FoundingPromise,
+        founding_promise: FoundingPromise,
         wants_to_form: bool,
-        began: u64,
-        asked: usize,
-        seen: Newcomers,
+        round_started_ms: u64,
+        asked_count: usize,
+        responses: NonMemberResponses,
         in_cluster: bool,
     }
 
-    impl Node {
-        fn new(n: usize) -> Node {
+    impl SimulatedNode {
+        fn new(n: usize) -> SimulatedNode {
             let address = SocketAddr::from(([10, 0, 0, u8::try_from(n).unwrap()], 8300));
-            let promise = FoundingPromise::among_newcomers(Clock::start());
-            let seen = Newcomers::default();
-            Node { address, promise, wants_to_form: false, began: 0, asked: 0, seen, in_cluster: false }
+            let founding_promise = FoundingPromise::for_bootstrap_token(Clock::start());
+            let responses = NonMemberResponses::default();
+            SimulatedNode {
+                address,
+                founding_promise,
+                wants_to_form: false,
+                round_started_ms: 0,
+                asked_count: 0,
+                responses,
+                in_cluster: false,
+            }
         }
     }
 
     /// Runs one step of node `n`: its next request, or the evaluation of the responses. Returns whether it forms a cluster.
-    fn step(nodes: &mut [Node], n: usize, reached: bool, now: u64) -> bool {
+    fn simulate_node_step(nodes: &mut [SimulatedNode], n: usize, reached: bool, now: u64) -> bool {
         if nodes[n].in_cluster {
             return false;
         }
         let (count, name, former) = (nodes.len(), n.to_string(), nodes[n].wants_to_form);
-        if nodes[n].asked < count {
-            let other = nodes[n].asked;
-            nodes[n].asked += 1;
+        if nodes[n].asked_count < count {
+            let other = nodes[n].asked_count;
+            nodes[n].asked_count += 1;
             if other == n || !reached {
                 return false;
             }
@@ -170,22 +178,26 @@ mod tests {
                 nodes[n].in_cluster = true;
                 return false;
             }
-            let promised = former && nodes[other].promise.give_at(&name, at(now));
+            let promised = former && nodes[other].founding_promise.try_grant_at(&name, at(now));
             if !former {
-                nodes[other].promise.release_at(&name, at(now));
+                nodes[other].founding_promise.release_at(&name, at(now));
             }
             let address = nodes[other].address;
-            nodes[n].seen.add(address, promised);
+            nodes[n].responses.add(address, promised);
             return false;
         }
         let me = &mut nodes[n];
-        let fresh = at(now).since(at(me.began)) < FORM_WINDOW;
-        if former && fresh && me.seen.have_promised(count) && me.promise.give_at(&name, at(now)) {
+        let fresh = at(now).since(at(me.round_started_ms)) < FORM_CLUSTER_WINDOW;
+        if former
+            && fresh
+            && me.responses.majority_allows_founding(count)
+            && me.founding_promise.try_grant_at(&name, at(now))
+        {
             me.in_cluster = true;
             return true;
         }
-        me.wants_to_form = me.seen.is_founder(me.address, count);
-        (me.seen, me.asked, me.began) = (Newcomers::default(), 0, now);
+        me.wants_to_form = me.responses.is_lowest_of_majority(me.address, count);
+        (me.responses, me.asked_count, me.round_started_ms) = (NonMemberResponses::default(), 0, now);
         false
     }
 
@@ -197,17 +209,17 @@ mod tests {
             count in 2usize..=5,
             start in prop::collection::vec((0usize..5, prop::bool::weighted(0.7), 1u64..400), 0..300),
         ) {
-            let mut nodes: Vec<Node> = (0..count).map(Node::new).collect();
+            let mut nodes: Vec<SimulatedNode> = (0..count).map(SimulatedNode::new).collect();
             let (mut now, mut formed) = (0, 0);
             for (n, reached, took) in start {
                 now += took;
-                formed += usize::from(step(&mut nodes, n % count, reached, now));
+                formed += usize::from(simulate_node_step(&mut nodes, n % count, reached, now));
             }
             let end = now + 60_000;
             while now < end {
                 now += 50;
                 for n in 0..count {
-                    formed += usize::from(step(&mut nodes, n, true, now));
+                    formed += usize::from(simulate_node_step(&mut nodes, n, true, now));
                 }
             }
             prop_assert_eq!(formed, 1);

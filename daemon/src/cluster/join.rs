@@ -4,7 +4,7 @@ use super::datacenter::ReportedDatacenter;
 use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
-const VERSION: u8 = 1;
+const WIRE_VERSION: u8 = 1;
 
 /// A request for membership. If the node wants to form the cluster, it also asks the receiver to promise not to form one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,10 +12,10 @@ pub struct JoinRequest {
     pub name: String,
     /// The node id that it prefers; 0: any.
     pub preferred_id: u64,
-    pub rpc: String,
-    pub http: String,
+    pub rpc_address: String,
+    pub http_url: String,
     /// Whether it forms the cluster if a majority of the peers is in none and promises not to form one.
-    pub wants_to_form: bool,
+    pub wants_to_form_cluster: bool,
     /// The cluster versions that its binary supports.
     pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
@@ -34,46 +34,46 @@ pub enum JoinResponse {
         cluster_version: ReportedClusterVersion,
         datacenter: ReportedDatacenter,
     },
-    /// The node is in no cluster itself. `promised`: it lets the client form one.
-    NotMember { promised: bool },
+    /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
+    NotMember { allows_founding: bool },
     /// The node is a member, but not the leader. `rpc` is the leader's address; empty: it is unknown.
-    NotLeader { rpc: String },
+    NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { why: String },
 }
 
-fields!(JoinRequest { name, preferred_id, rpc, http, wants_to_form, versions, datacenter });
+fields!(JoinRequest { name, preferred_id, rpc_address, http_url, wants_to_form_cluster, versions, datacenter });
 variants!(JoinResponse {
     0 => Granted { cluster_id, node_id, epoch, cluster_version, datacenter },
-    1 => NotMember { promised },
-    2 => NotLeader { rpc },
+    1 => NotMember { allows_founding },
+    2 => NotLeader { leader_address },
     3 => Refused { why },
 });
 
 impl JoinRequest {
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(WIRE_VERSION, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<JoinRequest, DecodeError> {
-        read(bytes, "request to join")
+        decode_message(bytes, "request to join")
     }
 }
 
 impl JoinResponse {
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(WIRE_VERSION, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<JoinResponse, DecodeError> {
-        read(bytes, "response to a request to join")
+        decode_message(bytes, "response to a request to join")
     }
 }
 
 /// Reads a message. Later versions may append something to it.
-fn read<'a, T: Decode<'a>>(bytes: &'a [u8], name: &'static str) -> Result<T, DecodeError> {
+fn decode_message<'a, T: Decode<'a>>(bytes: &'a [u8], name: &'static str) -> Result<T, DecodeError> {
     let mut from = Reader::new(bytes);
-    from.expect_version(name, VERSION)?;
+    from.expect_version(name, WIRE_VERSION)?;
     T::get(&mut from, name)
 }
 
@@ -82,37 +82,37 @@ mod tests {
     use super::*;
     use crate::mangled::fuzz;
 
-    fn eu1() -> ReportedDatacenter {
+    fn sample_datacenter() -> ReportedDatacenter {
         ReportedDatacenter(Some("eu1".to_owned()))
     }
 
     #[test]
     fn messages_round_trip() {
-        let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
+        let (name, rpc_address, http_url) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let request = JoinRequest {
             name,
             preferred_id: 3,
-            rpc,
-            http,
-            wants_to_form: true,
+            rpc_address,
+            http_url,
+            wants_to_form_cluster: true,
             versions: SupportedVersions::THIS_BINARY,
-            datacenter: eu1(),
+            datacenter: sample_datacenter(),
         };
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
         // Earlier programs do not send the versions that they support.
         let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
-        assert_eq!((old.http.as_str(), old.versions), ("http://h:2", SupportedVersions::FIRST_RELEASE));
+        assert_eq!((old.http_url.as_str(), old.versions), ("http://h:2", SupportedVersions::FIRST_RELEASE));
         for response in [
             JoinResponse::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
                 cluster_version: ReportedClusterVersion(3),
-                datacenter: eu1(),
+                datacenter: sample_datacenter(),
             },
-            JoinResponse::NotMember { promised: true },
-            JoinResponse::NotLeader { rpc: String::new() },
-            JoinResponse::NotLeader { rpc: "h:1".into() },
+            JoinResponse::NotMember { allows_founding: true },
+            JoinResponse::NotLeader { leader_address: String::new() },
+            JoinResponse::NotLeader { leader_address: "h:1".into() },
             JoinResponse::Refused { why: "no".into() },
         ] {
             assert_eq!(JoinResponse::decode(&response.encode()), Ok(response));
@@ -121,15 +121,15 @@ mod tests {
 
     #[test]
     fn mangled_messages_are_refused_without_a_panic() {
-        let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
+        let (name, rpc_address, http_url) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let request = JoinRequest {
             name,
             preferred_id: 3,
-            rpc,
-            http,
-            wants_to_form: true,
+            rpc_address,
+            http_url,
+            wants_to_form_cluster: true,
             versions: SupportedVersions::THIS_BINARY,
-            datacenter: eu1(),
+            datacenter: sample_datacenter(),
         };
         fuzz(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
         let responses = [
@@ -138,9 +138,9 @@ mod tests {
                 epoch: 2,
                 node_id: 9,
                 cluster_version: ReportedClusterVersion(3),
-                datacenter: eu1(),
+                datacenter: sample_datacenter(),
             },
-            JoinResponse::NotLeader { rpc: "h:1".into() },
+            JoinResponse::NotLeader { leader_address: "h:1".into() },
             JoinResponse::Refused { why: "no".into() },
         ];
         fuzz(&responses.map(|response| response.encode()), |bytes| drop(JoinResponse::decode(bytes)));

@@ -16,18 +16,20 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Searches for the other members whenever this node hears no leader, until `stop`. `listen` is this node's own address.
 pub async fn run(consensus: Consensus, discovery: Discovery, listen: SocketAddr, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        let Some(pause) = stop.run_until_cancelled(poll(&consensus, &discovery, listen)).await else { return };
+        let Some(pause) = stop.run_until_cancelled(search_if_leaderless(&consensus, &discovery, listen)).await else {
+            return;
+        };
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }
 
 /// Checks once, and searches if there is no leader. Returns the pause before the next check.
-async fn poll(consensus: &Consensus, discovery: &Discovery, listen: SocketAddr) -> Duration {
+async fn search_if_leaderless(consensus: &Consensus, discovery: &Discovery, listen: SocketAddr) -> Duration {
     if !consensus.announcer().is_leaderless() {
         return POLL_INTERVAL;
     }
-    let points = discovery.round().await.into_iter().map(|point| point.address);
-    let is_own = |point: &String| point.parse().is_ok_and(|address| local::is_own(address, listen));
+    let points = discovery.find_contact_points().await.into_iter().map(|point| point.address);
+    let is_own = |point: &String| point.parse().is_ok_and(|address| local::is_own_peer_listener(address, listen));
     consensus.announcer().announce_at_addresses(&points.filter(|point| !is_own(point)).collect::<Vec<String>>()).await;
     discovery.next_pause()
 }

@@ -3,7 +3,7 @@
 //! server refuses the heartbeats of copies, and takes no changes from an agent before it is known to be none.  Knows nothing about: the
 //! catalog, HTTP.
 
-use super::agent_copies::{AgentProcess, HEARTBEAT_TIMEOUT, Processes};
+use super::agent_copies::{AgentProcess, HEARTBEAT_TIMEOUT, HostProcesses};
 use crate::clock::{Clock, Timestamp};
 use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
@@ -19,33 +19,33 @@ use tokio_util::sync::CancellationToken;
 
 /// First byte of each report. It distinguishes reports from the requests of other services.
 pub const MESSAGE_TAG: u8 = b'a';
-const VERSION: u8 = 3;
+const REPORT_FORMAT_VERSION: u8 = 3;
 /// The longest pause between two reports, and the time limit for one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause while hosts return.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A host that is heard after a longer silence may be critical, so it is reported at once. Hosts send a heartbeat every 2.5 seconds.
-const RETURN_THRESHOLD: Duration = Duration::from_secs(5);
+const LONG_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 /// How long a silent host is remembered. No silence that matters is longer.
 const HOST_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// Processes that run on copies: the name of the host in lower case, and the number of the process.
-type Copies = BTreeSet<(String, u64)>;
+type HostCopyProcesses = BTreeSet<(String, u64)>;
 
 /// What the heartbeats of all agents show.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Findings {
-    copies: Copies,
+struct HostCopyFindings {
+    processes_on_copies: HostCopyProcesses,
     /// The process that started first, for each host of which several were heard lately. The others may run on copies.
-    originals: BTreeMap<String, u64>,
+    first_process_by_host: BTreeMap<String, u64>,
 }
 
 /// The last findings of a leader that has heard every agent.
 #[derive(Debug, Default)]
-struct SettledFindings {
-    originals: BTreeMap<String, u64>,
+struct CompleteCopyFindings {
+    first_process_by_host: BTreeMap<String, u64>,
     /// The findings consider the heartbeats until this time.
-    until: Timestamp,
+    heartbeats_until: Timestamp,
 }
 
 /// The agents that were heard lately. Cheap to clone.
@@ -53,21 +53,21 @@ struct SettledFindings {
 pub struct AgentLiveness {
     clock: Clock,
     /// By name in lower case.
-    heard: Arc<Mutex<HashMap<String, Host>>>,
+    heard: Arc<Mutex<HashMap<String, HeardHost>>>,
     /// The processes whose heartbeats are refused.
-    copies: watch::Sender<Copies>,
-    settled: watch::Sender<SettledFindings>,
+    refused_processes: watch::Sender<HostCopyProcesses>,
+    complete_findings: watch::Sender<CompleteCopyFindings>,
     /// Signals that a host is heard again.
-    returned: watch::Sender<()>,
+    host_heard_again: watch::Sender<()>,
 }
 
 /// Paces a loop that depends on which hosts are heard.
 #[derive(Debug)]
-pub struct RoundTimer(watch::Receiver<()>);
+pub struct LivenessTicker(watch::Receiver<()>);
 
-impl RoundTimer {
+impl LivenessTicker {
     /// Waits for the next round. It begins after a second, or earlier if a host is heard again.
-    pub async fn next(&mut self) {
+    pub async fn tick(&mut self) {
         sleep(REPORT_INTERVAL_MIN).await;
         // The sender exists as long as the liveness that the loop uses.
         drop(timeout(REPORT_INTERVAL.saturating_sub(REPORT_INTERVAL_MIN), self.0.changed()).await);
@@ -76,9 +76,9 @@ impl RoundTimer {
 
 /// A host that was heard.
 #[derive(Debug, Default)]
-struct Host {
-    last: Timestamp,
-    processes: Processes,
+struct HeardHost {
+    last_heard_at: Timestamp,
+    processes: HostProcesses,
 }
 
 /// A host in the report of a server.
@@ -93,69 +93,70 @@ impl AgentLiveness {
         AgentLiveness {
             clock,
             heard: Arc::default(),
-            copies: watch::Sender::default(),
-            settled: watch::Sender::default(),
-            returned: watch::Sender::default(),
+            refused_processes: watch::Sender::default(),
+            complete_findings: watch::Sender::default(),
+            host_heard_again: watch::Sender::default(),
         }
     }
 
     /// Returns the pace for a loop.
-    pub fn rounds(&self) -> RoundTimer {
-        RoundTimer(self.returned.subscribe())
+    pub fn ticker(&self) -> LivenessTicker {
+        LivenessTicker(self.host_heard_again.subscribe())
     }
 
     /// Notes that the agent of this host sent a request.
     pub fn heard(&self, name: &str) {
-        self.record(name, None);
+        self.record_contact(name, None);
     }
 
     /// Notes a heartbeat of a process with the identity of this host.
-    pub fn heartbeat(&self, name: &str, process: AgentProcess) {
-        self.record(name, Some(process));
+    pub fn record_heartbeat(&self, name: &str, process: AgentProcess) {
+        self.record_contact(name, Some(process));
     }
 
-    fn record(&self, name: &str, process: Option<AgentProcess>) {
+    fn record_contact(&self, name: &str, process: Option<AgentProcess>) {
         let mut heard = lock(&self.heard);
         // Read under the lock, so that the next report contains the heartbeat.
         let now = self.clock.now();
         let host = heard.entry(name.to_ascii_lowercase()).or_default();
-        let is_new = host.last == Timestamp::default();
-        let returns = is_new || now.since(host.last) >= RETURN_THRESHOLD;
-        host.last = now;
+        let is_new = host.last_heard_at == Timestamp::default();
+        let returns = is_new || now.since(host.last_heard_at) >= LONG_SILENCE_THRESHOLD;
+        host.last_heard_at = now;
         if let Some(process) = process {
             host.processes.record_heartbeat(process, now);
         }
         drop(heard);
         if returns {
-            self.returned.send_replace(());
+            self.host_heard_again.send_replace(());
         }
     }
 
     /// Returns the time since the agent of this host was heard last; `None`: it was not heard. Only the leader also knows what the other
     /// servers heard.
-    pub fn silence(&self, name: &str) -> Option<Duration> {
-        let heard = lock(&self.heard).get(&name.to_ascii_lowercase()).map(|host| host.last)?;
+    pub fn time_since_heard(&self, name: &str) -> Option<Duration> {
+        let heard = lock(&self.heard).get(&name.to_ascii_lowercase()).map(|host| host.last_heard_at)?;
         Some(self.clock.now().since(heard))
     }
 
     /// Returns as soon as this process is known to run on a copy of the host.
-    pub async fn until_copy(&self, name: &str, process: AgentProcess) {
-        let copy = (name.to_ascii_lowercase(), process.number);
-        let mut copies = self.copies.subscribe();
+    pub async fn until_known_as_copy(&self, name: &str, process: AgentProcess) {
+        let copy = (name.to_ascii_lowercase(), process.random_id);
+        let mut copies = self.refused_processes.subscribe();
         // The sender exists as long as this value.
         drop(copies.wait_for(|copies| copies.contains(&copy)).await);
     }
 
     /// Returns as soon as this process is known to run on no copy, because the leader has not heard an older one of the host lately.
-    pub async fn until_original(&self, name: &str, process: AgentProcess) {
-        self.heartbeat(name, process);
+    pub async fn until_known_as_original(&self, name: &str, process: AgentProcess) {
+        self.record_heartbeat(name, process);
         let heard = self.clock.now();
         let name = name.to_ascii_lowercase();
-        let mut settled = self.settled.subscribe();
+        let mut settled = self.complete_findings.subscribe();
         // The next report is sent at once.
-        self.returned.send_replace(());
-        let is_first = |settled: &SettledFindings| {
-            settled.until > heard && settled.originals.get(&name).is_none_or(|first| *first == process.number)
+        self.host_heard_again.send_replace(());
+        let is_first = |settled: &CompleteCopyFindings| {
+            settled.heartbeats_until > heard
+                && settled.first_process_by_host.get(&name).is_none_or(|first| *first == process.random_id)
         };
         // The sender exists as long as this value.
         drop(settled.wait_for(is_first).await);
@@ -163,12 +164,12 @@ impl AgentLiveness {
 
     /// Reports to the leader which hosts this server heard, until `stop`.
     pub async fn run(self, consensus: Consensus, stop: CancellationToken) {
-        let (mut reported, mut rounds) = (self.clock.now(), self.rounds());
+        let (mut reported, mut rounds) = (self.clock.now(), self.ticker());
         // The id of the leader, and since when it has answered every report.
         let mut led_since: Option<(u64, Timestamp)> = None;
-        while stop.run_until_cancelled(rounds.next()).await.is_some() {
+        while stop.run_until_cancelled(rounds.tick()).await.is_some() {
             let now = self.clock.now();
-            let report = self.report(std::mem::replace(&mut reported, now));
+            let report = self.encode_report(std::mem::replace(&mut reported, now));
             let leader = consensus.leader();
             let leader_id = leader.as_ref().map(|leader| leader.id);
             let other = leader.filter(|leader| leader.id != consensus.identity().node_id);
@@ -177,41 +178,42 @@ impl AgentLiveness {
                 (Some(report), Some(leader)) => {
                     stop.run_until_cancelled(send_report(&consensus, &leader, &report)).await.flatten()
                 }
-                (Some(_) | None, _) => Some(self.findings()),
+                (Some(_) | None, _) => Some(self.find_host_copies()),
             };
-            let Some(Findings { copies, originals }) = found else {
+            let Some(HostCopyFindings { processes_on_copies, first_process_by_host }) = found else {
                 led_since = None;
                 continue;
             };
-            self.refuse(copies);
+            self.set_refused_processes(processes_on_copies);
             led_since = leader_id.map(|id| led_since.filter(|(known, _)| *known == id).unwrap_or((id, now)));
             // By then, every agent has sent a heartbeat that reached this leader.
             if led_since.is_some_and(|(_, since)| now.since(since) >= HEARTBEAT_TIMEOUT) {
-                self.settled.send_replace(SettledFindings { originals, until: now });
+                self.complete_findings
+                    .send_replace(CompleteCopyFindings { first_process_by_host, heartbeats_until: now });
             }
         }
     }
 
     /// Returns a report about the hosts that were heard since this time; `None`: no host was heard lately. A report without hosts is sent,
     /// too, because the response names copies.
-    fn report(&self, since: Timestamp) -> Option<Vec<u8>> {
+    fn encode_report(&self, since: Timestamp) -> Option<Vec<u8>> {
         let now = self.clock.now();
         let mut heard = lock(&self.heard);
-        heard.retain(|_, host| now.since(host.last) < HOST_RETENTION);
+        heard.retain(|_, host| now.since(host.last_heard_at) < HOST_RETENTION);
         if heard.is_empty() {
             return None;
         }
-        let hosts: Vec<(&String, &Host)> = heard.iter().filter(|(_, host)| host.last >= since).collect();
+        let hosts: Vec<(&String, &HeardHost)> = heard.iter().filter(|(_, host)| host.last_heard_at >= since).collect();
         let mut out = Writer::new();
         out.u8(MESSAGE_TAG);
-        out.u8(VERSION);
+        out.u8(REPORT_FORMAT_VERSION);
         out.usize(hosts.len());
         for (name, host) in hosts {
             out.str(name);
             let processes = host.processes.heard_since(since, now);
             out.usize(processes.len());
-            for AgentProcess { number, age } in processes {
-                out.u64(number);
+            for AgentProcess { random_id, age } in processes {
+                out.u64(random_id);
                 out.u64(millis(age));
             }
         }
@@ -223,27 +225,31 @@ impl AgentLiveness {
         match decode_report(report) {
             Ok(hosts) => hosts.into_iter().for_each(|ReportedHost { name, processes }| {
                 self.heard(name);
-                processes.into_iter().for_each(|process| self.heartbeat(name, process));
+                processes.into_iter().for_each(|process| self.record_heartbeat(name, process));
             }),
             Err(error) => tracing::debug!(%error, "the report of a server about agents cannot be read"),
         }
-        self.findings().encode()
+        self.find_host_copies().encode()
     }
 
     /// Returns what this server finds in the heartbeats that it knows.
-    fn findings(&self) -> Findings {
+    fn find_host_copies(&self) -> HostCopyFindings {
         let now = self.clock.now();
-        let mut found = Findings::default();
-        for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.are_several()) {
-            found.copies.extend(host.processes.copies().into_iter().map(|number| (name.clone(), number)));
-            found.originals.extend(host.processes.oldest(now).map(|number| (name.clone(), number)));
+        let mut found = HostCopyFindings::default();
+        for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.may_include_copy()) {
+            found
+                .processes_on_copies
+                .extend(host.processes.ids_of_copies().into_iter().map(|number| (name.clone(), number)));
+            found
+                .first_process_by_host
+                .extend(host.processes.oldest_id_if_several(now).map(|number| (name.clone(), number)));
         }
         found
     }
 
     /// Refuses the heartbeats of these processes, and of no others.
-    fn refuse(&self, copies: Copies) {
-        self.copies.send_if_modified(|known| {
+    fn set_refused_processes(&self, copies: HostCopyProcesses) {
+        self.refused_processes.send_if_modified(|known| {
             for (agent, _) in copies.difference(known) {
                 tracing::warn!(
                     agent,
@@ -258,7 +264,7 @@ impl AgentLiveness {
 }
 
 /// Sends a report to the leader, and returns its findings; `None`: it has not answered.
-async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<Findings> {
+async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<HostCopyFindings> {
     let response = match consensus.call_member(leader, report, REPORT_INTERVAL).await {
         Ok(response) => response,
         Err(error) => {
@@ -266,7 +272,7 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
             return None;
         }
     };
-    let found = Findings::decode(&response);
+    let found = HostCopyFindings::decode(&response);
     found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
@@ -274,11 +280,11 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
 fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     let mut from = Reader::new(report);
     from.expect_version("mark of a report about agents", MESSAGE_TAG)?;
-    from.expect_version("version of a report about agents", VERSION)?;
+    from.expect_version("version of a report about agents", REPORT_FORMAT_VERSION)?;
     let hosts = from.list("hosts", |from| {
         let name = from.str("name")?;
         let processes = from.list("processes", |from| {
-            Ok(AgentProcess { number: from.u64("number")?, age: Duration::from_millis(from.u64("age")?) })
+            Ok(AgentProcess { random_id: from.u64("number")?, age: Duration::from_millis(from.u64("age")?) })
         })?;
         Ok(ReportedHost { name, processes })
     })?;
@@ -286,30 +292,33 @@ fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     Ok(hosts)
 }
 
-impl Findings {
+impl HostCopyFindings {
     /// Encodes the response to a report.
     fn encode(&self) -> Bytes {
         let mut out = Writer::new();
-        out.u8(VERSION);
-        out.usize(self.copies.len());
-        for (name, number) in &self.copies {
+        out.u8(REPORT_FORMAT_VERSION);
+        out.usize(self.processes_on_copies.len());
+        for (name, number) in &self.processes_on_copies {
             out.str(name);
             out.u64(*number);
         }
-        out.usize(self.originals.len());
-        for (name, number) in &self.originals {
+        out.usize(self.first_process_by_host.len());
+        for (name, number) in &self.first_process_by_host {
             out.str(name);
             out.u64(*number);
         }
         out.into_vec().into()
     }
 
-    fn decode(response: &[u8]) -> Result<Findings, DecodeError> {
+    fn decode(response: &[u8]) -> Result<HostCopyFindings, DecodeError> {
         let mut from = Reader::new(response);
-        from.expect_version("version of a response about agents", VERSION)?;
+        from.expect_version("version of a response about agents", REPORT_FORMAT_VERSION)?;
         let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
         from.expect_end("response about agents")?;
-        Ok(Findings { copies: copies.into_iter().collect(), originals: firsts.into_iter().collect() })
+        Ok(HostCopyFindings {
+            processes_on_copies: copies.into_iter().collect(),
+            first_process_by_host: firsts.into_iter().collect(),
+        })
     }
 }
 
@@ -325,27 +334,27 @@ mod tests {
     #[test]
     fn the_leader_learns_which_agents_another_server_heard() {
         let [follower, leader] = [(); 2].map(|()| AgentLiveness::new(Clock::start()));
-        assert_eq!(follower.report(Timestamp::default()), None);
-        let process = AgentProcess { number: 7, age: Duration::from_secs(60) };
-        follower.heartbeat("Web7", process);
-        assert!(follower.silence("web7").is_some() && leader.silence("web7").is_none());
-        let report = follower.report(Timestamp::default()).unwrap();
-        assert_eq!(Findings::decode(&leader.handle_report(&report)), Ok(Findings::default()));
-        assert!(leader.silence("WEB7").is_some_and(|silence| silence < HOST_RETENTION));
-        let known = leader.report(Timestamp::default()).unwrap();
+        assert_eq!(follower.encode_report(Timestamp::default()), None);
+        let process = AgentProcess { random_id: 7, age: Duration::from_secs(60) };
+        follower.record_heartbeat("Web7", process);
+        assert!(follower.time_since_heard("web7").is_some() && leader.time_since_heard("web7").is_none());
+        let report = follower.encode_report(Timestamp::default()).unwrap();
+        assert_eq!(HostCopyFindings::decode(&leader.handle_report(&report)), Ok(HostCopyFindings::default()));
+        assert!(leader.time_since_heard("WEB7").is_some_and(|silence| silence < HOST_RETENTION));
+        let known = leader.encode_report(Timestamp::default()).unwrap();
         let hosts = decode_report(&known).unwrap();
         let [ReportedHost { name, processes }] = hosts.as_slice() else { panic!("{hosts:?}") };
         assert!(*name == "web7" && processes.len() == 1, "{hosts:?}");
-        assert!(processes[0].number == 7 && processes[0].age >= process.age, "{hosts:?}");
+        assert!(processes[0].random_id == 7 && processes[0].age >= process.age, "{hosts:?}");
         let later = follower.clock.now().plus(Duration::from_secs(1));
-        assert!(decode_report(&follower.report(later).unwrap()).unwrap().is_empty(), "it was reported before");
+        assert!(decode_report(&follower.encode_report(later).unwrap()).unwrap().is_empty(), "it was reported before");
         crate::mangled::fuzz(&[report], |bytes| drop(leader.handle_report(bytes)));
     }
 
     #[test]
-    fn only_a_host_that_returns_begins_a_round_at_once() {
+    fn only_a_host_heard_after_a_long_silence_causes_an_early_tick() {
         let liveness = AgentLiveness::new(Clock::start());
-        let RoundTimer(mut returned) = liveness.rounds();
+        let LivenessTicker(mut returned) = liveness.ticker();
         liveness.heard("web7");
         assert!(returned.has_changed().unwrap());
         returned.mark_unchanged();
@@ -356,34 +365,36 @@ mod tests {
     #[tokio::test]
     async fn a_server_refuses_the_copies_that_the_leader_names() {
         let liveness = AgentLiveness::new(Clock::start());
-        let found = Findings {
-            copies: Copies::from([("web7".to_owned(), 8)]),
-            originals: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
+        let found = HostCopyFindings {
+            processes_on_copies: HostCopyProcesses::from([("web7".to_owned(), 8)]),
+            first_process_by_host: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
         };
         let response = found.encode();
-        assert_eq!(Findings::decode(&response), Ok(found));
-        liveness.refuse(Findings::decode(&response).unwrap().copies);
-        let process = |number| AgentProcess { number, age: Duration::ZERO };
-        liveness.until_copy("Web7", process(8)).await;
-        let first = timeout(Duration::from_millis(10), liveness.until_copy("Web7", process(7)));
+        assert_eq!(HostCopyFindings::decode(&response), Ok(found));
+        liveness.set_refused_processes(HostCopyFindings::decode(&response).unwrap().processes_on_copies);
+        let process = |random_id| AgentProcess { random_id, age: Duration::ZERO };
+        liveness.until_known_as_copy("Web7", process(8)).await;
+        let first = timeout(Duration::from_millis(10), liveness.until_known_as_copy("Web7", process(7)));
         assert!(first.await.is_err());
-        crate::mangled::fuzz(&[response.to_vec()], |bytes| drop(Findings::decode(bytes)));
+        crate::mangled::fuzz(&[response.to_vec()], |bytes| drop(HostCopyFindings::decode(bytes)));
     }
 
     #[tokio::test]
     async fn a_process_is_the_first_if_the_leader_has_heard_no_older_one_since() {
         let liveness = AgentLiveness::new(Clock::start());
-        let is_first = async |number| {
-            let process = AgentProcess { number, age: Duration::ZERO };
-            timeout(Duration::from_millis(10), liveness.until_original("Web7", process)).await.is_ok()
+        let is_first = async |random_id| {
+            let process = AgentProcess { random_id, age: Duration::ZERO };
+            timeout(Duration::from_millis(10), liveness.until_known_as_original("Web7", process)).await.is_ok()
         };
         assert!(!is_first(7).await, "no leader has heard it yet");
-        let until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
-        let originals = BTreeMap::from([("web7".to_owned(), 7)]);
-        liveness.settled.send_replace(SettledFindings { originals, until });
+        let heartbeats_until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
+        let first_process_by_host = BTreeMap::from([("web7".to_owned(), 7)]);
+        liveness.complete_findings.send_replace(CompleteCopyFindings { first_process_by_host, heartbeats_until });
         assert!(is_first(7).await);
         assert!(!is_first(8).await, "it may run on a copy");
-        liveness.settled.send_replace(SettledFindings { originals: BTreeMap::new(), until });
+        liveness
+            .complete_findings
+            .send_replace(CompleteCopyFindings { first_process_by_host: BTreeMap::new(), heartbeats_until });
         assert!(is_first(8).await, "it is the only one");
     }
 }

@@ -10,80 +10,87 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
     "the address of this node for other nodes is unknown: {found}; set peer.advertise to its host:port, or peer.listen \
      to one address"
 )]
-pub struct NoAddress {
+pub struct NoAdvertiseAddress {
     found: String,
 }
 
 /// Documentation addresses (RFC 5737 and RFC 3849). They stand for any remote host when the kernel selects a route.
-const ROUTE_PROBES: [IpAddr; 2] =
+const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The flag of a temporary address, which the kernel replaces every day (RFC 8981).
 const IFA_F_TEMPORARY: u8 = 0x01;
 
 /// The beginnings of the names that engines for containers and virtual machines give to their bridges.
-const BRIDGES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr"];
+const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr"];
 
 /// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LocalAddress {
     ip: IpAddr,
     /// Whether the kernel will replace the address within a day.
-    temporary: bool,
+    is_temporary: bool,
     /// Whether it belongs to a bridge for the containers of this host. Other hosts often have the same address.
-    bridged: bool,
+    is_on_container_bridge: bool,
 }
 
 impl LocalAddress {
     /// Returns whether other hosts can connect to it. They could use an IPv6 link-local address only with the name of an interface.
     fn is_reachable(&self) -> bool {
         let link_local = matches!(self.ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        !self.ip.is_loopback() && !link_local && !self.bridged
+        !self.ip.is_loopback() && !link_local && !self.is_on_container_bridge
     }
 }
 
 /// A host's addresses, and a function that returns the source address for a destination. Tests use simulated hosts.
-struct Host<R> {
+struct HostNetwork<R> {
     addresses: Vec<LocalAddress>,
-    source_of: R,
+    source_ip_for: R,
 }
 
 /// Returns the current addresses of this host.
-fn this_host() -> Host<fn(SocketAddr) -> Option<IpAddr>> {
-    Host { addresses: interfaces().into_iter().map(|(_, own)| own).collect(), source_of }
+fn current_host_network() -> HostNetwork<fn(SocketAddr) -> Option<IpAddr>> {
+    HostNetwork {
+        addresses: interface_addresses().into_iter().map(|(_, own)| own).collect(),
+        source_ip_for: kernel_source_ip_for,
+    }
 }
 
 /// Returns the addresses that can stand for this host in the catalog, each with its interface, in the order of the kernel.
 pub fn permanent_addresses() -> Vec<(String, IpAddr)> {
     let is_link_local = |ip| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    let permanent = interfaces().into_iter().filter(|(_, own)| !own.temporary && !is_link_local(own.ip));
+    let permanent = interface_addresses().into_iter().filter(|(_, own)| !own.is_temporary && !is_link_local(own.ip));
     permanent.map(|(name, own)| (name, own.ip)).collect()
 }
 
-fn interfaces() -> Vec<(String, LocalAddress)> {
-    let temporary = std::fs::read_to_string("/proc/net/if_inet6").map(|text| temporary(&text)).unwrap_or_default();
+fn interface_addresses() -> Vec<(String, LocalAddress)> {
+    let temporary =
+        std::fs::read_to_string("/proc/net/if_inet6").map(|text| parse_temporary_addresses(&text)).unwrap_or_default();
     let interfaces = getifaddrs().into_iter().flatten();
     let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
     let own = |interface: nix::ifaddrs::InterfaceAddress| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        let own =
-            LocalAddress { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) };
+        let own = LocalAddress {
+            ip,
+            is_temporary: temporary.contains(&ip),
+            is_on_container_bridge: is_container_bridge(&interface.interface_name),
+        };
         Some((interface.interface_name, own))
     };
     up.filter_map(own).collect()
 }
 
 /// Returns whether this is the name of a bridge for containers. Other bridges, such as `br0`, often have the only address of a host.
-fn is_bridge(name: &str) -> bool {
+fn is_container_bridge(name: &str) -> bool {
     // Docker names further networks by their id.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    BRIDGES.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)
+    CONTAINER_BRIDGE_PREFIXES.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)
 }
 
 /// Returns the temporary addresses in the kernel's list. Its fields are address, interface, length of the prefix, scope, flags and name.
-fn temporary(list: &str) -> Vec<IpAddr> {
+fn parse_temporary_addresses(list: &str) -> Vec<IpAddr> {
     let of_line = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
@@ -94,15 +101,15 @@ fn temporary(list: &str) -> Vec<IpAddr> {
 }
 
 /// Returns whether a listener that is bound to `listen` accepts connections to `ip`.
-fn accepts(listen: SocketAddr, ip: IpAddr) -> bool {
+fn listener_accepts_ip(listen: SocketAddr, ip: IpAddr) -> bool {
     if listen.ip().is_unspecified() { listen.is_ipv6() || ip.is_ipv4() } else { listen.ip() == ip }
 }
 
 /// Returns whether this is the address of this node's own peer listener.
-pub fn is_own(address: SocketAddr, listen: SocketAddr) -> bool {
+pub fn is_own_peer_listener(address: SocketAddr, listen: SocketAddr) -> bool {
     let ip = address.ip();
-    let is_ours = || ip.is_loopback() || this_host().addresses.iter().any(|own| own.ip == ip);
-    address.port() == listen.port() && accepts(listen, ip) && (!listen.ip().is_unspecified() || is_ours())
+    let is_ours = || ip.is_loopback() || current_host_network().addresses.iter().any(|own| own.ip == ip);
+    address.port() == listen.port() && listener_accepts_ip(listen, ip) && (!listen.ip().is_unspecified() || is_ours())
 }
 
 /// Selects one of a node's addresses, the same on all nodes: the first of the kind that a listener like this node's accepts.
@@ -114,36 +121,36 @@ pub(super) fn canonical_address(addresses: impl Iterator<Item = SocketAddr>, lis
 
 /// Returns the address to listen on. `0.0.0.0` means every address of this host. That becomes `[::]` if other hosts can reach it only by
 /// IPv6, or if the node has `published` an IPv6 address, which the host may get later.
-pub fn listener(configured: SocketAddr, published: &str) -> SocketAddr {
-    this_host().listener(configured, published)
+pub fn effective_listen_address(configured: SocketAddr, published: &str) -> SocketAddr {
+    current_host_network().effective_listen_address(configured, published)
 }
 
 /// Returns the address that other nodes connect to: the configured one, the listener's, or the source address for connections to `toward`.
-pub fn advertised(
+pub fn advertised_address(
     configured: Option<&str>,
     listen: SocketAddr,
     toward: Option<SocketAddr>,
-) -> Result<String, NoAddress> {
+) -> Result<String, NoAdvertiseAddress> {
     match configured {
         Some(configured) => Ok(configured.to_owned()),
-        None => this_host().advertised(listen, toward).map(|address| address.to_string()),
+        None => current_host_network().advertised_address(listen, toward).map(|address| address.to_string()),
     }
 }
 
 /// Returns the first of the known addresses that this host has, with the port of `listen`.
-pub fn first_owned(known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
-    this_host().first_owned(known, listen)
+pub fn first_local_address(known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+    current_host_network().first_local_address(known, listen)
 }
 
 /// Returns the current address of an agent, with the port of `listen`. Its IP address is the earlier one while this host still has it,
 /// and otherwise the source address for connections to a member or to any host. If there is none, the earlier one is kept, and nodes that
 /// cannot reach it report that.
 pub fn current_address(before: &str, listen: SocketAddr, members: &[String]) -> String {
-    this_host().current_address(before, listen, members)
+    current_host_network().current_address(before, listen, members)
 }
 
-impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
-    fn listener(&self, configured: SocketAddr, published: &str) -> SocketAddr {
+impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
+    fn effective_listen_address(&self, configured: SocketAddr, published: &str) -> SocketAddr {
         let has = |v4: bool| self.addresses.iter().any(|own| own.is_reachable() && own.ip.is_ipv4() == v4);
         let everywhere = configured.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         // The kernel may run without IPv6.
@@ -155,20 +162,27 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
         configured
     }
 
-    fn advertised(&self, listen: SocketAddr, toward: Option<SocketAddr>) -> Result<SocketAddr, NoAddress> {
+    fn advertised_address(
+        &self,
+        listen: SocketAddr,
+        toward: Option<SocketAddr>,
+    ) -> Result<SocketAddr, NoAdvertiseAddress> {
         if !listen.ip().is_unspecified() {
             return Ok(listen);
         }
         let port = listen.port();
-        let anywhere = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, port));
-        let sources = toward.into_iter().chain(anywhere).filter_map(&self.source_of);
-        let source = sources.map(|ip| self.permanent(ip)).find(|ip| accepts(listen, *ip));
+        let anywhere = ROUTE_PROBE_ADDRESSES.map(|ip| SocketAddr::new(ip, port));
+        let sources = toward.into_iter().chain(anywhere).filter_map(&self.source_ip_for);
+        let source = sources.map(|ip| self.permanent_address_for(ip)).find(|ip| listener_accepts_ip(listen, *ip));
         // Without a route to any host, the address must be the only one that this host has.
         source.map_or_else(|| self.sole_address(listen), Ok).map(|ip| SocketAddr::new(ip, port))
     }
 
-    fn first_owned(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
-        let has = |ip: &IpAddr| accepts(listen, *ip) && self.addresses.iter().any(|own| own.ip == *ip && !own.bridged);
+    fn first_local_address(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+        let has = |ip: &IpAddr| {
+            listener_accepts_ip(listen, *ip)
+                && self.addresses.iter().any(|own| own.ip == *ip && !own.is_on_container_bridge)
+        };
         known.iter().map(SocketAddr::ip).find(has).map(|ip| SocketAddr::new(ip, listen.port()))
     }
 
@@ -182,27 +196,29 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
             return SocketAddr::new(known.ip(), listen.port()).to_string();
         }
         let others = members.iter().filter_map(|member| member.parse().ok()).filter(|member| *member != known);
-        let toward = others.into_iter().find(|member| (self.source_of)(*member).is_some_and(|ip| accepts(listen, ip)));
-        self.advertised(listen, toward).map_or_else(|_| before.to_owned(), |now| now.to_string())
+        let toward = others
+            .into_iter()
+            .find(|member| (self.source_ip_for)(*member).is_some_and(|ip| listener_accepts_ip(listen, ip)));
+        self.advertised_address(listen, toward).map_or_else(|_| before.to_owned(), |now| now.to_string())
     }
 
     /// Returns the permanent address of the same network in place of a temporary one.
-    fn permanent(&self, ip: IpAddr) -> IpAddr {
+    fn permanent_address_for(&self, ip: IpAddr) -> IpAddr {
         let network = |ip: IpAddr| match ip {
             IpAddr::V4(_) => None,
             IpAddr::V6(v6) => Some(v6.to_bits() >> 64),
         };
-        let is_temporary = self.addresses.iter().any(|own| own.ip == ip && own.temporary);
-        let beside = self.addresses.iter().find(|own| !own.temporary && network(own.ip) == network(ip));
+        let is_temporary = self.addresses.iter().any(|own| own.ip == ip && own.is_temporary);
+        let beside = self.addresses.iter().find(|own| !own.is_temporary && network(own.ip) == network(ip));
         beside.filter(|_| is_temporary).map_or(ip, |own| own.ip)
     }
 
     /// Returns the only address at which this listener can be reached. IPv4 is preferred.
-    fn sole_address(&self, listen: SocketAddr) -> Result<IpAddr, NoAddress> {
+    fn sole_address(&self, listen: SocketAddr) -> Result<IpAddr, NoAdvertiseAddress> {
         let reachable: Vec<IpAddr> =
-            self.addresses.iter().filter(|own| own.is_reachable() && !own.temporary).map(|own| own.ip).collect();
+            self.addresses.iter().filter(|own| own.is_reachable() && !own.is_temporary).map(|own| own.ip).collect();
         let taken = |v4: bool| {
-            let of_kind = reachable.iter().filter(|ip| ip.is_ipv4() == v4 && accepts(listen, **ip));
+            let of_kind = reachable.iter().filter(|ip| ip.is_ipv4() == v4 && listener_accepts_ip(listen, **ip));
             of_kind.copied().collect::<Vec<IpAddr>>()
         };
         let v4 = taken(true);
@@ -210,22 +226,22 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
         let text = |ips: &[IpAddr]| ips.iter().map(IpAddr::to_string).collect::<Vec<String>>().join(", ");
         match (choice.as_slice(), reachable.as_slice()) {
             ([only], _) => Ok(*only),
-            ([], []) => {
-                Err(NoAddress { found: "this host has only loopback addresses or bridges for containers".to_owned() })
-            }
+            ([], []) => Err(NoAdvertiseAddress {
+                found: "this host has only loopback addresses or bridges for containers".to_owned(),
+            }),
             ([], others) => {
                 let others = text(others);
-                Err(NoAddress {
+                Err(NoAdvertiseAddress {
                     found: format!("this host has {others}, but listens for other nodes only on {listen}"),
                 })
             }
-            (several, _) => Err(NoAddress { found: format!("this host has {}", text(several)) }),
+            (several, _) => Err(NoAdvertiseAddress { found: format!("this host has {}", text(several)) }),
         }
     }
 }
 
 /// Returns the source address that the kernel would use for this destination. Nothing is sent.
-fn source_of(there: SocketAddr) -> Option<IpAddr> {
+fn kernel_source_ip_for(there: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if there.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(there).ok()?;
@@ -237,31 +253,34 @@ fn source_of(there: SocketAddr) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn at(text: &str) -> SocketAddr {
+    fn socket_addr(text: &str) -> SocketAddr {
         text.parse().unwrap()
     }
 
     /// Returns a host with these addresses; `~` marks a temporary one, and `#` that of a bridge. If it has a route to other hosts, its source address is the
     /// first one of the same kind.
-    fn host(addresses: &[&str], way_out: bool) -> Host<impl Fn(SocketAddr) -> Option<IpAddr>> {
+    fn simulated_host(addresses: &[&str], way_out: bool) -> HostNetwork<impl Fn(SocketAddr) -> Option<IpAddr>> {
         let own = |text: &&str| LocalAddress {
             ip: text.trim_start_matches(['~', '#']).parse().unwrap(),
-            temporary: text.starts_with('~'),
-            bridged: text.starts_with('#'),
+            is_temporary: text.starts_with('~'),
+            is_on_container_bridge: text.starts_with('#'),
         };
         let addresses: Vec<LocalAddress> = addresses.iter().map(own).collect();
         let reachable: Vec<IpAddr> = addresses.iter().filter(|own| own.is_reachable()).map(|own| own.ip).collect();
-        let source_of =
+        let source_ip_for =
             move |there: SocketAddr| reachable.iter().find(|ip| way_out && ip.is_ipv4() == there.is_ipv4()).copied();
-        Host { addresses, source_of }
+        HostNetwork { addresses, source_ip_for }
     }
 
     #[test]
     fn the_configured_or_bound_address_is_advertised() {
-        let listen = at("10.1.2.3:8300");
-        assert_eq!(advertised(Some("n1.example:1"), listen, None).unwrap(), "n1.example:1");
-        assert_eq!(advertised(None, listen, None).unwrap(), "10.1.2.3:8300");
-        assert_eq!(advertised(None, at("0.0.0.0:8300"), Some(at("127.0.0.1:9"))).unwrap(), "127.0.0.1:8300");
+        let listen = socket_addr("10.1.2.3:8300");
+        assert_eq!(advertised_address(Some("n1.example:1"), listen, None).unwrap(), "n1.example:1");
+        assert_eq!(advertised_address(None, listen, None).unwrap(), "10.1.2.3:8300");
+        assert_eq!(
+            advertised_address(None, socket_addr("0.0.0.0:8300"), Some(socket_addr("127.0.0.1:9"))).unwrap(),
+            "127.0.0.1:8300"
+        );
     }
 
     #[test]
@@ -291,7 +310,7 @@ mod tests {
             (&["10.0.0.1", "10.1.0.1"], false, v4, Err("has 10.0.0.1, 10.1.0.1;")),
         ];
         for (addresses, way_out, listen, expected) in table {
-            let reported = host(addresses, way_out).advertised(at(listen), None);
+            let reported = simulated_host(addresses, way_out).advertised_address(socket_addr(listen), None);
             match (reported.map(|address| address.to_string()).map_err(|error| error.to_string()), expected) {
                 (Ok(reported), Ok(expected)) => assert_eq!(reported, expected, "{addresses:?}"),
                 (Err(why), Err(expected)) => assert!(why.contains(expected), "{addresses:?}: {why}"),
@@ -310,31 +329,37 @@ mod tests {
             (&["127.0.0.1", "2001:db8:1::1"], "127.0.0.1:8300", "127.0.0.1:8300"),
         ];
         for (addresses, configured, expected) in table {
-            assert_eq!(host(addresses, true).listener(at(configured), ""), at(expected), "{addresses:?}");
+            assert_eq!(
+                simulated_host(addresses, true).effective_listen_address(socket_addr(configured), ""),
+                socket_addr(expected),
+                "{addresses:?}"
+            );
         }
     }
 
     #[test]
     fn a_member_with_an_ipv6_address_listens_for_it_before_the_host_has_it() {
-        let listener = |addresses, published| host(addresses, false).listener(at("0.0.0.0:8300"), published);
-        assert_eq!(listener(&["::1", "10.1.0.1"], "[2001:db8:1::1]:8300"), at("[::]:8300"));
-        assert_eq!(listener(&["::1", "10.1.0.1"], "10.0.0.1:8300"), at("0.0.0.0:8300"));
-        assert_eq!(listener(&["10.1.0.1"], "[2001:db8:1::1]:8300"), at("0.0.0.0:8300"), "IPv6 is off");
+        let listener = |addresses, published| {
+            simulated_host(addresses, false).effective_listen_address(socket_addr("0.0.0.0:8300"), published)
+        };
+        assert_eq!(listener(&["::1", "10.1.0.1"], "[2001:db8:1::1]:8300"), socket_addr("[::]:8300"));
+        assert_eq!(listener(&["::1", "10.1.0.1"], "10.0.0.1:8300"), socket_addr("0.0.0.0:8300"));
+        assert_eq!(listener(&["10.1.0.1"], "[2001:db8:1::1]:8300"), socket_addr("0.0.0.0:8300"), "IPv6 is off");
     }
 
     #[test]
     fn a_member_keeps_the_first_known_address_that_its_host_has() {
-        let known = ["172.17.0.1:8300", "10.0.0.1:18300", "10.1.0.1:8300"].map(at);
-        let kept = |addresses| host(addresses, true).first_owned(&known, at("0.0.0.0:8300"));
-        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1", "10.0.0.1"]), Some(at("10.0.0.1:8300")));
-        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1"]), Some(at("10.1.0.1:8300")));
+        let known = ["172.17.0.1:8300", "10.0.0.1:18300", "10.1.0.1:8300"].map(socket_addr);
+        let kept = |addresses| simulated_host(addresses, true).first_local_address(&known, socket_addr("0.0.0.0:8300"));
+        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1", "10.0.0.1"]), Some(socket_addr("10.0.0.1:8300")));
+        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1"]), Some(socket_addr("10.1.0.1:8300")));
         assert_eq!(kept(&["#172.17.0.1", "10.2.0.1"]), None);
     }
 
     #[test]
     fn bridges_for_containers_are_known_by_name() {
-        assert!(["docker0", "br-0123456789ab", "podman1", "virbr0"].into_iter().all(is_bridge));
-        assert!(!["eth0", "br0", "br-lan", "vmbr0"].into_iter().any(is_bridge));
+        assert!(["docker0", "br-0123456789ab", "podman1", "virbr0"].into_iter().all(is_container_bridge));
+        assert!(!["eth0", "br0", "br-lan", "vmbr0"].into_iter().any(is_container_bridge));
     }
 
     #[test]
@@ -342,14 +367,18 @@ mod tests {
         let list = "00000000000000000000000000000001 01 80 10 80       lo\n\
                     20010db8000100000000000000000099 02 40 00 01     eth0\n\
                     20010db8000100000000000000000001 02 40 00 00     eth0\n";
-        assert_eq!(temporary(list), ["2001:db8:1::99".parse::<IpAddr>().unwrap()]);
+        assert_eq!(parse_temporary_addresses(list), ["2001:db8:1::99".parse::<IpAddr>().unwrap()]);
     }
 
     #[test]
     fn an_address_that_the_host_has_lost_is_determined_again() {
         let again = |way_out, before: &str, members: &[&str]| {
             let members: Vec<String> = members.iter().map(|member| (*member).to_owned()).collect();
-            host(&["127.0.0.1", "10.0.0.5"], way_out).current_address(before, at("0.0.0.0:8300"), &members)
+            simulated_host(&["127.0.0.1", "10.0.0.5"], way_out).current_address(
+                before,
+                socket_addr("0.0.0.0:8300"),
+                &members,
+            )
         };
         assert_eq!(again(true, "10.0.0.5:8300", &["10.0.0.9:1"]), "10.0.0.5:8300", "it has it");
         assert_eq!(again(true, "10.0.0.5:18300", &["10.0.0.9:1"]), "10.0.0.5:8300", "it listens on another port");
@@ -363,22 +392,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_does_not_ask_itself() {
-        let (any, one) = (at("0.0.0.0:8300"), at("127.0.0.1:8300"));
-        assert!(is_own(one, any));
-        assert!(is_own(one, one));
-        assert!(!is_own(at("127.0.0.2:8300"), one));
-        assert!(!is_own(at("127.0.0.1:8301"), any));
+    fn a_node_recognizes_its_own_peer_address() {
+        let (any, one) = (socket_addr("0.0.0.0:8300"), socket_addr("127.0.0.1:8300"));
+        assert!(is_own_peer_listener(one, any));
+        assert!(is_own_peer_listener(one, one));
+        assert!(!is_own_peer_listener(socket_addr("127.0.0.2:8300"), one));
+        assert!(!is_own_peer_listener(socket_addr("127.0.0.1:8301"), any));
     }
 
     #[test]
     fn nodes_agree_on_the_address_of_a_host_that_has_two() {
-        let both = || [at("[2001:db8::1]:8300"), at("10.0.0.1:8300")].into_iter();
-        assert_eq!(canonical_address(both(), at("0.0.0.0:8300")), Some(at("10.0.0.1:8300")));
-        assert_eq!(canonical_address(both(), at("[::]:8300")), Some(at("[2001:db8::1]:8300")));
+        let both = || [socket_addr("[2001:db8::1]:8300"), socket_addr("10.0.0.1:8300")].into_iter();
+        assert_eq!(canonical_address(both(), socket_addr("0.0.0.0:8300")), Some(socket_addr("10.0.0.1:8300")));
+        assert_eq!(canonical_address(both(), socket_addr("[::]:8300")), Some(socket_addr("[2001:db8::1]:8300")));
         assert_eq!(
-            canonical_address(both().take(1), at("0.0.0.0:8300")),
-            Some(at("[2001:db8::1]:8300")),
+            canonical_address(both().take(1), socket_addr("0.0.0.0:8300")),
+            Some(socket_addr("[2001:db8::1]:8300")),
             "better than none"
         );
     }

@@ -26,6 +26,6 @@ pub mod restart_permit;
 pub mod take_over;
 pub mod token;
 
-pub use bootstrap::{MayForm, NewNode, join_or_form};
+pub use bootstrap::{MayFormCluster, NewNode, join_or_form};
 pub use founding_promise::FoundingPromise;
 pub use join::{JoinRequest, JoinResponse};

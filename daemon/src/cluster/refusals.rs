@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// First byte of each request. It distinguishes these requests from those about certificates.
 pub const MESSAGE_TAG: u8 = b'r';
-const LIST: [u8; 2] = [MESSAGE_TAG, 1];
+const LIST_REQUEST: [u8; 2] = [MESSAGE_TAG, 1];
 /// Requests the list, and then its deletion.
-const CLEAR: [u8; 2] = [MESSAGE_TAG, 2];
+const LIST_AND_CLEAR_REQUEST: [u8; 2] = [MESSAGE_TAG, 2];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The refusals of one member, or of several. Members send it as JSON.
@@ -33,33 +33,33 @@ pub struct ClusterRefusals {
     /// Those of the members that answered.
     pub recorded: RecordedRefusals,
     /// The names of the members that did not answer, or whose version does not support the request.
-    pub unreached: Vec<String>,
+    pub unreached_members: Vec<String>,
 }
 
 /// Answers the request of another member. `clear` deletes the refusals of this node.
-pub fn respond(request: &[u8], own: &RecordedRefusals, clear: impl FnOnce()) -> Bytes {
-    if request == CLEAR {
+pub fn handle_member_request(request: &[u8], own: &RecordedRefusals, clear: impl FnOnce()) -> Bytes {
+    if request == LIST_AND_CLEAR_REQUEST {
         clear();
     }
     serde_json::to_vec(own).expect("wire types have string keys only").into()
 }
 
 /// Adds the refusals of all other members to those of this node.
-pub async fn collect(consensus: &Consensus, own: RecordedRefusals) -> ClusterRefusals {
+pub async fn collect_from_members(consensus: &Consensus, own: RecordedRefusals) -> ClusterRefusals {
     let mut lists = vec![own];
-    let mut unreached = Vec::new();
-    for (name, response) in query_others(consensus, &LIST).await {
+    let mut unreached_members = Vec::new();
+    for (name, response) in query_others(consensus, &LIST_REQUEST).await {
         match response {
             Some(recorded) => lists.push(recorded),
-            None => unreached.push(name),
+            None => unreached_members.push(name),
         }
     }
-    ClusterRefusals { recorded: merged(lists), unreached }
+    ClusterRefusals { recorded: merge_lists(lists), unreached_members }
 }
 
 /// Deletes the refusals of all other members. A member that does not answer keeps its own, and the next list shows them with their times.
-pub async fn clear_others(consensus: &Consensus) {
-    query_others(consensus, &CLEAR).await;
+pub async fn clear_on_other_members(consensus: &Consensus) {
+    query_others(consensus, &LIST_AND_CLEAR_REQUEST).await;
 }
 
 /// Returns the name of each other member, and its response if there is one.
@@ -77,7 +77,7 @@ async fn query_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Opt
 }
 
 /// Joins lists. The same refusal by several members appears once.
-fn merged(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
+fn merge_lists(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
     let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
     let mut joined: BTreeMap<[String; 3], PermissionDenial> = BTreeMap::new();

@@ -9,8 +9,8 @@ use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 /// Key of the record.
-const KEY: &[u8] = b"restart-turn";
-const VERSION: u8 = 1;
+const RECORD_KEY: &[u8] = b"restart-turn";
+const FORMAT_VERSION: u8 = 1;
 /// How long the lock lasts: from the permission to stop until the node has stopped.
 const TTL_MS: u64 = 30_000;
 /// Longest time that a lock may have left. A later end comes from a host with a wrong clock, and does not delay other members.
@@ -24,7 +24,7 @@ pub struct RestartPermit {
     pub node_id: u64,
     pub name: String,
     /// When it expires, by the clock of the node that took it; 0: it was released.
-    pub until_ms: u64,
+    pub expires_at_ms: u64,
 }
 
 /// The reason why this node does not have the lock.
@@ -36,26 +36,26 @@ pub enum RestartLockError {
     Read(#[from] ReadError),
     #[error("write the restart lock")]
     Propose(#[from] ProposeError),
-    #[error("{name} is restarting, for at most {for_s} s; try again when it is back")]
-    Held { name: String, for_s: u64 },
+    #[error("{name} is restarting, for at most {remaining_s} s; try again when it is back")]
+    HeldByOtherNode { name: String, remaining_s: u64 },
     #[error("too many nodes requested a restart at the same time; try again")]
-    Busy,
+    TooManyContenders,
 }
 
-fields!(RestartPermit { node_id, name, until_ms });
+fields!(RestartPermit { node_id, name, expires_at_ms });
 
 impl RestartPermit {
     /// Returns how long the lock still lasts; `None`: it has expired or was released.
-    fn left_ms(&self, now_ms: u64) -> Option<u64> {
-        let left = self.until_ms.checked_sub(now_ms)?;
+    fn remaining_ms(&self, now_ms: u64) -> Option<u64> {
+        let left = self.expires_at_ms.checked_sub(now_ms)?;
         (1..=TTL_MS_MAX).contains(&left).then_some(left)
     }
 }
 
 /// Returns the last lock and the index of its record.
 fn read_lock(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
-    let Some((record, index)) = view.cluster_record(KEY)? else { return Ok((None, 0)) };
-    let lock = decode_versioned(VERSION, "restart lock", record);
+    let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok((None, 0)) };
+    let lock = decode_versioned(FORMAT_VERSION, "restart lock", record);
     let lock = lock.map_err(|source| StateError::DamagedRecord { table: "records", source })?;
     Ok((Some(lock), index.get()))
 }
@@ -68,16 +68,17 @@ pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartPermit
         let permit = consensus.permit(Consistency::Leader).await?;
         let (held, index) = read_lock(&consensus.view(&permit)?)?;
         if let Some(held) = held.filter(|held| held.node_id != identity.node_id)
-            && let Some(left_ms) = held.left_ms(now_ms)
+            && let Some(left_ms) = held.remaining_ms(now_ms)
         {
-            return Err(RestartLockError::Held { name: held.name, for_s: left_ms.div_ceil(1_000) });
+            return Err(RestartLockError::HeldByOtherNode { name: held.name, remaining_s: left_ms.div_ceil(1_000) });
         }
-        let lock = RestartPermit { node_id: identity.node_id, name: identity.name.clone(), until_ms: now_ms + TTL_MS };
-        if write(consensus, &lock, index).await? {
+        let lock =
+            RestartPermit { node_id: identity.node_id, name: identity.name.clone(), expires_at_ms: now_ms + TTL_MS };
+        if write_lock_if_unchanged(consensus, &lock, index).await? {
             return Ok(lock);
         }
     }
-    Err(RestartLockError::Busy)
+    Err(RestartLockError::TooManyContenders)
 }
 
 /// Releases the lock after this node is healthy again. Does nothing if this node does not hold it.
@@ -85,33 +86,37 @@ pub async fn release(consensus: &Consensus) -> Result<(), RestartLockError> {
     for _ in 0..ATTEMPTS_MAX {
         let permit = consensus.permit(Consistency::Leader).await?;
         let (held, index) = read_lock(&consensus.view(&permit)?)?;
-        let own = held.filter(|held| held.node_id == consensus.identity().node_id && held.until_ms > 0);
+        let own = held.filter(|held| held.node_id == consensus.identity().node_id && held.expires_at_ms > 0);
         let Some(own) = own else { return Ok(()) };
-        if write(consensus, &RestartPermit { until_ms: 0, ..own }, index).await? {
+        if write_lock_if_unchanged(consensus, &RestartPermit { expires_at_ms: 0, ..own }, index).await? {
             return Ok(());
         }
     }
-    Err(RestartLockError::Busy)
+    Err(RestartLockError::TooManyContenders)
 }
 
 /// Writes the lock. Returns false if another member changed it since `index`.
-async fn write(consensus: &Consensus, lock: &RestartPermit, index: u64) -> Result<bool, ProposeError> {
-    let value = encode_versioned(VERSION, lock);
-    Ok(consensus.propose(&WriteClusterRecord { key: KEY, value: &value, index }).await?.outcome)
+async fn write_lock_if_unchanged(
+    consensus: &Consensus,
+    lock: &RestartPermit,
+    index: u64,
+) -> Result<bool, ProposeError> {
+    let value = encode_versioned(FORMAT_VERSION, lock);
+    Ok(consensus.propose(&WriteClusterRecord { key: RECORD_KEY, value: &value, index }).await?.outcome)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn permit_until(until_ms: u64) -> RestartPermit {
-        RestartPermit { node_id: 3, name: "n3".to_owned(), until_ms }
+    fn permit_until(expires_at_ms: u64) -> RestartPermit {
+        RestartPermit { node_id: 3, name: "n3".to_owned(), expires_at_ms }
     }
 
     #[test]
     fn a_restart_lock_round_trips() {
         for lock in [permit_until(0), permit_until(1_800_000_000_000)] {
-            assert_eq!(decode_versioned(VERSION, "turn", &encode_versioned(VERSION, &lock)), Ok(lock));
+            assert_eq!(decode_versioned(FORMAT_VERSION, "turn", &encode_versioned(FORMAT_VERSION, &lock)), Ok(lock));
         }
     }
 
@@ -127,7 +132,7 @@ mod tests {
             (now + TTL_MS_MAX + 1, None),
         ];
         for (until_ms, left) in table {
-            assert_eq!(permit_until(until_ms).left_ms(now), left, "{until_ms}");
+            assert_eq!(permit_until(until_ms).remaining_ms(now), left, "{until_ms}");
         }
     }
 }

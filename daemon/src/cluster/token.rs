@@ -16,13 +16,13 @@ const SEED_CONTEXT: &[u8] = b"konsul join v1";
 const PROOF_CONTEXT: &[u8] = b"konsul join proof v1";
 
 /// Number of bytes that both ends of a TLS connection derive from its keys, and that a proof is bound to.
-pub const EXPORTER_BYTES: usize = 32;
+pub const TLS_EXPORTER_BYTES: usize = 32;
 /// Length of a proof.
 pub const PROOF_BYTES: usize = 64;
 
 /// The side that signs a proof. A proof of one side is not valid for the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signer {
+pub enum SignerRole {
     /// The node that requests something.
     Requester,
     /// The node that grants it. It signs only with a bootstrap token, where both sides prove the secret.
@@ -33,7 +33,7 @@ pub enum Signer {
 #[derive(Debug, Clone, Copy)]
 pub struct ProofBinding<'a> {
     /// Keying material of this TLS connection, exported by both ends.
-    pub exporter: &'a [u8; EXPORTER_BYTES],
+    pub tls_keying_material: &'a [u8; TLS_EXPORTER_BYTES],
     /// The request, without the proof.
     pub request: &'a [u8],
 }
@@ -61,7 +61,7 @@ pub fn public_key(token: &Token) -> [u8; 32] {
 }
 
 /// Proves the secret to the other end of this connection, for this request only.
-pub fn prove(token: &Token, signer: Signer, bound: ProofBinding<'_>) -> [u8; PROOF_BYTES] {
+pub fn sign_proof(token: &Token, signer: SignerRole, bound: ProofBinding<'_>) -> [u8; PROOF_BYTES] {
     let signature = key_pair(token).sign(&signing_input(signer, bound));
     signature.as_ref().try_into().expect("an Ed25519 signature has 64 bytes")
 }
@@ -74,7 +74,7 @@ fn key_pair(token: &Token) -> Ed25519KeyPair {
 /// Checks whether the other end of this connection holds the secret for this public key.
 pub fn verify_proof(
     public_key: &[u8; 32],
-    signer: Signer,
+    signer: SignerRole,
     bound: ProofBinding<'_>,
     proof: &[u8],
 ) -> Result<(), BadProof> {
@@ -83,13 +83,13 @@ pub fn verify_proof(
 }
 
 /// Returns the bytes to sign. Every part has a fixed length, so different inputs never give the same bytes.
-fn signing_input(signer: Signer, bound: ProofBinding<'_>) -> Vec<u8> {
+fn signing_input(signer: SignerRole, bound: ProofBinding<'_>) -> Vec<u8> {
     let signer = match signer {
-        Signer::Requester => 1,
-        Signer::Responder => 2,
+        SignerRole::Requester => 1,
+        SignerRole::Responder => 2,
     };
     let request: [u8; 32] = Sha256::digest(bound.request).into();
-    [PROOF_CONTEXT, &[signer], bound.exporter, &request].concat()
+    [PROOF_CONTEXT, &[signer], bound.tls_keying_material, &request].concat()
 }
 
 #[cfg(test)]
@@ -98,38 +98,38 @@ mod tests {
     use konsul_api::text::hex;
     use ring::rand::SystemRandom;
 
-    const PIN: [u8; 32] = [7; 32];
-    const EXPORTER: [u8; 32] = [3; 32];
+    const CA_PIN: [u8; 32] = [7; 32];
+    const TLS_EXPORTER: [u8; 32] = [3; 32];
 
-    fn bound<'a>(exporter: &'a [u8; 32], request: &'a [u8]) -> ProofBinding<'a> {
-        ProofBinding { exporter, request }
+    fn proof_binding<'a>(tls_keying_material: &'a [u8; 32], request: &'a [u8]) -> ProofBinding<'a> {
+        ProofBinding { tls_keying_material, request }
     }
 
     /// Clusters store these keys, and nodes of other versions verify these proofs.
     #[test]
     fn keys_and_proofs_of_version_1_do_not_change() {
-        let token = Token::from_random(Purpose::Join { ca_pin: PIN }, Vec::new(), &[9; RANDOM_BYTES]);
+        let token = Token::from_random(Purpose::Join { ca_pin: CA_PIN }, Vec::new(), &[9; RANDOM_BYTES]);
         assert_eq!(hex(&public_key(&token)), "6f99f77c1b640bbe4761c885ece175856776726f096df0e3fe120eff2e6662ae");
-        let proof = prove(&token, Signer::Requester, bound(&EXPORTER, b"request"));
+        let proof = sign_proof(&token, SignerRole::Requester, proof_binding(&TLS_EXPORTER, b"request"));
         assert_eq!(hex(&Sha256::digest(proof)), "42b7a0467951bd025637f30296bc780c1acec7c05e8a7915391ba6a2b250ce0e");
     }
 
     #[test]
     fn a_proof_is_good_for_its_signer_its_connection_and_its_request_only() {
         let random = SystemRandom::new();
-        let token = generate(Purpose::Join { ca_pin: PIN }, Vec::new(), &random).unwrap();
-        let other = generate(Purpose::Join { ca_pin: PIN }, Vec::new(), &random).unwrap();
-        let (key, here) = (public_key(&token), bound(&EXPORTER, b"request"));
-        let proof = prove(&token, Signer::Requester, here);
-        assert_eq!(verify_proof(&key, Signer::Requester, here, &proof), Ok(()));
+        let token = generate(Purpose::Join { ca_pin: CA_PIN }, Vec::new(), &random).unwrap();
+        let other = generate(Purpose::Join { ca_pin: CA_PIN }, Vec::new(), &random).unwrap();
+        let (key, here) = (public_key(&token), proof_binding(&TLS_EXPORTER, b"request"));
+        let proof = sign_proof(&token, SignerRole::Requester, here);
+        assert_eq!(verify_proof(&key, SignerRole::Requester, here, &proof), Ok(()));
         let refused = [
-            verify_proof(&key, Signer::Responder, here, &proof),
-            verify_proof(&key, Signer::Requester, bound(&[4; 32], b"request"), &proof),
-            verify_proof(&key, Signer::Requester, bound(&EXPORTER, b"request "), &proof),
-            verify_proof(&public_key(&other), Signer::Requester, here, &proof),
-            verify_proof(&key, Signer::Requester, here, &proof[1..]),
-            verify_proof(&key, Signer::Requester, here, b""),
-            verify_proof(&[0xff; 32], Signer::Requester, here, &proof),
+            verify_proof(&key, SignerRole::Responder, here, &proof),
+            verify_proof(&key, SignerRole::Requester, proof_binding(&[4; 32], b"request"), &proof),
+            verify_proof(&key, SignerRole::Requester, proof_binding(&TLS_EXPORTER, b"request "), &proof),
+            verify_proof(&public_key(&other), SignerRole::Requester, here, &proof),
+            verify_proof(&key, SignerRole::Requester, here, &proof[1..]),
+            verify_proof(&key, SignerRole::Requester, here, b""),
+            verify_proof(&[0xff; 32], SignerRole::Requester, here, &proof),
         ];
         assert_eq!(refused, [Err(BadProof); 7]);
     }

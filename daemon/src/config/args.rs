@@ -183,22 +183,22 @@ impl Args {
     /// Returns the settings that flags give, and the problems with them.
     pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
         let (mut given, mut problems) = (Vec::new(), Vec::new());
-        for (flag, path, text) in self.named_flags().into_iter().chain(self.set()) {
+        for (flag, path, text) in self.dedicated_flag_settings().into_iter().chain(self.set_flag_settings()) {
             let origin = Origin::Flag { name: flag };
             let Some(key) = keys::find(&path) else {
                 problems.push(Problem::at(&origin, keys::unknown_key_error(&path)));
                 continue;
             };
-            match key.kind.raw_of_text(&text) {
+            match key.kind.parse_env_or_flag_text(&text) {
                 Ok(raw) => given.push(Assignment { key, raw, origin }),
-                Err(bad) => problems.push(Problem::at(&origin, format!("`{path}` {}", bad.text))),
+                Err(bad) => problems.push(Problem::at(&origin, format!("`{path}` {}", bad.message))),
             }
         }
         (given, problems)
     }
 
     /// Returns the flag, the key and the value of each setting that has a flag of its own.
-    fn named_flags(&self) -> Vec<(String, String, String)> {
+    fn dedicated_flag_settings(&self) -> Vec<(String, String, String)> {
         let list = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(","));
         let flags = [
             ("--data-dir", keys::STORAGE_DATA_DIR.path, self.data_dir.clone()),
@@ -216,7 +216,7 @@ impl Args {
         given.collect()
     }
 
-    fn set(&self) -> Vec<(String, String, String)> {
+    fn set_flag_settings(&self) -> Vec<(String, String, String)> {
         let split = |pair: &String| match pair.split_once('=') {
             Some((path, text)) => {
                 // The quotes are those of the configuration file.

@@ -7,21 +7,21 @@ use konsul_api::error::chain;
 use std::io::ErrorKind;
 
 /// The directory in which systemd provides credentials, but only to the running service.
-const CREDENTIALS: &str = "/run/credentials";
+const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
 
 /// Returns the warnings, or all mistakes if there are any.
-pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
-    let definitions = Definitions::read_as_node(&config.agent.services_dir, &config.storage.data_dir);
+pub(super) fn validate_referenced_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
+    let definitions = Definitions::read_as_daemon_user(&config.agent.services_dir, &config.storage.data_dir);
     let mut warnings = certificate_problems(config);
     if definitions.has_scripts() && config.agent.scripts == ScriptChecks::Off {
         let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
-    let mut mistakes: Vec<Problem> = definitions.errors.into_iter().map(Problem::in_definitions).collect();
+    let mut mistakes: Vec<Problem> = definitions.errors.into_iter().map(Problem::in_service_file).collect();
     for (section, error) in [("tls", peer_tls_error(config)), ("https", client_tls_error(config))] {
         match error {
             None => {}
-            Some(error) if is_hidden(&error) => {
+            Some(error) if may_be_readable_by_service(&error) => {
                 warnings.push(Problem::in_section(section, format!("the files were not checked: {}", chain(&error))));
             }
             Some(error) => mistakes.push(Problem::in_section(section, chain(&error))),
@@ -72,7 +72,7 @@ fn client_tls_error(config: &Config) -> Option<TlsError> {
 }
 
 /// Returns whether the service may be able to read a file that this process cannot read.
-fn is_hidden(error: &TlsError) -> bool {
+fn may_be_readable_by_service(error: &TlsError) -> bool {
     matches!(error, TlsError::Read { path, source, .. }
-        if source.kind() == ErrorKind::PermissionDenied || path.starts_with(CREDENTIALS))
+        if source.kind() == ErrorKind::PermissionDenied || path.starts_with(SYSTEMD_CREDENTIALS_DIR))
 }

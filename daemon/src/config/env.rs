@@ -2,11 +2,11 @@
 
 use super::hint::did_you_mean;
 use super::keys::{self, KEYS, Key};
-use super::raw::Raw;
+use super::raw::RawValue;
 use super::settings::{Assignment, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
-const TOOL_VARIABLES: [&str; 15] = [
+const NON_DAEMON_VARIABLES: [&str; 15] = [
     "KONSUL_HTTP_ADDR",
     "KONSUL_HTTP_TOKEN",
     "KONSUL_CACERT",
@@ -24,12 +24,12 @@ const TOOL_VARIABLES: [&str; 15] = [
     "KONSUL_NOTIFY_AFTER",
 ];
 
-const PREFIX: &str = "KONSUL_";
+const VARIABLE_PREFIX: &str = "KONSUL_";
 
 /// The present meaning of a variable of an earlier release.
 enum LegacyMeaning {
     /// Another name of this key.
-    Key(&'static Key),
+    AliasOfKey(&'static Key),
     /// The key `tls.min_version`, with values such as `TLSv1.3`.
     TlsVersion,
     /// Whether nodes use TLS between each other. A node without peers may switch it off.
@@ -37,28 +37,28 @@ enum LegacyMeaning {
     /// A safeguard that cannot be switched off, with the reason.
     AlwaysOn(&'static str),
     /// The hash algorithm. SHA-256 is the only one.
-    Sha256,
+    HashAlgorithm,
 }
 
 #[rustfmt::skip]
 const LEGACY_VARIABLES: [(&str, LegacyMeaning); 19] = [
     ("KONSUL_RAFT_TLS_ENABLED", LegacyMeaning::TlsEnabled),
-    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyMeaning::Key(&keys::TLS_CERT_FILE.key)),
-    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyMeaning::Key(&keys::TLS_KEY_FILE.key)),
-    ("KONSUL_RAFT_TLS_CA_FILE", LegacyMeaning::Key(&keys::TLS_CA_FILE.key)),
+    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_CERT_FILE.key)),
+    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_KEY_FILE.key)),
+    ("KONSUL_RAFT_TLS_CA_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_CA_FILE.key)),
     ("KONSUL_RAFT_TLS_MIN_VERSION", LegacyMeaning::TlsVersion),
     ("KONSUL_RAFT_TLS_VERIFY_PEER", LegacyMeaning::AlwaysOn("any client could act as a node and change all data")),
-    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyMeaning::Key(&keys::DISCOVERY_METHODS.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyMeaning::Key(&keys::DISCOVERY_DNS_DOMAIN.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyMeaning::Key(&keys::DISCOVERY_DNS_PORT.key)),
-    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyMeaning::Key(&keys::DISCOVERY_SEEDS.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyMeaning::Key(&keys::DISCOVERY_AWS_REGION.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyMeaning::Key(&keys::DISCOVERY_AWS_TAG_KEY.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyMeaning::Key(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
+    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_METHODS.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_DNS_DOMAIN.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_DNS_PORT.key)),
+    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_SEEDS.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_REGION.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_TAG_KEY.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
     ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", LegacyMeaning::AlwaysOn("the log no longer contains the entries before the \
                                                                    snapshot")),
     ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", LegacyMeaning::AlwaysOn("a damaged snapshot would become the state")),
-    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyMeaning::Sha256),
+    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyMeaning::HashAlgorithm),
     ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", LegacyMeaning::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
     ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", LegacyMeaning::AlwaysOn("an old leader would answer reads with outdated data")),
     ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", LegacyMeaning::AlwaysOn("two nodes would act as the leader")),
@@ -68,7 +68,7 @@ const LEGACY_VARIABLES: [(&str, LegacyMeaning); 19] = [
 pub(super) struct Environment {
     pub(super) assignments: Vec<Assignment>,
     /// The variable of an earlier release that switches TLS off, if there is one.
-    pub(super) tls_off: Option<Origin>,
+    pub(super) legacy_tls_off_origin: Option<Origin>,
     pub(super) problems: Vec<Problem>,
     /// Ignored variables, with suggestions for the intended ones.
     pub(super) warnings: Vec<Problem>,
@@ -77,32 +77,38 @@ pub(super) struct Environment {
 /// Reads the variables that start with `KONSUL_`. Unknown variables are ignored with a warning: other programs use this prefix too,
 /// so they must not stop the node.
 pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
-    let mut environment =
-        Environment { assignments: Vec::new(), tls_off: None, problems: Vec::new(), warnings: Vec::new() };
-    let mut ours: Vec<(String, String)> = variables.into_iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    let mut environment = Environment {
+        assignments: Vec::new(),
+        legacy_tls_off_origin: None,
+        problems: Vec::new(),
+        warnings: Vec::new(),
+    };
+    let mut ours: Vec<(String, String)> =
+        variables.into_iter().filter(|(name, _)| name.starts_with(VARIABLE_PREFIX)).collect();
     ours.sort();
     let (of_services, ours): (Vec<_>, Vec<_>) =
-        ours.into_iter().partition(|(name, value)| is_service_link(name, value));
+        ours.into_iter().partition(|(name, value)| is_container_service_link(name, value));
     environment.warnings.extend(of_services.first().map(|(name, _)| service_link_warning(name, of_services.len())));
     for (name, value) in ours {
-        let origin = Origin::Variable { name: name.clone() };
-        if let Some(key) = KEYS.iter().find(|key| key.variable() == name) {
+        let origin = Origin::EnvVariable { name: name.clone() };
+        if let Some(key) = KEYS.iter().find(|key| key.env_variable() == name) {
             environment.set(key, &value, origin);
         } else if let Some((_, meaning)) = LEGACY_VARIABLES.iter().find(|(earlier, _)| *earlier == name) {
             environment.set_legacy(meaning, &value, origin);
-        } else if !TOOL_VARIABLES.contains(&name.as_str()) {
-            environment.warnings.push(Problem::at(&origin, unknown(&name)));
+        } else if !NON_DAEMON_VARIABLES.contains(&name.as_str()) {
+            environment.warnings.push(Problem::at(&origin, unknown_variable_message(&name)));
         }
     }
     environment
 }
 
-fn unknown(name: &str) -> String {
-    let variables: Vec<String> = KEYS.iter().map(Key::variable).collect();
+fn unknown_variable_message(name: &str) -> String {
+    let variables: Vec<String> = KEYS.iter().map(Key::env_variable).collect();
     // The section is the part that users forget most often, as in KONSUL_DATA_DIR.
-    let without_section = |key: &&Key| Some(key.name().to_ascii_uppercase().as_str()) == name.strip_prefix(PREFIX);
+    let without_section =
+        |key: &&Key| Some(key.name().to_ascii_uppercase().as_str()) == name.strip_prefix(VARIABLE_PREFIX);
     let hint = match KEYS.iter().find(without_section) {
-        Some(key) => format!("did you mean `{}`?", key.variable()),
+        Some(key) => format!("did you mean `{}`?", key.env_variable()),
         None => {
             let earlier = LEGACY_VARIABLES.iter().map(|(name, _)| *name);
             let known: Vec<&str> = variables.iter().map(String::as_str).chain(earlier).collect();
@@ -114,7 +120,7 @@ fn unknown(name: &str) -> String {
 
 /// Returns whether Kubernetes or Docker has set this variable, to publish the address of a service whose name begins with "konsul":
 /// `KONSUL_PORT=tcp://10.96.0.10:8500`, `KONSUL_SERVICE_HOST`, `KONSUL_PORT_8500_TCP_ADDR`.
-fn is_service_link(name: &str, value: &str) -> bool {
+fn is_container_service_link(name: &str, value: &str) -> bool {
     let mut words = name.split('_').skip_while(|word| *word != "PORT").skip(1);
     let of_port = words.next().is_some_and(|port| port.parse::<u16>().is_ok())
         && words.next().is_some_and(|protocol| matches!(protocol, "TCP" | "UDP" | "SCTP"));
@@ -129,42 +135,42 @@ fn service_link_warning(first: &str, count: usize) -> Problem {
         "contains the address of a service{others}. It is not a setting and is ignored; in Kubernetes, \
          `enableServiceLinks: false` removes it"
     );
-    Problem::at(&Origin::Variable { name: first.to_owned() }, text)
+    Problem::at(&Origin::EnvVariable { name: first.to_owned() }, text)
 }
 
 impl Environment {
     fn set(&mut self, key: &'static Key, text: &str, origin: Origin) {
-        match key.kind.raw_of_text(text) {
+        match key.kind.parse_env_or_flag_text(text) {
             Ok(raw) => self.assignments.push(Assignment { key, raw, origin }),
-            Err(bad) => self.problems.push(Problem::at(&origin, format!("`{}` {}", key.path, bad.text))),
+            Err(bad) => self.problems.push(Problem::at(&origin, format!("`{}` {}", key.path, bad.message))),
         }
     }
 
     fn set_legacy(&mut self, meaning: &LegacyMeaning, text: &str, origin: Origin) {
         match meaning {
-            LegacyMeaning::Key(key) => self.set(key, text, origin),
+            LegacyMeaning::AliasOfKey(key) => self.set(key, text, origin),
             LegacyMeaning::TlsVersion => {
                 let plain = text.trim_start_matches(|c: char| c.is_ascii_alphabetic());
                 self.assignments.push(Assignment {
                     key: &keys::TLS_MIN_VERSION.key,
-                    raw: Raw::Text(plain.into()),
+                    raw: RawValue::Text(plain.into()),
                     origin,
                 });
             }
-            LegacyMeaning::TlsEnabled => match boolean(text) {
+            LegacyMeaning::TlsEnabled => match parse_bool(text) {
                 Some(true) => {}
-                Some(false) => self.tls_off = Some(origin),
-                None => self.problems.push(Problem::at(&origin, not_boolean(text))),
+                Some(false) => self.legacy_tls_off_origin = Some(origin),
+                None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyMeaning::AlwaysOn(reason) => match boolean(text) {
+            LegacyMeaning::AlwaysOn(reason) => match parse_bool(text) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("this cannot be disabled: {reason}; remove the variable");
                     self.problems.push(Problem::at(&origin, text));
                 }
-                None => self.problems.push(Problem::at(&origin, not_boolean(text))),
+                None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyMeaning::Sha256 => {
+            LegacyMeaning::HashAlgorithm => {
                 if !matches!(text.to_ascii_lowercase().as_str(), "sha256" | "sha-256") {
                     let text = format!(
                         "snapshots are verified with sha256, and \"{text}\" is not supported; remove the variable"
@@ -176,7 +182,7 @@ impl Environment {
     }
 }
 
-fn boolean(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" | "on" => Some(true),
         "false" | "0" | "no" | "off" => Some(false),
@@ -184,6 +190,6 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-fn not_boolean(text: &str) -> String {
+fn invalid_bool_message(text: &str) -> String {
     format!("is \"{text}\", expected true or false")
 }

@@ -1,7 +1,7 @@
 //! Reads the TOML file into settings, each with its line.
 
 use super::keys;
-use super::raw::Lines;
+use super::raw::LineLocator;
 use super::settings::{Assignment, Origin, Problem};
 use std::borrow::Cow;
 use std::path::Path;
@@ -10,25 +10,25 @@ use toml::de::{DeTable, DeValue};
 
 /// Returns all settings of the file, and all problems that are found without interpreting values.
 pub(super) fn read(path: &Path, text: &str) -> (Vec<Assignment>, Vec<Problem>) {
-    let lines = Lines(text);
+    let lines = LineLocator(text);
     let at = |line: usize| Origin::File { path: path.to_owned(), line };
     let (document, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
         let problem = |error: &toml::de::Error| {
-            let line = error.span().map_or(1, |span| lines.of(span.start));
+            let line = error.span().map_or(1, |span| lines.line_at_offset(span.start));
             Problem::at(&at(line), format!("not valid TOML: {}", error.message().replace('\n', "; ")))
         };
         return (Vec::new(), errors.iter().map(problem).collect());
     }
     let mut reading = FileParser { lines, path, assignments: Vec::new(), problems: Vec::new() };
     for (name, content) in document.get_ref() {
-        reading.section(name, content);
+        reading.parse_section(name, content);
     }
     (reading.assignments, reading.problems)
 }
 
 struct FileParser<'t> {
-    lines: Lines<'t>,
+    lines: LineLocator<'t>,
     path: &'t Path,
     assignments: Vec<Assignment>,
     problems: Vec<Problem>,
@@ -36,17 +36,17 @@ struct FileParser<'t> {
 
 impl FileParser<'_> {
     fn origin_at(&self, offset: usize) -> Origin {
-        Origin::File { path: self.path.to_owned(), line: self.lines.of(offset) }
+        Origin::File { path: self.path.to_owned(), line: self.lines.line_at_offset(offset) }
     }
 
-    fn section(&mut self, name: &Spanned<Cow<'_, str>>, content: &Spanned<DeValue<'_>>) {
+    fn parse_section(&mut self, name: &Spanned<Cow<'_, str>>, content: &Spanned<DeValue<'_>>) {
         let origin = self.origin_at(name.span().start);
         let name = name.get_ref();
         let known = keys::SECTIONS.iter().any(|(known, _)| known == name);
         match content.get_ref() {
             DeValue::Table(entries) if known || !entries.is_empty() => {
                 for (key, value) in entries {
-                    self.key(&format!("{name}.{}", key.get_ref()), key.span().start, value);
+                    self.parse_key(&format!("{name}.{}", key.get_ref()), key.span().start, value);
                 }
             }
             _value if known => {
@@ -57,10 +57,10 @@ impl FileParser<'_> {
         }
     }
 
-    fn key(&mut self, path: &str, offset: usize, value: &Spanned<DeValue<'_>>) {
+    fn parse_key(&mut self, path: &str, offset: usize, value: &Spanned<DeValue<'_>>) {
         let origin = self.origin_at(offset);
         match keys::find(path) {
-            Some(key) => self.assignments.push(Assignment { key, raw: self.lines.node(value).raw, origin }),
+            Some(key) => self.assignments.push(Assignment { key, raw: self.lines.locate_value(value).raw, origin }),
             None => self.problems.push(Problem::at(&origin, keys::unknown_key_error(path))),
         }
     }

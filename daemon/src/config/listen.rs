@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Parses an address as users of consul, etcd and shells write it: `10.0.0.1:8500`, `:8500` and `*:8500` (all IPv4 addresses),
 /// `localhost:8500`, `http://10.0.0.1:8500`, `[::1]:8500`. If only `8500` or `10.0.0.1` is given, `usual` supplies the other part.
-pub(super) fn read(text: &str, usual: SocketAddr) -> Option<SocketAddr> {
+pub(super) fn parse_address(text: &str, usual: SocketAddr) -> Option<SocketAddr> {
     let text = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
     if let Ok(address) = text.parse() {
         return Some(address);
@@ -17,11 +17,11 @@ pub(super) fn read(text: &str, usual: SocketAddr) -> Option<SocketAddr> {
         Some(_) | None if text.is_empty() => return None,
         Some(_) | None => (text, usual.port()),
     };
-    Some(SocketAddr::new(ip(host)?, port))
+    Some(SocketAddr::new(parse_ip(host)?, port))
 }
 
 /// Parses an IP address. An IPv6 address needs brackets, because its last part could otherwise be a port.
-fn ip(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     match host {
         "" | "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
         "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
@@ -40,7 +40,7 @@ pub fn is_ipv6_only(address: SocketAddr, listed: &[SocketAddr]) -> bool {
 }
 
 /// Returns whether the kernel refuses to bind both addresses, provided that `[::]` accepts only IPv6.
-pub(super) fn conflict(a: SocketAddr, b: SocketAddr) -> bool {
+pub(super) fn have_bind_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let same_family = a.is_ipv4() == b.is_ipv4();
     let same_port = a.port() == b.port() && a.port() != 0;
     same_port && same_family && (a.ip() == b.ip() || is_wildcard(a) || is_wildcard(b))
@@ -71,7 +71,7 @@ mod tests {
             ("[::1]", "[::1]:8500"),
         ];
         for (text, expected) in table {
-            assert_eq!(read(text, usual), Some(expected.parse().unwrap()), "{text}");
+            assert_eq!(parse_address(text, usual), Some(expected.parse().unwrap()), "{text}");
         }
         let wrong = [
             "",
@@ -87,7 +87,7 @@ mod tests {
             "a b",
         ];
         for text in wrong {
-            assert_eq!(read(text, usual), None, "{text}");
+            assert_eq!(parse_address(text, usual), None, "{text}");
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
             ("[::1]:1", "[::]:1", true),
         ];
         for (a, b, expected) in table {
-            assert_eq!(conflict(address(a), address(b)), expected, "{a} {b}");
+            assert_eq!(have_bind_conflict(address(a), address(b)), expected, "{a} {b}");
         }
         let both = ["0.0.0.0:1", "[::]:1", "[::]:2"].map(address);
         assert_eq!(both.map(|one| is_ipv6_only(one, &both)), [false, true, false]);

@@ -44,7 +44,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// This file is read if it exists and the command line names no other.
-pub const DEFAULT_FILE: &str = "/etc/konsul/konsul.toml";
+pub const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 
 /// The complete, valid configuration.
 #[derive(Debug, Clone, PartialEq)]
@@ -132,7 +132,7 @@ pub enum TlsMode {
 pub struct ClusterSection {
     /// All static peers, sorted by id. This node is included, unless it only joins.
     pub peers: Vec<StaticPeer>,
-    pub form: Form,
+    pub form: Founder,
     /// A member that has been unreachable for this long is critical in the catalog.
     pub critical_after: Duration,
     /// Whether an agent leaves when its host is powered off.
@@ -179,7 +179,7 @@ impl Config {
     /// its first start was removed from the configuration.
     pub fn for_joined_node(mut self) -> Config {
         if !self.cluster.uses_init_or_join() {
-            self.cluster.form = Form::Init;
+            self.cluster.form = Founder::Init;
             let address = self.peer.address;
             self.peer.listen = Some(address);
             let bound = (!address.ip().is_unspecified()).then(|| address.to_string());
@@ -200,7 +200,7 @@ pub struct StaticPeer {
 
 /// The node that forms the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum Founder {
     /// The static peer with the lowest id.
     Auto,
     /// The node on which an operator runs `konsulctl cluster init`.
@@ -211,12 +211,12 @@ pub enum Form {
     Preferred,
 }
 
-impl Form {
+impl Founder {
     /// Returns whether a node without peers waits for an operator to form or join a cluster.
     fn waits_for_operator(self) -> bool {
         match self {
-            Form::Init | Form::Never => true,
-            Form::Auto | Form::Preferred => false,
+            Founder::Init | Founder::Never => true,
+            Founder::Auto | Founder::Preferred => false,
         }
     }
 }
@@ -225,10 +225,10 @@ impl Form {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("read configuration file {path}")]
-    Read { path: PathBuf, source: io::Error },
+    ReadFile { path: PathBuf, source: io::Error },
     #[error("read the host name; set node.name")]
-    HostName { source: io::Error },
-    #[error("{}", lines(problems))]
+    ReadHostName { source: io::Error },
+    #[error("{}", format_problems(problems))]
     Invalid { problems: Vec<Problem> },
 }
 
@@ -242,27 +242,30 @@ pub struct PrintOutput {
 /// The layers above the defaults, before they are parsed.
 struct Sources<'a> {
     file: Option<(&'a Path, &'a str)>,
-    variables: Vec<(String, String)>,
+    env_variables: Vec<(String, String)>,
     /// Files that the service manager provides, each with the key for which it is the default.
     credentials: Vec<(&'static Key, PathBuf)>,
     args: &'a Args,
     host_name: String,
 }
 
-fn lines(problems: &[Problem]) -> String {
+fn format_problems(problems: &[Problem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
 impl Args {
     /// Returns the text that these flags print instead of running a node. The environment of the process is read as well.
-    pub fn print(&self) -> Result<PrintOutput, ConfigError> {
+    pub fn render_requested_output(&self) -> Result<PrintOutput, ConfigError> {
         if self.print_default_config {
-            return Ok(PrintOutput { text: keys::default_file(), warnings: Vec::new() });
+            return Ok(PrintOutput { text: keys::render_default_config(), warnings: Vec::new() });
         }
         let loaded = LoadedConfig::load(self)?;
         let mut warnings = loaded.warnings().to_vec();
         if self.check_config {
-            warnings.extend(check::files(loaded.config()).map_err(|problems| ConfigError::Invalid { problems })?);
+            warnings.extend(
+                check::validate_referenced_files(loaded.config())
+                    .map_err(|problems| ConfigError::Invalid { problems })?,
+            );
         }
         let text = if self.print_config { loaded.render() } else { "configuration is valid\n".to_owned() };
         Ok(PrintOutput { text, warnings })
@@ -270,7 +273,7 @@ impl Args {
 }
 
 /// Size of the newest log entries that stay in memory, where replication and apply read them.
-const TAIL_BYTES_MAX: usize = 16 << 20;
+const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
 
 impl Config {
     /// Returns the configuration of the storage.
@@ -282,7 +285,7 @@ impl Config {
             state_dir: storage.state_dir.clone(),
             map_bytes_max: size(storage.map_bytes),
             prezero_bytes: storage.log_prealloc_bytes,
-            tail_bytes_max: TAIL_BYTES_MAX,
+            tail_bytes_max: LOG_CACHE_BYTES_MAX,
             payload_bytes_max: size(self.raft.payload_bytes),
             held_state_dir_fds: Vec::new(),
         }
@@ -290,30 +293,30 @@ impl Config {
 }
 
 /// Reads the file, the environment of the process and the flags.
-fn read(args: &Args) -> Result<Layers, ConfigError> {
-    let path = args.config.as_deref().unwrap_or_else(|| Path::new(DEFAULT_FILE));
+fn read_layers(args: &Args) -> Result<MergedLayers, ConfigError> {
+    let path = args.config.as_deref().unwrap_or_else(|| Path::new(DEFAULT_CONFIG_PATH));
     let text = match text_file::read(path) {
         Ok(text) => Some(text),
         // A missing file is an error only if the command line names it.
         Err(e) if e.kind() == io::ErrorKind::NotFound && args.config.is_none() => None,
-        Err(source) => return Err(ConfigError::Read { path: path.into(), source }),
+        Err(source) => return Err(ConfigError::ReadFile { path: path.into(), source }),
     };
     // Values that are not UTF-8 appear with replacement characters in the error message.
     let lossy = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
     };
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    Ok(layers(Sources {
+    Ok(merge_layers(Sources {
         file: text.as_deref().map(|text| (path, text)),
-        variables: std::env::vars_os().map(lossy).collect(),
-        credentials: credentials(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref().map(Path::new)),
+        env_variables: std::env::vars_os().map(lossy).collect(),
+        credentials: find_systemd_credentials(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref().map(Path::new)),
         args,
-        host_name: host_name.map_err(|source| ConfigError::HostName { source })?.trim().to_owned(),
+        host_name: host_name.map_err(|source| ConfigError::ReadHostName { source })?.trim().to_owned(),
     }))
 }
 
 /// Returns the credentials of Konsul that systemd has put into this directory.
-fn credentials(dir: Option<&Path>) -> Vec<(&'static Key, PathBuf)> {
+fn find_systemd_credentials(dir: Option<&Path>) -> Vec<(&'static Key, PathBuf)> {
     let known =
         [(&keys::CLUSTER_JOIN_TOKEN_FILE.key, "join-token"), (&keys::CLUSTER_SEALING_KEY_FILE.key, "sealing-key")];
     let file = |(key, name): (&'static Key, &str)| Some((key, dir?.join(name)));
@@ -321,66 +324,66 @@ fn credentials(dir: Option<&Path>) -> Vec<(&'static Key, PathBuf)> {
 }
 
 /// The combined layers, before the rules that involve several keys are checked.
-struct Layers {
+struct MergedLayers {
     settings: Settings,
     problems: Vec<Problem>,
     /// Ignored settings, and settings that may have an unexpected effect.
     warnings: Vec<Problem>,
     /// The variable of an earlier release that switches TLS off, if there is one.
-    tls_off: Option<Origin>,
+    legacy_tls_off_origin: Option<Origin>,
     /// The node's name if `node.name` is not set.
-    default_name: String,
+    default_node_name: String,
     aws: AwsEnvironment,
 }
 
-fn layers(sources: Sources<'_>) -> Layers {
+fn merge_layers(sources: Sources<'_>) -> MergedLayers {
     let mut settings = Settings::defaults();
     settings.put_credentials(&sources.credentials);
     let (given, mut problems) = sources.file.map_or_else(Default::default, |(path, text)| file::read(path, text));
-    problems.extend(settings.put(given));
+    problems.extend(settings.apply_layer(given));
     problems.sort_by_key(|problem| problem.line);
     let variable =
-        |name: &str| sources.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
+        |name: &str| sources.env_variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let aws = AwsEnvironment::read(variable);
-    let environment = env::read(sources.variables);
+    let environment = env::read(sources.env_variables);
     problems.extend(environment.problems);
-    problems.extend(settings.put(environment.assignments));
+    problems.extend(settings.apply_layer(environment.assignments));
     let (given, of_flags) = sources.args.settings();
     problems.extend(of_flags);
-    problems.extend(settings.put(given));
-    let (warnings, tls_off) = (environment.warnings, environment.tls_off);
-    Layers { settings, problems, warnings, tls_off, default_name: sources.host_name, aws }
+    problems.extend(settings.apply_layer(given));
+    let (warnings, legacy_tls_off_origin) = (environment.warnings, environment.legacy_tls_off_origin);
+    MergedLayers { settings, problems, warnings, legacy_tls_off_origin, default_node_name: sources.host_name, aws }
 }
 
-impl Layers {
+impl MergedLayers {
     /// Keeps the name under which the cluster knows this member, even if its host was renamed. `in_force`: the name of the running
     /// node; `None`: the name is read from the data directory.
-    fn keep_name(&mut self, in_force: Option<&str>) {
+    fn preserve_member_name(&mut self, in_force: Option<&str>) {
         if self.settings.get(&keys::NODE_NAME).is_some() {
             return;
         }
         let kept =
             in_force.map(str::to_owned).or_else(|| storage::member_name(&self.settings.get(&keys::STORAGE_DATA_DIR)));
-        let Some(kept) = kept.filter(|kept| *kept != self.default_name) else { return };
-        let host = std::mem::replace(&mut self.default_name, kept.clone());
+        let Some(kept) = kept.filter(|kept| *kept != self.default_node_name) else { return };
+        let host = std::mem::replace(&mut self.default_node_name, kept.clone());
         if in_force.is_none() {
             let text = format!(
                 "the host is now called {host:?}, but the node keeps its name {kept:?}, under which its cluster knows \
                  it; set node.name = {kept:?} to confirm this, or stop the node and run `konsuld data rename {host}`"
             );
-            self.warnings.push(Problem::of(&keys::NODE_NAME, &Origin::Default, text));
+            self.warnings.push(Problem::for_key(&keys::NODE_NAME, &Origin::Default, text));
         }
     }
 
     /// Returns the configuration, or all problems with it.
     fn build(&self) -> Result<Config, Vec<Problem>> {
-        self.build_as(&self.default_name)
+        self.build_with_default_name(&self.default_node_name)
     }
 
     /// Does the same with another default for `node.name`.
-    fn build_as(&self, default_name: &str) -> Result<Config, Vec<Problem>> {
+    fn build_with_default_name(&self, default_name: &str) -> Result<Config, Vec<Problem>> {
         let mut problems = self.problems.clone();
-        match validate::build(&self.settings, self.tls_off.as_ref(), default_name) {
+        match validate::build(&self.settings, self.legacy_tls_off_origin.as_ref(), default_name) {
             Ok(mut config) if problems.is_empty() => {
                 config.discovery.aws.iter_mut().for_each(|found| found.environment = self.aws.clone());
                 Ok(config)

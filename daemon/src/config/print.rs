@@ -12,7 +12,7 @@ pub(super) fn render(settings: &Settings) -> String {
     let mut text = String::new();
     for (section, _) in SECTIONS {
         let line = |key: &Key| {
-            let value = toml(settings.value(key)?);
+            let value = value_to_toml(settings.value(key)?);
             Some(format!("{} = {value} # {}\n", key.name(), settings.origin(key)))
         };
         let lines: String = KEYS.iter().filter(|key| key.section() == section).filter_map(line).collect();
@@ -24,7 +24,7 @@ pub(super) fn render(settings: &Settings) -> String {
     text
 }
 
-fn toml(value: &Value) -> Toml {
+fn value_to_toml(value: &Value) -> Toml {
     let list = |texts: Vec<String>| Toml::Array(texts.into_iter().map(Toml::String).collect());
     match value {
         Value::Text(text) => Toml::String(text.clone()),

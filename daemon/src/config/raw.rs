@@ -5,70 +5,73 @@ use toml::de::DeValue;
 
 /// A value with its line.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Node {
+pub(super) struct LocatedValue {
     pub(super) line: usize,
-    pub(super) raw: Raw,
+    pub(super) raw: RawValue,
 }
 
 /// A TOML value, before it is interpreted for a key.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Raw {
+pub(super) enum RawValue {
     Text(String),
     Number(u64),
     /// The number in its original notation.
     Fraction(String),
     Flag(bool),
-    List(Vec<Node>),
-    Table(Vec<(String, Node)>),
+    List(Vec<LocatedValue>),
+    Table(Vec<(String, LocatedValue)>),
     /// A value that no key accepts, such as a date or a negative number.
-    Other {
-        what: String,
+    Unsupported {
+        description: String,
     },
 }
 
-impl Raw {
+impl RawValue {
     pub(super) fn describe(&self) -> String {
         match self {
             // Escaped, so that the message stays on one line.
-            Raw::Text(text) => format!("{text:?}"),
-            Raw::Number(number) => number.to_string(),
-            Raw::Fraction(text) => text.clone(),
-            Raw::Flag(flag) => flag.to_string(),
-            Raw::List(_) => "a list".into(),
-            Raw::Table(_) => "a table".into(),
-            Raw::Other { what } => what.clone(),
+            RawValue::Text(text) => format!("{text:?}"),
+            RawValue::Number(number) => number.to_string(),
+            RawValue::Fraction(text) => text.clone(),
+            RawValue::Flag(flag) => flag.to_string(),
+            RawValue::List(_) => "a list".into(),
+            RawValue::Table(_) => "a table".into(),
+            RawValue::Unsupported { description } => description.clone(),
         }
     }
 }
 
 /// Parses a single TOML value in a variable or a flag.
-pub(super) fn value(text: &str) -> Result<Raw, String> {
+pub(super) fn parse_toml_value(text: &str) -> Result<RawValue, String> {
     let parsed =
         DeValue::parse(text).map_err(|error| format!("is not valid TOML: {}", error.message().replace('\n', "; ")))?;
-    Ok(Lines(text).node(&parsed).raw)
+    Ok(LineLocator(text).locate_value(&parsed).raw)
 }
 
 /// Converts byte offsets to line numbers.
-pub(super) struct Lines<'t>(pub(super) &'t str);
+pub(super) struct LineLocator<'t>(pub(super) &'t str);
 
-impl Lines<'_> {
-    pub(super) fn of(&self, offset: usize) -> usize {
+impl LineLocator<'_> {
+    pub(super) fn line_at_offset(&self, offset: usize) -> usize {
         1 + self.0.bytes().take(offset).filter(|byte| *byte == b'\n').count()
     }
 
-    pub(super) fn node(&self, value: &Spanned<DeValue<'_>>) -> Node {
+    pub(super) fn locate_value(&self, value: &Spanned<DeValue<'_>>) -> LocatedValue {
         let raw = match value.get_ref() {
-            DeValue::String(text) => Raw::Text(text.clone().into_owned()),
+            DeValue::String(text) => RawValue::Text(text.clone().into_owned()),
             DeValue::Integer(number) => u64::from_str_radix(number.as_str(), number.radix())
-                .map_or_else(|_not_u64| Raw::Other { what: number.to_string() }, Raw::Number),
-            DeValue::Array(items) => Raw::List(items.iter().map(|item| self.node(item)).collect()),
-            DeValue::Table(entries) => Raw::Table(
-                entries.iter().map(|(key, value)| (key.get_ref().clone().into_owned(), self.node(value))).collect(),
+                .map_or_else(|_not_u64| RawValue::Unsupported { description: number.to_string() }, RawValue::Number),
+            DeValue::Array(items) => RawValue::List(items.iter().map(|item| self.locate_value(item)).collect()),
+            DeValue::Table(entries) => RawValue::Table(
+                entries
+                    .iter()
+                    .map(|(key, value)| (key.get_ref().clone().into_owned(), self.locate_value(value)))
+                    .collect(),
             ),
-            DeValue::Boolean(flag) => Raw::Flag(*flag),
-            DeValue::Float(number) => Raw::Fraction(number.to_string()),
-            DeValue::Datetime(date) => Raw::Other { what: date.to_string() },
+            DeValue::Boolean(flag) => RawValue::Flag(*flag),
+            DeValue::Float(number) => RawValue::Fraction(number.to_string()),
+            DeValue::Datetime(date) => RawValue::Unsupported { description: date.to_string() },
         };
-        Node { line: self.of(value.span().start), raw }
+        LocatedValue { line: self.line_at_offset(value.span().start), raw }
     }
 }

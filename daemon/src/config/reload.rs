@@ -1,6 +1,6 @@
 //! Reads the configuration again, and separates the keys that may change while the node runs from those that need a restart.
 
-use super::{Args, Config, ConfigError, Layers, Problem, Settings, print, read};
+use super::{Args, Config, ConfigError, MergedLayers, Problem, Settings, print, read_layers};
 
 /// The configuration in force, and its sources.
 #[derive(Debug, Clone)]
@@ -15,22 +15,22 @@ pub struct LoadedConfig {
 #[derive(Debug)]
 pub struct ReloadPlan {
     /// The new configuration. Keys that cannot change while the node runs have their previous values.
-    pub loaded: LoadedConfig,
+    pub new_config: LoadedConfig,
     /// Keys that change now.
-    pub changed: Vec<&'static str>,
+    pub changed_keys: Vec<&'static str>,
     /// Keys that were changed, but keep their previous values until a restart.
-    pub pending: Vec<&'static str>,
+    pub keys_needing_restart: Vec<&'static str>,
 }
 
 impl LoadedConfig {
     /// Reads the file, the environment of the process and the flags.
     pub fn load(args: &Args) -> Result<LoadedConfig, ConfigError> {
-        let mut layers = read(args)?;
-        layers.keep_name(None);
-        LoadedConfig::of(args, layers)
+        let mut layers = read_layers(args)?;
+        layers.preserve_member_name(None);
+        LoadedConfig::from_layers(args, layers)
     }
 
-    fn of(args: &Args, layers: Layers) -> Result<LoadedConfig, ConfigError> {
+    fn from_layers(args: &Args, layers: MergedLayers) -> Result<LoadedConfig, ConfigError> {
         let config = layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
         Ok(LoadedConfig { config, args: args.clone(), settings: layers.settings, warnings: layers.warnings })
     }
@@ -53,51 +53,54 @@ impl LoadedConfig {
     /// Reads everything again. Two configurations must be valid: the new one as it is written, and the one that is in force until
     /// the restart, in which some keys have their previous values.
     pub fn reread(&self) -> Result<ReloadPlan, ConfigError> {
-        let mut layers = read(&self.args)?;
-        layers.keep_name(Some(&self.config.node.name));
+        let mut layers = read_layers(&self.args)?;
+        layers.preserve_member_name(Some(&self.config.node.name));
         self.plan_reload(layers)
     }
 
-    fn plan_reload(&self, mut layers: Layers) -> Result<ReloadPlan, ConfigError> {
+    fn plan_reload(&self, mut layers: MergedLayers) -> Result<ReloadPlan, ConfigError> {
         layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
-        let (mut changed, mut pending) = (Vec::new(), Vec::new());
-        for key in self.settings.differing(&layers.settings) {
+        let (mut changed_keys, mut keys_needing_restart) = (Vec::new(), Vec::new());
+        for key in self.settings.differing_keys(&layers.settings) {
             // Adding or removing the certificate files changes how the node connects to others, which needs a restart.
             let there = self.settings.value(key).is_some() && layers.settings.value(key).is_some();
-            if key.live && (there || !key.path.starts_with("tls.")) {
-                changed.push(key.path);
+            if key.is_reloadable && (there || !key.path.starts_with("tls.")) {
+                changed_keys.push(key.path);
             } else {
-                pending.push(key.path);
-                layers.settings.adopt(key, &self.settings);
+                keys_needing_restart.push(key.path);
+                layers.settings.copy_value_from(key, &self.settings);
             }
         }
         let config = layers.build().map_err(|problems| ConfigError::Invalid {
-            problems: problems.into_iter().map(|problem| Problem::on_reload(problem, &pending)).collect(),
+            problems: problems
+                .into_iter()
+                .map(|problem| Problem::caused_by_pending_keys(problem, &keys_needing_restart))
+                .collect(),
         })?;
         let (settings, warnings) = (layers.settings, layers.warnings);
-        let loaded = LoadedConfig { config, args: self.args.clone(), settings, warnings };
-        Ok(ReloadPlan { loaded, changed, pending })
+        let new_config = LoadedConfig { config, args: self.args.clone(), settings, warnings };
+        Ok(ReloadPlan { new_config, changed_keys, keys_needing_restart })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Sources, layers};
+    use crate::config::{Sources, merge_layers};
     use clap::Parser;
     use std::path::Path;
 
-    fn read(text: &str) -> (Args, Layers) {
+    fn read(text: &str) -> (Args, MergedLayers) {
         let args = Args::try_parse_from(["konsuld"]).unwrap();
         let file = Some((Path::new("/etc/konsul/konsul.toml"), text));
-        let (variables, credentials) = (Vec::new(), Vec::new());
-        let found = layers(Sources { file, variables, credentials, args: &args, host_name: "host-7".into() });
+        let (env_variables, credentials) = (Vec::new(), Vec::new());
+        let found = merge_layers(Sources { file, env_variables, credentials, args: &args, host_name: "host-7".into() });
         (args, found)
     }
 
     fn load(text: &str) -> LoadedConfig {
         let (args, layers) = read(text);
-        LoadedConfig::of(&args, layers).unwrap()
+        LoadedConfig::from_layers(&args, layers).unwrap()
     }
 
     #[test]
@@ -105,17 +108,17 @@ mod tests {
         let before = load("[log]\nlevel = \"info\"\n[http]\nvalue_bytes_max = \"1KiB\"\n");
         let text = "[log]\nlevel = \"debug\"\n[http]\nvalue_bytes_max = \"2KiB\"\ndatacenter = \"dc2\"\n[raft]\ntiming = \"wan\"\n";
         let again = before.plan_reload(read(text).1).unwrap();
-        assert_eq!(again.changed, ["http.value_bytes_max", "log.level"]);
-        assert_eq!(again.pending, ["raft.timing", "http.datacenter"]);
-        let config = again.loaded.config();
+        assert_eq!(again.changed_keys, ["http.value_bytes_max", "log.level"]);
+        assert_eq!(again.keys_needing_restart, ["raft.timing", "http.datacenter"]);
+        let config = again.new_config.config();
         assert_eq!((config.log.filter.to_string().as_str(), config.http.limits.value_bytes_max), ("debug", 2048));
         assert_eq!(config.http.datacenter, "dc1");
         assert_eq!(config.raft, before.config().raft);
         // The key is still pending at the next reload, until its change is reverted.
-        let third = again.loaded.plan_reload(read(text).1).unwrap();
-        assert_eq!((third.changed, third.pending.len()), (vec![], 2));
-        let back = again.loaded.plan_reload(read("[log]\nlevel = \"debug\"\n").1).unwrap();
-        assert_eq!((back.changed, back.pending.len()), (vec!["http.value_bytes_max"], 0));
+        let third = again.new_config.plan_reload(read(text).1).unwrap();
+        assert_eq!((third.changed_keys, third.keys_needing_restart.len()), (vec![], 2));
+        let back = again.new_config.plan_reload(read("[log]\nlevel = \"debug\"\n").1).unwrap();
+        assert_eq!((back.changed_keys, back.keys_needing_restart.len()), (vec!["http.value_bytes_max"], 0));
     }
 
     #[test]
@@ -123,7 +126,7 @@ mod tests {
         let before = load("");
         let text =
             "[raft]\ninflight_bytes_max = \"1GiB\"\n[http]\nvalue_bytes_max = \"64MiB\"\ntxn_bytes_max = \"64MiB\"\n";
-        assert_eq!(before.plan_reload(read(text).1).unwrap().changed.len(), 2, "64 MiB fit what is in force");
+        assert_eq!(before.plan_reload(read(text).1).unwrap().changed_keys.len(), 2, "64 MiB fit what is in force");
         let small = load("[raft]\ninflight_bytes_max = \"1MiB\"\n");
         let error = small.plan_reload(read(text).1).unwrap_err().to_string();
         assert!(error.contains("`http.value_bytes_max` is 64MiB"), "{error}");
@@ -135,7 +138,7 @@ mod tests {
         let text = "[http]\nbuffer_bytes_max = \"256MiB\"\ndefault_token_file = \"/t\"\n";
         for (before, after) in [("", text), (text, "")] {
             let again = load(before).plan_reload(read(after).1).unwrap();
-            assert_eq!(again.changed, ["http.buffer_bytes_max", "http.default_token_file"]);
+            assert_eq!(again.changed_keys, ["http.buffer_bytes_max", "http.default_token_file"]);
         }
     }
 
@@ -144,9 +147,9 @@ mod tests {
         let files =
             |n: u8| format!("[tls]\ncert_file = \"/t/{n}.pem\"\nkey_file = \"/t/{n}.key\"\nca_file = \"/t/ca.pem\"\n");
         let exchanged = load(&files(1)).plan_reload(read(&files(2)).1).unwrap();
-        assert_eq!(exchanged.changed, ["tls.cert_file", "tls.key_file"]);
+        assert_eq!(exchanged.changed_keys, ["tls.cert_file", "tls.key_file"]);
         let introduced = load("").plan_reload(read(&files(1)).1).unwrap();
-        assert_eq!(introduced.pending, ["tls.cert_file", "tls.key_file", "tls.ca_file"]);
-        assert_eq!(introduced.loaded.config().tls.files, None);
+        assert_eq!(introduced.keys_needing_restart, ["tls.cert_file", "tls.key_file", "tls.ca_file"]);
+        assert_eq!(introduced.new_config.config().tls.files, None);
     }
 }

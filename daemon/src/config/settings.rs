@@ -1,7 +1,7 @@
 //! Layers of settings: defaults, file, environment and flags. Later layers override earlier ones, and each value knows its source.
 
-use super::keys::{KEYS, Key, Typed};
-use super::raw::Raw;
+use super::keys::{KEYS, Key, TypedKey};
+use super::raw::RawValue;
 use super::value::{BadValue, Setting, Value};
 use crate::checks::DefinitionError;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 pub(super) enum Origin {
     Default,
     File { path: PathBuf, line: usize },
-    Variable { name: String },
+    EnvVariable { name: String },
     Flag { name: String },
 }
 
@@ -30,7 +30,7 @@ pub struct Problem {
 #[derive(Debug)]
 pub(super) struct Assignment {
     pub(super) key: &'static Key,
-    pub(super) raw: Raw,
+    pub(super) raw: RawValue,
     pub(super) origin: Origin,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Origin {
         match self {
             Origin::Default => f.write_str("default"),
             Origin::File { path, line } => write!(f, "{}:{line}", path.display()),
-            Origin::Variable { name } => write!(f, "environment variable {name}"),
+            Origin::EnvVariable { name } => write!(f, "environment variable {name}"),
             Origin::Flag { name } => write!(f, "flag {name}"),
         }
     }
@@ -58,15 +58,15 @@ impl Problem {
     }
 
     /// Returns a problem with the value of this key, which may be its default.
-    pub(super) fn of(key: &Key, origin: &Origin, text: impl Into<String>) -> Problem {
+    pub(super) fn for_key(key: &Key, origin: &Origin, text: impl Into<String>) -> Problem {
         match origin {
             Origin::Default => Problem { location: format!("default of {}", key.path), line: 0, text: text.into() },
-            Origin::File { .. } | Origin::Variable { .. } | Origin::Flag { .. } => Problem::at(origin, text),
+            Origin::File { .. } | Origin::EnvVariable { .. } | Origin::Flag { .. } => Problem::at(origin, text),
         }
     }
 
     /// Returns a mistake in a file that defines services.
-    pub(super) fn in_definitions(mistake: DefinitionError) -> Problem {
+    pub(super) fn in_service_file(mistake: DefinitionError) -> Problem {
         let DefinitionError { path, line, why } = mistake;
         Problem::at(&Origin::File { path, line }, why)
     }
@@ -77,7 +77,7 @@ impl Problem {
     }
 
     /// Returns a problem that arises only because some of the new settings are pending until a restart.
-    pub(super) fn on_reload(self, pending: &[&'static str]) -> Problem {
+    pub(super) fn caused_by_pending_keys(self, pending: &[&'static str]) -> Problem {
         let text = format!("{} (as long as {} does not change, until a restart)", self.text, pending.join(" and "));
         Problem { text, ..self }
     }
@@ -92,8 +92,8 @@ impl fmt::Display for Problem {
 impl Settings {
     pub(super) fn defaults() -> Settings {
         let value = |key: &Key| {
-            let raw = super::raw::value(key.value).expect("each default in the table is TOML");
-            let value = key.kind.read(&raw).expect("each default in the table fits its kind");
+            let raw = super::raw::parse_toml_value(key.default_or_example).expect("each default in the table is TOML");
+            let value = key.kind.parse_value(&raw).expect("each default in the table fits its kind");
             (key.path, (value, Origin::Default))
         };
         Settings { values: KEYS.iter().filter(|key| key.has_default).map(value).collect() }
@@ -108,7 +108,7 @@ impl Settings {
 
     /// Adds a layer. A value that is invalid for its key is reported, and the value of the layer below stays, so that the rules
     /// between keys can still be checked.
-    pub(super) fn put(&mut self, layer: Vec<Assignment>) -> Vec<Problem> {
+    pub(super) fn apply_layer(&mut self, layer: Vec<Assignment>) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut set_here: BTreeMap<&'static str, Assignment> = BTreeMap::new();
         for given in layer {
@@ -120,11 +120,11 @@ impl Settings {
                 problems.push(Problem::at(&given.origin, text));
                 continue;
             }
-            match given.key.kind.read(&given.raw) {
+            match given.key.kind.parse_value(&given.raw) {
                 Ok(value) => {
                     self.values.insert(given.key.path, (value, given.origin.clone()));
                 }
-                Err(bad) => problems.push(bad_value(&given, bad)),
+                Err(bad) => problems.push(bad_value_problem(&given, bad)),
             }
             set_here.insert(given.key.path, given);
         }
@@ -132,12 +132,12 @@ impl Settings {
     }
 
     /// Returns the keys whose values differ.
-    pub(super) fn differing(&self, there: &Settings) -> Vec<&'static Key> {
+    pub(super) fn differing_keys(&self, there: &Settings) -> Vec<&'static Key> {
         KEYS.iter().filter(|key| self.value(key) != there.value(key)).collect()
     }
 
     /// Copies the value of a key from the other settings.
-    pub(super) fn adopt(&mut self, key: &Key, there: &Settings) {
+    pub(super) fn copy_value_from(&mut self, key: &Key, there: &Settings) {
         match there.values.get(key.path) {
             Some(found) => self.values.insert(key.path, found.clone()),
             None => self.values.remove(key.path),
@@ -152,16 +152,16 @@ impl Settings {
         self.values.get(key.path).map(|(value, _)| value)
     }
 
-    pub(super) fn get<T: Setting>(&self, key: &Typed<T>) -> T {
+    pub(super) fn get<T: Setting>(&self, key: &TypedKey<T>) -> T {
         // A test builds the defaults and the examples, and thereby reads every key.
         T::of(self.value(key)).expect("the kind of each key has values of its type")
     }
 }
 
-fn bad_value(given: &Assignment, bad: BadValue) -> Problem {
+fn bad_value_problem(given: &Assignment, bad: BadValue) -> Problem {
     let origin = match (&given.origin, bad.line) {
         (Origin::File { path, .. }, Some(line)) => Origin::File { path: path.clone(), line },
         (origin, _) => origin.clone(),
     };
-    Problem::at(&origin, format!("`{}` {}", given.key.path, bad.text))
+    Problem::at(&origin, format!("`{}` {}", given.key.path, bad.message))
 }

@@ -29,7 +29,7 @@ fn resolve_case(text: &str) -> Result<(Config, Settings), ConfigError> {
     Ok((config, layers.settings))
 }
 
-fn layers_of_case(text: &str) -> Layers {
+fn layers_of_case(text: &str) -> MergedLayers {
     let words =
         |prefix: &str| text.lines().filter_map(move |line| line.strip_prefix(prefix)).map(str::to_owned).collect();
     let variables: Vec<String> = words("#env ");
@@ -37,9 +37,9 @@ fn layers_of_case(text: &str) -> Layers {
     let flags = flags.iter().flat_map(|line| line.splitn(2, ' '));
     let split = |pair: &String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).unwrap();
     let credential = |(key, path): (String, String)| (keys::find(&key).unwrap(), PathBuf::from(path));
-    layers(Sources {
+    merge_layers(Sources {
         file: Some((Path::new("/etc/konsul/konsul.toml"), text)),
-        variables: variables.iter().map(split).collect(),
+        env_variables: variables.iter().map(split).collect(),
         credentials: words("#credential ").iter().map(split).map(credential).collect(),
         args: &Args::try_parse_from(std::iter::once("konsuld").chain(flags)).unwrap(),
         host_name: "host-7".into(),
@@ -89,7 +89,7 @@ fn every_case_in_testdata_matches_its_golden_file() {
 
 #[test]
 fn the_default_file_sets_every_key_and_means_the_defaults() {
-    let text = keys::default_file();
+    let text = keys::render_default_config();
     let mut written = load(&text);
     // A configured port is required, even if Consul runs on the same host.
     assert!(!std::mem::replace(&mut written.dns.is_listen_default, true));
@@ -112,7 +112,7 @@ fn the_examples_of_keys_without_a_default_are_valid() {
     let refused = |key: &Key| !cfg!(feature = "otlp") && key.path.starts_with("telemetry.otlp_");
     let section = |name: &str| {
         let keys = KEYS.iter().filter(|key| key.section() == name && !refused(key));
-        let line = |key: &Key| format!("{} = {}\n", key.name(), key.value);
+        let line = |key: &Key| format!("{} = {}\n", key.name(), key.default_or_example);
         format!("[{name}]\n{}", keys.map(line).collect::<String>())
     };
     let text: String = SECTIONS.iter().map(|(name, _)| section(name)).collect();
@@ -135,17 +135,17 @@ fn every_key_has_a_section_with_a_place_in_the_file() {
 #[test]
 fn every_key_can_be_set_by_file_variable_and_flag() {
     for key in KEYS {
-        let value = key.value;
+        let value = key.default_or_example;
         let plain = value.trim_matches('"').replace('_', if value.starts_with('"') { "_" } else { "" });
-        let given = env::read([(key.variable(), plain.clone())]);
-        assert!(given.problems.is_empty(), "{}: {:?}", key.variable(), given.problems);
+        let given = env::read([(key.env_variable(), plain.clone())]);
+        assert!(given.problems.is_empty(), "{}: {:?}", key.env_variable(), given.problems);
         let flag = format!("{}={plain}", key.path);
         let args = Args::try_parse_from(["konsuld", "--set", &flag]).unwrap();
         let (by_flag, problems) = args.settings();
         assert!(problems.is_empty(), "{flag}: {problems:?}");
         for given in [&given.assignments[0], &by_flag[0]] {
-            let from_file = key.kind.read(&raw::value(value).unwrap());
-            assert_eq!(key.kind.read(&given.raw), from_file, "{} by {}", key.path, given.origin);
+            let from_file = key.kind.parse_value(&raw::parse_toml_value(value).unwrap());
+            assert_eq!(key.kind.parse_value(&given.raw), from_file, "{} by {}", key.path, given.origin);
         }
     }
 }
@@ -209,7 +209,7 @@ async fn a_member_keeps_its_name_when_its_host_is_renamed() {
     let member = LoadedConfig::load(&args).unwrap();
     assert_eq!(member.config().node.name, "before");
     assert!(member.warnings()[0].to_string().contains("konsuld data rename"), "{}", member.warnings()[0]);
-    assert_eq!(member.reread().unwrap().loaded.config().node.name, "before");
+    assert_eq!(member.reread().unwrap().new_config.config().node.name, "before");
     let named = Args::try_parse_from([
         "konsuld",
         "--config",
@@ -282,7 +282,7 @@ fn a_wildcard_is_advertised_by_name() {
 #[test]
 fn a_file_that_was_named_must_exist() {
     let args = Args::try_parse_from(["konsuld", "--config", "/nowhere/konsul.toml"]).unwrap();
-    assert!(matches!(args.print(), Err(ConfigError::Read { .. })));
+    assert!(matches!(args.render_requested_output(), Err(ConfigError::ReadFile { .. })));
 }
 
 #[test]

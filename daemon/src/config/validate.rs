@@ -5,11 +5,11 @@ mod discovery;
 mod dns;
 mod listen;
 
-use super::keys::{self, Key, Typed};
+use super::keys::{self, Key, TypedKey};
 use super::settings::{Origin, Problem, Settings};
 use super::value::{Setting, format_size};
 use super::{
-    ClusterSection, Config, Form, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer, StorageSection,
+    ClusterSection, Config, Founder, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer, StorageSection,
     Timing, TlsConfig, TlsMode, TlsSection,
 };
 use crate::checks::AgentConfig;
@@ -32,22 +32,22 @@ const PEERS_MAX: usize = 15;
 /// Returns the configuration, or all problems with it.
 pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name: &str) -> Result<Config, Vec<Problem>> {
     let mut check = Validator { settings, problems: Vec::new() };
-    let peers = check.peers();
-    let tls = check.tls(&peers, tls_off);
-    let node = check.node(&peers, default_name);
-    let form = check.form(&peers);
-    let discovery = check.discovery();
+    let peers = check.static_peers();
+    let tls = check.tls_section(&peers, tls_off);
+    let node = check.node_section(&peers, default_name);
+    let form = check.cluster_founder(&peers);
+    let discovery = check.discovery_section();
     let join_token_file = check.get(&keys::CLUSTER_JOIN_TOKEN_FILE);
-    let peer = check.peer(&peers, &node, form, join_token_file.is_some());
+    let peer = check.peer_section(&peers, &node, form, join_token_file.is_some());
     check.check_join_mode(&peers, &tls, form, join_token_file.is_some());
-    let storage = check.storage();
-    let raft = check.raft();
-    let http = check.http(&node, raft.inflight_bytes_max);
-    check.listeners(&http.listen, peer.listen);
-    let agent = check.agent();
+    let storage = check.storage_section();
+    let raft = check.raft_section();
+    let http = check.http_section(&node, raft.inflight_bytes_max);
+    check.check_listen_conflicts(&http.listen, peer.listen);
+    let agent = check.agent_section();
     let dns = check.dns_section(&http, peer.listen, &node.name);
-    let log = check.log(&node);
-    let traces = check.traces(&node);
+    let log = check.log_section(&node);
+    let traces = check.trace_config(&node);
     if !check.problems.is_empty() {
         return Err(check.problems);
     }
@@ -62,7 +62,7 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
         sealing_key_file: check.get(&keys::CLUSTER_SEALING_KEY_FILE),
         join_token_file,
         join_rate: check.join_rate(),
-        datacenter: check.if_set(&keys::HTTP_DATACENTER),
+        datacenter: check.explicit_value(&keys::HTTP_DATACENTER),
     };
     Ok(Config { node, storage, raft, peer, tls, cluster, discovery, http, agent, dns, log, traces })
 }
@@ -73,24 +73,24 @@ struct Validator<'s> {
 }
 
 impl Validator<'_> {
-    fn get<T: Setting>(&self, key: &Typed<T>) -> T {
+    fn get<T: Setting>(&self, key: &TypedKey<T>) -> T {
         self.settings.get(key)
     }
 
     /// Returns the value of a key, unless it is the default because nothing sets it.
-    fn if_set<T: Setting>(&self, key: &Typed<T>) -> Option<T> {
+    fn explicit_value<T: Setting>(&self, key: &TypedKey<T>) -> Option<T> {
         (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
     /// Reports a problem at the location where this key was set.
-    fn refuse(&mut self, key: &Key, text: impl Into<String>) {
-        self.problems.push(Problem::of(key, &self.settings.origin(key), text));
+    fn report_problem(&mut self, key: &Key, text: impl Into<String>) {
+        self.problems.push(Problem::for_key(key, &self.settings.origin(key), text));
     }
 
-    fn agent(&mut self) -> AgentConfig {
+    fn agent_section(&mut self) -> AgentConfig {
         let split = |pair: String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let host_meta = self.get(&keys::NODE_META).into_iter().flatten().filter_map(split).collect();
-        let client = self.certificate(&keys::AGENT_CHECK_CERT_FILE, &keys::AGENT_CHECK_KEY_FILE);
+        let client = self.certificate_files(&keys::AGENT_CHECK_CERT_FILE, &keys::AGENT_CHECK_KEY_FILE);
         AgentConfig {
             services_dir: self.get(&keys::AGENT_SERVICES_DIR),
             scripts: self.get(&keys::AGENT_SCRIPT_CHECKS),
@@ -99,13 +99,13 @@ impl Validator<'_> {
         }
     }
 
-    fn peers(&mut self) -> Vec<StaticPeer> {
+    fn static_peers(&mut self) -> Vec<StaticPeer> {
         let mut peers = self.get(&keys::CLUSTER_PEERS);
         peers.sort_by_key(|peer| peer.id);
         if peers.len() > PEERS_MAX {
             let text =
                 format!("`cluster.peers` names {} nodes, the limit is {PEERS_MAX}; three or five is best", peers.len());
-            self.refuse(&keys::CLUSTER_PEERS, text);
+            self.report_problem(&keys::CLUSTER_PEERS, text);
         }
         let (mut ids, mut names, mut addresses) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for peer in &peers {
@@ -116,7 +116,7 @@ impl Validator<'_> {
             ];
             for (field, value, before) in same {
                 if before.is_some() {
-                    self.refuse(
+                    self.report_problem(
                         &keys::CLUSTER_PEERS,
                         format!("`cluster.peers` contains {field} {value} twice; give each node its own"),
                     );
@@ -126,7 +126,7 @@ impl Validator<'_> {
         peers
     }
 
-    fn tls(&mut self, peers: &[StaticPeer], tls_off: Option<&Origin>) -> TlsSection {
+    fn tls_section(&mut self, peers: &[StaticPeer], tls_off: Option<&Origin>) -> TlsSection {
         let mode = self.get(&keys::TLS_MODE);
         if let Some(origin) = tls_off.filter(|_| !peers.is_empty()) {
             let text = "every client that reaches the peer port could change all data; remove the variable and set \
@@ -145,22 +145,25 @@ impl Validator<'_> {
             [None, None, None] => {
                 let text = "`cluster.peers` is set, and connections between nodes use TLS; set tls.cert_file, \
                             tls.key_file and tls.ca_file (`konsulctl tls ca` and `konsulctl tls node` create them)";
-                self.refuse(&keys::CLUSTER_PEERS, text);
+                self.report_problem(&keys::CLUSTER_PEERS, text);
             }
             _some_of_them => {
                 let missing: Vec<&str> = missing.into_iter().map(|key| key.path).collect();
                 let missing = missing.join(" and ");
                 let text = format!("`{}` is set without {missing}; TLS needs all three files", set[0].path);
-                self.refuse(set[0], text);
+                self.report_problem(set[0], text);
             }
         }
         TlsSection { mode, min_version, files: None }
     }
 
-    fn node(&mut self, peers: &[StaticPeer], default_name: &str) -> NodeSection {
+    fn node_section(&mut self, peers: &[StaticPeer], default_name: &str) -> NodeSection {
         let name = self.get(&keys::NODE_NAME).unwrap_or_else(|| default_name.to_owned());
         if !is_node_name(&name) {
-            self.refuse(&keys::NODE_NAME, format!("host name {name:?} is not a valid node name; set node.name"));
+            self.report_problem(
+                &keys::NODE_NAME,
+                format!("host name {name:?} is not a valid node name; set node.name"),
+            );
         }
         let request = self.get(&keys::NODE_ID);
         let by_name = peers.iter().find(|peer| peer.name == name);
@@ -172,7 +175,7 @@ impl Validator<'_> {
                     request.unwrap_or_default(),
                     named.id
                 );
-                self.refuse(&keys::NODE_ID, text);
+                self.report_problem(&keys::NODE_ID, text);
             }
             (None, Some(other)) => {
                 let text = format!(
@@ -180,14 +183,14 @@ impl Validator<'_> {
                      name in both",
                     other.id, other.name
                 );
-                self.refuse(&keys::CLUSTER_PEERS, text);
+                self.report_problem(&keys::CLUSTER_PEERS, text);
             }
-            (None, None) if !peers.is_empty() && self.get(&keys::CLUSTER_FORM) != Form::Never => {
+            (None, None) if !peers.is_empty() && self.get(&keys::CLUSTER_FORM) != Founder::Never => {
                 let text = format!(
                     "`cluster.peers` does not contain this node, \"{name}\"; add it, set node.name to a name in the \
                      list, or set cluster.form = \"never\" if the node only joins"
                 );
-                self.refuse(&keys::CLUSTER_PEERS, text);
+                self.report_problem(&keys::CLUSTER_PEERS, text);
             }
             (Some(_) | None, _) => {}
         }
@@ -198,17 +201,23 @@ impl Validator<'_> {
         }
     }
 
-    fn form(&mut self, peers: &[StaticPeer]) -> Form {
+    fn cluster_founder(&mut self, peers: &[StaticPeer]) -> Founder {
         let form = self.get(&keys::CLUSTER_FORM);
-        if form == Form::Init && !peers.is_empty() {
+        if form == Founder::Init && !peers.is_empty() {
             let text = "`cluster.form` is \"init\", but the nodes in `cluster.peers` form a cluster by themselves; \
                         remove one of the two settings";
-            self.refuse(&keys::CLUSTER_FORM, text);
+            self.report_problem(&keys::CLUSTER_FORM, text);
         }
         form
     }
 
-    fn peer(&mut self, peers: &[StaticPeer], node: &NodeSection, form: Form, has_token: bool) -> PeerSection {
+    fn peer_section(
+        &mut self,
+        peers: &[StaticPeer],
+        node: &NodeSection,
+        form: Founder,
+        has_token: bool,
+    ) -> PeerSection {
         let entered = peers.is_empty() && (form.waits_for_operator() || has_token);
         let listen = self.get(&keys::PEER_LISTEN);
         if peers.is_empty() && !entered {
@@ -219,42 +228,42 @@ impl Validator<'_> {
         let bound = (!listen.ip().is_unspecified()).then(|| listen.to_string());
         let advertise = self.get(&keys::PEER_ADVERTISE).or(own).or(bound);
         // A node that enters its cluster later determines its own address then.
-        if advertise.is_none() && form == Form::Never && !entered {
+        if advertise.is_none() && form == Founder::Never && !entered {
             let text = format!("other nodes cannot connect to {listen}; set peer.advertise to this node's host:port");
-            self.refuse(&keys::PEER_LISTEN, text);
+            self.report_problem(&keys::PEER_LISTEN, text);
         }
         PeerSection { listen: Some(listen), address: listen, advertise }
     }
 
     /// Checks that a cluster that is entered by `init` or a token can use its own CA.
-    fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Form, has_token: bool) {
+    fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Founder, has_token: bool) {
         if !peers.is_empty() || !(form.waits_for_operator() || has_token) {
             return;
         }
         if tls.mode == TlsMode::Off {
             let text = "`tls.mode` is \"off\", but clusters with join tokens always use TLS; list the nodes in \
                         cluster.peers, or remove tls.mode";
-            self.refuse(&keys::TLS_MODE, text);
+            self.report_problem(&keys::TLS_MODE, text);
         }
         if tls.files.is_some() {
             let text = "`tls.cert_file` is set, but clusters with join tokens issue their own certificates; list the \
                         nodes in cluster.peers, or remove the tls files";
-            self.refuse(&keys::TLS_CERT_FILE, text);
+            self.report_problem(&keys::TLS_CERT_FILE, text);
         }
     }
 
-    fn storage(&mut self) -> StorageSection {
+    fn storage_section(&mut self) -> StorageSection {
         let data_dir = self.get(&keys::STORAGE_DATA_DIR);
         let state_dir = self.get(&keys::STORAGE_STATE_DIR).unwrap_or_else(|| data_dir.join("state"));
         if data_dir.starts_with(&state_dir) {
             let text = "`storage.state_dir` contains the data directory, but its content may be deleted after a crash \
                         of the host; use a separate directory";
-            self.refuse(&keys::STORAGE_STATE_DIR, text);
+            self.report_problem(&keys::STORAGE_STATE_DIR, text);
         }
         let map_bytes = self.get(&keys::STORAGE_MAP_SIZE);
         // LMDB uses whole pages.
         if !map_bytes.is_multiple_of(PAGE_BYTES) {
-            self.refuse(
+            self.report_problem(
                 &keys::STORAGE_MAP_SIZE,
                 format!("`storage.map_size` is {map_bytes} bytes, which is not a multiple of {PAGE_BYTES}"),
             );
@@ -270,7 +279,7 @@ impl Validator<'_> {
         }
     }
 
-    fn timing(&mut self) -> Timing {
+    fn raft_timing(&mut self) -> Timing {
         let timing = self.get(&keys::RAFT_TIMING);
         let Timing { heartbeat, election_min, election_max } = timing;
         if election_min > election_max {
@@ -279,7 +288,7 @@ impl Validator<'_> {
                 election_min.as_millis(),
                 election_max.as_millis()
             );
-            self.refuse(&keys::RAFT_TIMING, text);
+            self.report_problem(&keys::RAFT_TIMING, text);
         }
         if heartbeat * 2 > election_min {
             let text = format!(
@@ -289,14 +298,14 @@ impl Validator<'_> {
                 heartbeat.as_millis(),
                 (heartbeat * 2).as_millis()
             );
-            self.refuse(&keys::RAFT_TIMING, text);
+            self.report_problem(&keys::RAFT_TIMING, text);
         }
         timing
     }
 
-    fn raft(&mut self) -> RaftSection {
+    fn raft_section(&mut self) -> RaftSection {
         let raft = RaftSection {
-            timing: self.timing(),
+            timing: self.raft_timing(),
             snapshot_entries: self.get(&keys::RAFT_SNAPSHOT_ENTRIES),
             keep_entries: self.get(&keys::RAFT_KEEP_ENTRIES),
             payload_entries: self.get(&keys::RAFT_PAYLOAD_ENTRIES),
@@ -311,12 +320,12 @@ impl Validator<'_> {
                 "`raft.hold` is {:?}, longer than `raft.propose_timeout`, {:?}; lower the first or raise the second",
                 raft.hold, raft.propose_timeout
             );
-            self.refuse(&keys::RAFT_HOLD, text);
+            self.report_problem(&keys::RAFT_HOLD, text);
         }
         raft
     }
 
-    fn http(&mut self, node: &NodeSection, inflight_bytes_max: u64) -> HttpConfig {
+    fn http_section(&mut self, node: &NodeSection, inflight_bytes_max: u64) -> HttpConfig {
         for key in [&keys::HTTP_VALUE_BYTES_MAX, &keys::HTTP_TXN_BYTES_MAX, &keys::HTTP_BATCH_BYTES_MAX] {
             let bytes = self.get(key);
             if bytes > inflight_bytes_max {
@@ -326,15 +335,15 @@ impl Validator<'_> {
                      always be refused; lower the first or raise the second",
                     key.path
                 );
-                self.refuse(key, text);
+                self.report_problem(key, text);
             }
         }
         let listen = self.get(&keys::HTTP_LISTEN);
-        let https = self.https();
-        let plain = listen.first().map(|address| url_of("http", *address, &node.name));
-        let url = plain.or_else(|| Some(url_of("https", *https.listen.first()?, &node.name)));
+        let https = self.https_config();
+        let plain = listen.first().map(|address| listener_url("http", *address, &node.name));
+        let url = plain.or_else(|| Some(listener_url("https", *https.listen.first()?, &node.name)));
         if url.is_none() {
-            self.refuse(&keys::HTTP_LISTEN, "`http.listen` is empty; add an address, or set `https.listen`");
+            self.report_problem(&keys::HTTP_LISTEN, "`http.listen` is empty; add an address, or set `https.listen`");
         }
         HttpConfig {
             advertise: self.get(&keys::HTTP_ADVERTISE).or(url).unwrap_or_default(),
@@ -353,29 +362,33 @@ impl Validator<'_> {
     }
 
     /// Returns the files of a certificate and its key, which need each other.
-    fn certificate(&mut self, cert: &Typed<Option<PathBuf>>, key: &Typed<Option<PathBuf>>) -> Option<CertAndKeyFiles> {
+    fn certificate_files(
+        &mut self,
+        cert: &TypedKey<Option<PathBuf>>,
+        key: &TypedKey<Option<PathBuf>>,
+    ) -> Option<CertAndKeyFiles> {
         match (self.get(cert), self.get(key)) {
             (Some(cert_file), Some(key_file)) => return Some(CertAndKeyFiles { cert_file, key_file }),
             (None, None) => {}
             (Some(_), None) => {
-                self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path))
+                self.report_problem(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path))
             }
             (None, Some(_)) => {
-                self.refuse(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path))
+                self.report_problem(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path))
             }
         }
         None
     }
 
-    fn https(&mut self) -> HttpsConfig {
-        let files = self.certificate(&keys::HTTPS_CERT_FILE, &keys::HTTPS_KEY_FILE);
+    fn https_config(&mut self) -> HttpsConfig {
+        let files = self.certificate_files(&keys::HTTPS_CERT_FILE, &keys::HTTPS_KEY_FILE);
         let tls = ClientTlsConfig { files, client_ca_file: self.get(&keys::HTTPS_CLIENT_CA_FILE) };
         let listen = self.get(&keys::HTTPS_LISTEN).unwrap_or_default();
         let issuer_listen = self.get(&keys::HTTPS_ISSUER_LISTEN).unwrap_or_default();
         if listen.is_empty() && issuer_listen.is_empty() && tls != ClientTlsConfig::default() {
             let text = "certificates for clients are configured, but `https.listen` is missing; add it, for example \
                         [\"0.0.0.0:8501\"]";
-            self.refuse(&keys::HTTPS_LISTEN, text);
+            self.report_problem(&keys::HTTPS_LISTEN, text);
         }
         HttpsConfig { listen, issuer_listen, tls }
     }
@@ -393,14 +406,19 @@ impl Validator<'_> {
             connections_max: self.get(&keys::HTTP_CONNECTIONS_MAX),
             connections_per_client_max: self.get(&keys::HTTP_CONNECTIONS_PER_CLIENT_MAX),
             allowed_hosts: self.get(&keys::HTTP_ALLOWED_HOSTS),
-            rate: self.rate(&keys::HTTP_RATE_PER_CLIENT, &keys::HTTP_RATE_BURST, &keys::HTTP_RATE_EXEMPT),
+            rate: self.rate_per_second(&keys::HTTP_RATE_PER_CLIENT, &keys::HTTP_RATE_BURST, &keys::HTTP_RATE_EXEMPT),
             header_timeout: self.get(&keys::HTTP_HEADER_TIMEOUT),
             transfer_timeout: self.get(&keys::HTTP_TRANSFER_TIMEOUT),
         }
     }
 
     /// Returns a limit per second.
-    fn rate(&self, times: &Typed<u32>, burst: &Typed<u32>, exempt: &Typed<Vec<IpNet>>) -> RateConfig {
+    fn rate_per_second(
+        &self,
+        times: &TypedKey<u32>,
+        burst: &TypedKey<u32>,
+        exempt: &TypedKey<Vec<IpNet>>,
+    ) -> RateConfig {
         RateConfig {
             times: self.get(times),
             per: Duration::from_secs(1),
@@ -419,18 +437,18 @@ impl Validator<'_> {
         }
     }
 
-    fn traces(&mut self, node: &NodeSection) -> Option<TraceConfig> {
+    fn trace_config(&mut self, node: &NodeSection) -> Option<TraceConfig> {
         let ca_file = self.get(&keys::TELEMETRY_OTLP_CA_FILE);
         let endpoint = self.get(&keys::TELEMETRY_OTLP_ENDPOINT);
         if ca_file.is_some() && !endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("https://")) {
             let text =
                 "`telemetry.otlp_ca_file` is set without an https:// `telemetry.otlp_endpoint`; set both or neither";
-            self.refuse(&keys::TELEMETRY_OTLP_CA_FILE, text);
+            self.report_problem(&keys::TELEMETRY_OTLP_CA_FILE, text);
         }
         if endpoint.is_some() && !cfg!(feature = "otlp") {
             let text = "this konsuld was built without support for traces (cargo feature `otlp`); use another build, \
                         or remove `telemetry.otlp_endpoint`";
-            self.refuse(&keys::TELEMETRY_OTLP_ENDPOINT, text);
+            self.report_problem(&keys::TELEMETRY_OTLP_ENDPOINT, text);
         }
         Some(TraceConfig {
             endpoint: endpoint?,
@@ -440,12 +458,12 @@ impl Validator<'_> {
         })
     }
 
-    fn log(&self, node: &NodeSection) -> LogConfig {
+    fn log_section(&self, node: &NodeSection) -> LogConfig {
         LogConfig { filter: self.get(&keys::LOG_LEVEL), format: self.get(&keys::LOG_FORMAT), node: node.name.clone() }
     }
 }
 
-fn url_of(scheme: &str, listen: SocketAddr, name: &str) -> String {
+fn listener_url(scheme: &str, listen: SocketAddr, name: &str) -> String {
     if listen.ip().is_unspecified() {
         format!("{scheme}://{name}:{}", listen.port())
     } else {

@@ -11,8 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::raw::{Node, Raw};
-use super::{Form, StaticPeer, Timing, TlsMode, listen};
+use super::raw::{LocatedValue, RawValue};
+use super::{Founder, StaticPeer, Timing, TlsMode, listen};
 
 /// The kind of value that a key accepts.
 #[derive(Debug, Clone, Copy)]
@@ -48,18 +48,18 @@ pub(crate) enum Kind {
     /// A list of networks such as `10.0.0.0/8`, or of single addresses.
     Networks,
     /// A DNS server as `ip` or `ip:port`.
-    Server,
+    DnsServer,
     /// A list of such servers.
-    Servers,
+    DnsServers,
     /// A list of `name=value`.
-    Pairs,
+    NameValuePairs,
     /// A number from 0 to 1.
     Ratio,
     /// `true` or `false`.
     Flag,
     /// A filter of log levels.
-    Filter,
-    Timing,
+    LogFilter,
+    RaftTiming,
     Peers,
 }
 
@@ -153,7 +153,7 @@ macro_rules! choices {
 choices! {
     TlsMode: "required" => Required, "permissive" => Permissive, "off" => Off;
     TlsVersion: "1.2" => V1_2, "1.3" => V1_3;
-    Form: "auto" => Auto, "init" => Init, "never" => Never, "preferred" => Preferred;
+    Founder: "auto" => Auto, "init" => Init, "never" => Never, "preferred" => Preferred;
     NonLeaderWrites: "forward" => Forward, "redirect" => Redirect, "reject" => Reject;
     Consistency: "stale" => Stale, "leader" => Leader, "strong" => Strong;
     ScriptChecks: "off" => Off, "files" => Files, "all" => All;
@@ -164,21 +164,22 @@ choices! {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct BadValue {
     pub(super) line: Option<usize>,
-    pub(super) text: String,
+    pub(super) message: String,
 }
 
 impl BadValue {
     fn new(text: impl Into<String>) -> BadValue {
-        BadValue { line: None, text: text.into() }
+        BadValue { line: None, message: text.into() }
     }
 
-    fn on(line: usize, text: impl Into<String>) -> BadValue {
-        BadValue { line: Some(line), text: text.into() }
+    fn on_line(line: usize, text: impl Into<String>) -> BadValue {
+        BadValue { line: Some(line), message: text.into() }
     }
 }
 
 impl Kind {
-    pub(super) const NAME: Kind = Kind::Text(is_node_name, "a name of at most 63 letters, digits, `-`, `_` and `.`");
+    pub(super) const NODE_NAME: Kind =
+        Kind::Text(is_node_name, "a name of at most 63 letters, digits, `-`, `_` and `.`");
     pub(super) const HOST_ADDRESS: Kind = Kind::Text(
         |text| AddressChoice::parse(text).is_some(),
         "an IP address, an interface or a network, like \"10.0.0.7\", \"eth1\" or \"10.0.0.0/8\"",
@@ -189,12 +190,13 @@ impl Kind {
         Kind::Texts(is_host_port, "a list of host:port, like [\"n1.example.net:8300\"]");
     pub(super) const URL: Kind = Kind::Text(is_url, "a URL without a path, like \"http://n1.example.net:8500\"");
     pub(super) const DOMAIN: Kind = Kind::Text(is_domain, "a DNS name, like \"example.net\"");
-    pub(super) const HOSTS: Kind =
+    pub(super) const HOST_NAMES: Kind =
         Kind::Texts(|name| name == "*" || is_domain(name), "a list of host names, like [\"konsul.example.net\"]");
     /// For names that other systems define.
-    pub(super) const LABEL: Kind = Kind::Text(is_label, "a text of at most 256 printable characters");
+    pub(super) const PRINTABLE_TEXT: Kind =
+        Kind::Text(is_short_printable_text, "a text of at most 256 printable characters");
 
-    pub(crate) fn expected(self) -> String {
+    pub(crate) fn describe_expected(self) -> String {
         match self {
             Kind::Text(_, expected) | Kind::Texts(_, expected) => expected.into(),
             Kind::Path => "an absolute path".into(),
@@ -207,105 +209,111 @@ impl Kind {
             Kind::Choice(choices) => format!("one of {}", choices.join(", ")),
             Kind::Choices(choices) => format!("a list of some of {}", choices.join(", ")),
             Kind::Networks => "a list of networks or addresses, like [\"10.0.0.0/8\"]".into(),
-            Kind::Server => "the address of a DNS server, like \"10.0.0.2\" or \"10.0.0.2:53\"".into(),
-            Kind::Servers => "a list of addresses of DNS servers, like [\"10.0.0.2\", \"10.0.0.3:53\"]".into(),
-            Kind::Pairs => "a list of at most 64 texts, like [\"rack=r1\"]; names of at most 128 letters, digits, `-` and `_` that do not begin with `consul-`, values of at most 512 characters".into(),
+            Kind::DnsServer => "the address of a DNS server, like \"10.0.0.2\" or \"10.0.0.2:53\"".into(),
+            Kind::DnsServers => "a list of addresses of DNS servers, like [\"10.0.0.2\", \"10.0.0.3:53\"]".into(),
+            Kind::NameValuePairs => "a list of at most 64 texts, like [\"rack=r1\"]; names of at most 128 letters, digits, `-` and `_` that do not begin with `consul-`, values of at most 512 characters".into(),
             Kind::Ratio => "a number from 0 to 1, like 0.1".into(),
             Kind::Flag => "true or false".into(),
-            Kind::Filter => "a log level: off, error, warn, info, debug, trace, or `part=level`".into(),
-            Kind::Timing => "\"lan\", \"wan\" or { heartbeat_ms, election_ms_min, election_ms_max }".into(),
+            Kind::LogFilter => "a log level: off, error, warn, info, debug, trace, or `part=level`".into(),
+            Kind::RaftTiming => "\"lan\", \"wan\" or { heartbeat_ms, election_ms_min, election_ms_max }".into(),
             Kind::Peers => "a list of { id, name, rpc } or of \"ID=NAME@HOST:PORT\"".into(),
         }
     }
 
     /// Parses a value for a key of this kind.
-    pub(super) fn read(self, raw: &Raw) -> Result<Value, BadValue> {
+    pub(super) fn parse_value(self, raw: &RawValue) -> Result<Value, BadValue> {
         let value = match (self, raw) {
-            (Kind::Text(fits, _), Raw::Text(text)) if fits(text) => Some(Value::Text(text.clone())),
-            (Kind::Texts(fits, _), Raw::List(items)) => return texts(items, self, fits),
-            (Kind::Path, Raw::Text(text)) if is_path(text) => Some(Value::Path(text.into())),
-            (Kind::Count { min, max }, Raw::Number(number)) => within(*number, min, max),
-            (Kind::Bytes { min, max }, Raw::Number(number)) => within(*number, min, max),
-            (Kind::Bytes { min, max }, Raw::Text(text)) => size(text).and_then(|bytes| within(bytes, min, max)),
-            (Kind::Duration { min_ms, max_ms }, Raw::Text(text)) => duration_ms(text)
+            (Kind::Text(fits, _), RawValue::Text(text)) if fits(text) => Some(Value::Text(text.clone())),
+            (Kind::Texts(fits, _), RawValue::List(items)) => return parse_text_list(items, self, fits),
+            (Kind::Path, RawValue::Text(text)) if is_valid_absolute_path(text) => Some(Value::Path(text.into())),
+            (Kind::Count { min, max }, RawValue::Number(number)) => number_in_range(*number, min, max),
+            (Kind::Bytes { min, max }, RawValue::Number(number)) => number_in_range(*number, min, max),
+            (Kind::Bytes { min, max }, RawValue::Text(text)) => {
+                parse_size_bytes(text).and_then(|bytes| number_in_range(bytes, min, max))
+            }
+            (Kind::Duration { min_ms, max_ms }, RawValue::Text(text)) => parse_duration_ms(text)
                 .filter(|ms| (min_ms..=max_ms).contains(ms))
                 .map(|ms| Value::Duration(Duration::from_millis(ms))),
-            (Kind::Path, Raw::Text(text)) if text.starts_with('~') => {
+            (Kind::Path, RawValue::Text(text)) if text.starts_with('~') => {
                 let why = "`~` is not replaced here; write the whole path";
                 return Err(BadValue::new(format!("is {}; {why}", raw.describe())));
             }
-            (Kind::Address(usual), Raw::Text(text)) => listen::read(text, usual).map(Value::Address),
-            (Kind::AddressesOrNone(_), Raw::List(items)) if items.is_empty() => Some(Value::Addresses(Vec::new())),
-            (Kind::Addresses(usual) | Kind::AddressesOrNone(usual), Raw::List(items)) => {
-                return addresses(items, usual);
+            (Kind::Address(usual), RawValue::Text(text)) => listen::parse_address(text, usual).map(Value::Address),
+            (Kind::AddressesOrNone(_), RawValue::List(items)) if items.is_empty() => Some(Value::Addresses(Vec::new())),
+            (Kind::Addresses(usual) | Kind::AddressesOrNone(usual), RawValue::List(items)) => {
+                return parse_addresses(items, usual);
             }
-            (Kind::Choice(choices), Raw::Text(text)) if choices.contains(&text.as_str()) => {
+            (Kind::Choice(choices), RawValue::Text(text)) if choices.contains(&text.as_str()) => {
                 Some(Value::Text(text.clone()))
             }
-            (Kind::Choices(choices), Raw::List(items)) => {
-                return texts(items, self, |text| choices.contains(&text));
+            (Kind::Choices(choices), RawValue::List(items)) => {
+                return parse_text_list(items, self, |text| choices.contains(&text));
             }
-            (Kind::Networks, Raw::List(items)) => return networks(items),
-            (Kind::Server, Raw::Text(text)) => server(text).map(Value::Address),
-            (Kind::Servers, Raw::List(items)) => return servers(items),
-            (Kind::Pairs, Raw::List(items)) if items.len() <= 64 => return texts(items, self, is_pair),
-            (Kind::Ratio, Raw::Fraction(text)) => ratio(text),
-            (Kind::Ratio, Raw::Number(number)) => ratio(&number.to_string()),
-            (Kind::Flag, Raw::Flag(flag)) => Some(Value::Flag(*flag)),
-            (Kind::Filter, Raw::Text(text)) => text.parse().ok().map(Value::Filter),
-            (Kind::Timing, raw) => return timing(raw).map(Value::Timing),
-            (Kind::Peers, Raw::List(items)) => {
-                return items.iter().map(peer).collect::<Result<_, _>>().map(Value::Peers);
+            (Kind::Networks, RawValue::List(items)) => return parse_networks(items),
+            (Kind::DnsServer, RawValue::Text(text)) => parse_dns_server(text).map(Value::Address),
+            (Kind::DnsServers, RawValue::List(items)) => return parse_dns_servers(items),
+            (Kind::NameValuePairs, RawValue::List(items)) if items.len() <= 64 => {
+                return parse_text_list(items, self, is_valid_meta_pair);
+            }
+            (Kind::Ratio, RawValue::Fraction(text)) => parse_ratio(text),
+            (Kind::Ratio, RawValue::Number(number)) => parse_ratio(&number.to_string()),
+            (Kind::Flag, RawValue::Flag(flag)) => Some(Value::Flag(*flag)),
+            (Kind::LogFilter, RawValue::Text(text)) => text.parse().ok().map(Value::Filter),
+            (Kind::RaftTiming, raw) => return parse_raft_timing(raw).map(Value::Timing),
+            (Kind::Peers, RawValue::List(items)) => {
+                return items.iter().map(parse_peer).collect::<Result<_, _>>().map(Value::Peers);
             }
             (_, _) => None,
         };
-        value.ok_or_else(|| BadValue::new(format!("is {}, expected {}", raw.describe(), self.expected())))
+        value.ok_or_else(|| BadValue::new(format!("is {}, expected {}", raw.describe(), self.describe_expected())))
     }
 
     fn is_list(self) -> bool {
-        matches!(self, Kind::Texts(..) | Kind::Choices(_) | Kind::Networks | Kind::Pairs | Kind::Peers)
-            || matches!(self, Kind::Addresses(_) | Kind::AddressesOrNone(_) | Kind::Servers)
+        matches!(self, Kind::Texts(..) | Kind::Choices(_) | Kind::Networks | Kind::NameValuePairs | Kind::Peers)
+            || matches!(self, Kind::Addresses(_) | Kind::AddressesOrNone(_) | Kind::DnsServers)
     }
 
     /// Converts the text of a variable or a flag. Lists and tables are written in TOML as in the file, or in shorter forms.
-    pub(super) fn raw_of_text(self, text: &str) -> Result<Raw, BadValue> {
-        let plain = || Raw::Text(text.into());
-        if (self.is_list() || matches!(self, Kind::Timing)) && is_toml(text) {
-            return super::raw::value(text).map_err(BadValue::new);
+    pub(super) fn parse_env_or_flag_text(self, text: &str) -> Result<RawValue, BadValue> {
+        let plain = || RawValue::Text(text.into());
+        if (self.is_list() || matches!(self, Kind::RaftTiming)) && is_toml_list_or_table(text) {
+            return super::raw::parse_toml_value(text).map_err(BadValue::new);
         }
         Ok(match self {
             _ if self.is_list() => {
                 let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-                Raw::List(items.map(|item| Node { line: 1, raw: Raw::Text(item.into()) }).collect())
+                RawValue::List(items.map(|item| LocatedValue { line: 1, raw: RawValue::Text(item.into()) }).collect())
             }
-            Kind::Count { .. } | Kind::Bytes { .. } => text.parse().map_or_else(|_not_a_number| plain(), Raw::Number),
-            Kind::Ratio if ratio(text).is_some() => Raw::Fraction(text.into()),
-            Kind::Flag => text.parse().map_or_else(|_not_a_flag| plain(), Raw::Flag),
-            Kind::Path => Raw::Text(absolute_path(text)),
+            Kind::Count { .. } | Kind::Bytes { .. } => {
+                text.parse().map_or_else(|_not_a_number| plain(), RawValue::Number)
+            }
+            Kind::Ratio if parse_ratio(text).is_some() => RawValue::Fraction(text.into()),
+            Kind::Flag => text.parse().map_or_else(|_not_a_flag| plain(), RawValue::Flag),
+            Kind::Path => RawValue::Text(absolute_path(text)),
             _ => plain(),
         })
     }
 }
 
 /// Returns whether this is a TOML list or table, and not an IPv6 address such as `[::1]:8500`.
-fn is_toml(text: &str) -> bool {
+fn is_toml_list_or_table(text: &str) -> bool {
     let inside = text.strip_prefix('[').map(str::trim_start);
     text.starts_with('{')
         || inside.is_some_and(|inside| inside.is_empty() || inside.starts_with(['"', '\'', ']', '{', '#']))
 }
 
-fn within(number: u64, min: u64, max: u64) -> Option<Value> {
+fn number_in_range(number: u64, min: u64, max: u64) -> Option<Value> {
     (min..=max).contains(&number).then_some(Value::Number(number))
 }
 
-fn ratio(text: &str) -> Option<Value> {
+fn parse_ratio(text: &str) -> Option<Value> {
     let number: f64 = text.replace('_', "").parse().ok()?;
     (0.0..=1.0).contains(&number).then_some(Value::Ratio(number))
 }
 
 /// Returns whether this is a valid absolute path. Control characters are refused, because paths are written to systemd units and
 /// messages, where a line break would start a new line.
-fn is_path(text: &str) -> bool {
+fn is_valid_absolute_path(text: &str) -> bool {
     text.starts_with('/') && !text.chars().any(char::is_control)
 }
 
@@ -319,7 +327,7 @@ fn absolute_path(text: &str) -> String {
 }
 
 /// Returns whether this is a metadata pair within Consul's limits.
-fn is_pair(text: &str) -> bool {
+fn is_valid_meta_pair(text: &str) -> bool {
     text.split_once('=').is_some_and(|(name, value)| {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         (1..=128).contains(&name.len())
@@ -353,20 +361,23 @@ fn is_domain(text: &str) -> bool {
     name.len() <= 253 && name.split('.').all(fits)
 }
 
-fn is_label(text: &str) -> bool {
+fn is_short_printable_text(text: &str) -> bool {
     (1..=256).contains(&text.chars().count()) && !text.chars().any(char::is_control)
 }
 
-fn server(text: &str) -> Option<SocketAddr> {
+fn parse_dns_server(text: &str) -> Option<SocketAddr> {
     let with_port = text.parse::<SocketAddr>().ok().filter(|address| address.port() != 0);
     with_port.or_else(|| text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)))
 }
 
-fn servers(items: &[Node]) -> Result<Value, BadValue> {
-    let read = |Node { line, raw }: &Node| {
-        let found = if let Raw::Text(text) = raw { server(text) } else { None };
+fn parse_dns_servers(items: &[LocatedValue]) -> Result<Value, BadValue> {
+    let read = |LocatedValue { line, raw }: &LocatedValue| {
+        let found = if let RawValue::Text(text) = raw { parse_dns_server(text) } else { None };
         found.ok_or_else(|| {
-            BadValue::on(*line, format!("holds {}, expected {}", raw.describe(), Kind::Server.expected()))
+            BadValue::on_line(
+                *line,
+                format!("holds {}, expected {}", raw.describe(), Kind::DnsServer.describe_expected()),
+            )
         })
     };
     items.iter().map(read).collect::<Result<_, _>>().map(Value::Addresses)
@@ -378,7 +389,7 @@ fn is_url(text: &str) -> bool {
 }
 
 /// Parses a size in powers of 1024. "64MB" is refused because it is ambiguous.
-fn size(text: &str) -> Option<u64> {
+fn parse_size_bytes(text: &str) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let factor: u64 = match unit.trim() {
@@ -392,7 +403,7 @@ fn size(text: &str) -> Option<u64> {
     number.replace('_', "").parse::<u64>().ok()?.checked_mul(factor)
 }
 
-fn duration_ms(text: &str) -> Option<u64> {
+fn parse_duration_ms(text: &str) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let factor: u64 = match unit.trim() {
@@ -412,77 +423,90 @@ pub(super) fn format_size(bytes: u64) -> String {
     whole.map_or_else(|| format!("{bytes}B"), |(unit, name)| format!("{}{name}", bytes / unit))
 }
 
-fn addresses(items: &[Node], usual: SocketAddr) -> Result<Value, BadValue> {
+fn parse_addresses(items: &[LocatedValue], usual: SocketAddr) -> Result<Value, BadValue> {
     if items.is_empty() {
-        return Err(BadValue::new(format!("is empty, expected {}", Kind::Addresses(usual).expected())));
+        return Err(BadValue::new(format!("is empty, expected {}", Kind::Addresses(usual).describe_expected())));
     }
-    let read = |node: &Node| match &node.raw {
-        Raw::Text(text) => listen::read(text, usual).ok_or_else(|| {
-            BadValue::on(node.line, format!("holds \"{text}\", expected ip:port, like \"127.0.0.1:8500\""))
+    let read = |node: &LocatedValue| match &node.raw {
+        RawValue::Text(text) => listen::parse_address(text, usual).ok_or_else(|| {
+            BadValue::on_line(node.line, format!("holds \"{text}\", expected ip:port, like \"127.0.0.1:8500\""))
         }),
-        other => Err(BadValue::on(node.line, format!("holds {}, expected \"ip:port\"", other.describe()))),
+        other => Err(BadValue::on_line(node.line, format!("holds {}, expected \"ip:port\"", other.describe()))),
     };
     items.iter().map(read).collect::<Result<_, _>>().map(Value::Addresses)
 }
 
-fn networks(items: &[Node]) -> Result<Value, BadValue> {
-    let expected = || Kind::Networks.expected();
-    let read = |node: &Node| match &node.raw {
-        Raw::Text(text) => text
+fn parse_networks(items: &[LocatedValue]) -> Result<Value, BadValue> {
+    let expected = || Kind::Networks.describe_expected();
+    let read = |node: &LocatedValue| match &node.raw {
+        RawValue::Text(text) => text
             .parse::<IpNet>()
             .or_else(|_no_network| text.parse::<IpAddr>().map(IpNet::from))
-            .map_err(|_no_address| BadValue::on(node.line, format!("holds \"{text}\", expected {}", expected()))),
-        other => Err(BadValue::on(node.line, format!("holds {}, expected {}", other.describe(), expected()))),
+            .map_err(|_no_address| BadValue::on_line(node.line, format!("holds \"{text}\", expected {}", expected()))),
+        other => Err(BadValue::on_line(node.line, format!("holds {}, expected {}", other.describe(), expected()))),
     };
     items.iter().map(read).collect::<Result<_, _>>().map(Value::Networks)
 }
 
-fn texts(items: &[Node], kind: Kind, fits: impl Fn(&str) -> bool) -> Result<Value, BadValue> {
-    let read = |node: &Node| match &node.raw {
-        Raw::Text(text) if fits(text) => Ok(text.clone()),
-        other => Err(BadValue::on(node.line, format!("holds {}, expected {}", other.describe(), kind.expected()))),
+fn parse_text_list(items: &[LocatedValue], kind: Kind, fits: impl Fn(&str) -> bool) -> Result<Value, BadValue> {
+    let read = |node: &LocatedValue| match &node.raw {
+        RawValue::Text(text) if fits(text) => Ok(text.clone()),
+        other => Err(BadValue::on_line(
+            node.line,
+            format!("holds {}, expected {}", other.describe(), kind.describe_expected()),
+        )),
     };
     items.iter().map(read).collect::<Result<_, _>>().map(Value::Texts)
 }
 
-fn timing(raw: &Raw) -> Result<Timing, BadValue> {
+fn parse_raft_timing(raw: &RawValue) -> Result<Timing, BadValue> {
     match raw {
-        Raw::Text(text) if text == "lan" => Ok(Timing::LAN),
-        Raw::Text(text) if text == "wan" => Ok(Timing::WAN),
-        Raw::Table(entries) => {
-            let fields =
-                Fields::check("raft.timing", entries, None, &["heartbeat_ms", "election_ms_min", "election_ms_max"])?;
-            let ms = |name| fields.read(name, Kind::Count { min: 1, max: 600_000 }).map(Duration::from_millis);
+        RawValue::Text(text) if text == "lan" => Ok(Timing::LAN),
+        RawValue::Text(text) if text == "wan" => Ok(Timing::WAN),
+        RawValue::Table(entries) => {
+            let fields = CheckedTable::with_known_names(
+                "raft.timing",
+                entries,
+                None,
+                &["heartbeat_ms", "election_ms_min", "election_ms_max"],
+            )?;
+            let ms = |name| fields.parse_field(name, Kind::Count { min: 1, max: 600_000 }).map(Duration::from_millis);
             Ok(Timing {
                 heartbeat: ms("heartbeat_ms")?,
                 election_min: ms("election_ms_min")?,
                 election_max: ms("election_ms_max")?,
             })
         }
-        Raw::Text(_) | Raw::Number(_) | Raw::Fraction(_) | Raw::Flag(_) | Raw::List(_) | Raw::Other { .. } => {
-            Err(BadValue::new(format!("is {}, expected {}", raw.describe(), Kind::Timing.expected())))
+        RawValue::Text(_)
+        | RawValue::Number(_)
+        | RawValue::Fraction(_)
+        | RawValue::Flag(_)
+        | RawValue::List(_)
+        | RawValue::Unsupported { .. } => {
+            Err(BadValue::new(format!("is {}, expected {}", raw.describe(), Kind::RaftTiming.describe_expected())))
         }
     }
 }
 
-fn peer(node: &Node) -> Result<StaticPeer, BadValue> {
-    let bad = |text: String| BadValue::on(node.line, text);
+fn parse_peer(node: &LocatedValue) -> Result<StaticPeer, BadValue> {
+    let bad = |text: String| BadValue::on_line(node.line, text);
     match &node.raw {
-        Raw::Text(text) => short_peer(text)
+        RawValue::Text(text) => parse_peer_shorthand(text)
             .ok_or_else(|| bad(format!("holds \"{text}\", expected ID=NAME@HOST:PORT, like \"1=n1@10.0.0.1:8300\""))),
-        Raw::Table(entries) => {
-            let fields = Fields::check("cluster.peers", entries, Some(node.line), &["id", "name", "rpc"])?;
+        RawValue::Table(entries) => {
+            let fields =
+                CheckedTable::with_known_names("cluster.peers", entries, Some(node.line), &["id", "name", "rpc"])?;
             Ok(StaticPeer {
-                id: fields.read("id", Kind::Count { min: 1, max: u64::MAX >> 1 })?,
-                name: fields.read("name", Kind::NAME)?,
-                rpc: fields.read("rpc", Kind::HOST_PORT)?,
+                id: fields.parse_field("id", Kind::Count { min: 1, max: u64::MAX >> 1 })?,
+                name: fields.parse_field("name", Kind::NODE_NAME)?,
+                rpc: fields.parse_field("rpc", Kind::HOST_PORT)?,
             })
         }
         other => Err(bad(format!("holds {}, expected {{ id, name, rpc }}", other.describe()))),
     }
 }
 
-fn short_peer(text: &str) -> Option<StaticPeer> {
+fn parse_peer_shorthand(text: &str) -> Option<StaticPeer> {
     let (id, rest) = text.split_once('=')?;
     let (name, rpc) = rest.split_once('@')?;
     let id = id.trim().parse().ok().filter(|id| *id > 0)?;
@@ -490,32 +514,34 @@ fn short_peer(text: &str) -> Option<StaticPeer> {
 }
 
 /// The entries of a table whose names were checked.
-struct Fields<'a> {
-    entries: &'a [(String, Node)],
+struct CheckedTable<'a> {
+    entries: &'a [(String, LocatedValue)],
     line: Option<usize>,
 }
 
-impl<'a> Fields<'a> {
-    fn check(
+impl<'a> CheckedTable<'a> {
+    fn with_known_names(
         path: &str,
-        entries: &'a [(String, Node)],
+        entries: &'a [(String, LocatedValue)],
         line: Option<usize>,
         known: &[&str],
-    ) -> Result<Fields<'a>, BadValue> {
+    ) -> Result<CheckedTable<'a>, BadValue> {
         match entries.iter().find(|(name, _)| !known.contains(&name.as_str())) {
-            None => Ok(Fields { entries, line }),
+            None => Ok(CheckedTable { entries, line }),
             Some((name, node)) => {
                 let hint = super::hint::did_you_mean(name, known);
-                Err(BadValue::on(node.line, format!("has an unknown key `{path}.{name}`; {hint}")))
+                Err(BadValue::on_line(node.line, format!("has an unknown key `{path}.{name}`; {hint}")))
             }
         }
     }
 
-    fn read<T: Setting>(&self, name: &str, kind: Kind) -> Result<T, BadValue> {
+    fn parse_field<T: Setting>(&self, name: &str, kind: Kind) -> Result<T, BadValue> {
         let Some((_, node)) = self.entries.iter().find(|(known, _)| known == name) else {
-            return Err(BadValue { line: self.line, text: format!("lacks `{name}`") });
+            return Err(BadValue { line: self.line, message: format!("lacks `{name}`") });
         };
-        let value = kind.read(&node.raw).map_err(|bad| BadValue::on(node.line, format!("`{name}` {}", bad.text)))?;
+        let value = kind
+            .parse_value(&node.raw)
+            .map_err(|bad| BadValue::on_line(node.line, format!("`{name}` {}", bad.message)))?;
         Ok(T::of(Some(&value)).expect("the kind has values of this type"))
     }
 }

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 /// Size of the cache. When it is full, all answers are removed: frequent questions soon bring theirs back.
 const BYTES_MAX: usize = 32 << 20;
 /// An answer that took longer than this to compute is expensive.
-const EXPENSIVE_THRESHOLD: Duration = Duration::from_millis(1);
+const SLOW_ANSWER_THRESHOLD: Duration = Duration::from_millis(1);
 /// An expensive answer stays valid for this multiple of the time that it took to compute, even after a change. So a large service
 /// that changes constantly occupies the thread for a fifth of the time at most.
-const STALE_FACTOR: u32 = 4;
+const STALE_TO_COMPUTE_RATIO: u32 = 4;
 /// The maximum time for which an expensive answer stays valid after a change.
 const STALE_PERIOD_MAX: Duration = Duration::from_millis(500);
 
@@ -21,13 +21,13 @@ const STALE_PERIOD_MAX: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct AnswerCache {
     answers: HashMap<Query, Answer>,
-    bytes: usize,
+    used_bytes: usize,
 }
 
 struct Answer {
     reply: Reply,
-    order: Vec<u32>,
-    read_at: Index,
+    entry_order: Vec<u32>,
+    read_at_index: Index,
     last_change: LastChange,
     reuse_until: Option<Instant>,
     /// Subscribes to changes as long as it exists.
@@ -37,7 +37,7 @@ struct Answer {
 /// An answer, with a permutation of its entries.
 pub(super) struct CacheHit<'k> {
     pub(super) reply: &'k Reply,
-    pub(super) order: &'k mut [u32],
+    pub(super) entry_order: &'k mut [u32],
 }
 
 /// The origin of an answer.
@@ -45,8 +45,8 @@ pub(super) struct AnswerOrigin {
     /// The subscription to changes, which began before the state was read.
     pub(super) watch: Watch,
     /// The index of the state from which the answer was computed.
-    pub(super) read_at: Index,
-    pub(super) begun: Instant,
+    pub(super) read_at_index: Index,
+    pub(super) compute_started_at: Instant,
 }
 
 impl AnswerCache {
@@ -55,48 +55,48 @@ impl AnswerCache {
         let is_good = self.answers.get(question)?.is_valid();
         if !is_good {
             let gone = self.answers.remove(question)?;
-            self.bytes -= gone.reply.bytes();
+            self.used_bytes -= gone.reply.memory_bytes();
             return None;
         }
-        self.answers.get_mut(question).map(Answer::hit)
+        self.answers.get_mut(question).map(Answer::as_cache_hit)
     }
 
     pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerOrigin) -> CacheHit<'_> {
-        let bytes = reply.bytes();
-        if self.bytes + bytes > BYTES_MAX {
+        let bytes = reply.memory_bytes();
+        if self.used_bytes + bytes > BYTES_MAX {
             self.answers.clear();
-            self.bytes = 0;
+            self.used_bytes = 0;
         }
-        let took = made.begun.elapsed();
-        let reuse_until =
-            (took > EXPENSIVE_THRESHOLD).then(|| Instant::now() + (took * STALE_FACTOR).min(STALE_PERIOD_MAX));
+        let took = made.compute_started_at.elapsed();
+        let reuse_until = (took > SLOW_ANSWER_THRESHOLD)
+            .then(|| Instant::now() + (took * STALE_TO_COMPUTE_RATIO).min(STALE_PERIOD_MAX));
         let answer = Answer {
-            order: order(&reply),
+            entry_order: initial_entry_order(&reply),
             reply,
-            read_at: made.read_at,
+            read_at_index: made.read_at_index,
             last_change: made.watch.last_change(),
             reuse_until,
             _watch: made.watch,
         };
         if let Some(before) = self.answers.remove(&question) {
-            self.bytes -= before.reply.bytes();
+            self.used_bytes -= before.reply.memory_bytes();
         }
-        self.bytes += bytes;
-        self.answers.entry(question).or_insert(answer).hit()
+        self.used_bytes += bytes;
+        self.answers.entry(question).or_insert(answer).as_cache_hit()
     }
 }
 
 impl Answer {
     fn is_valid(&self) -> bool {
-        self.last_change.index() <= self.read_at || self.reuse_until.is_some_and(|until| Instant::now() < until)
+        self.last_change.index() <= self.read_at_index || self.reuse_until.is_some_and(|until| Instant::now() < until)
     }
 
-    fn hit(&mut self) -> CacheHit<'_> {
-        CacheHit { reply: &self.reply, order: &mut self.order }
+    fn as_cache_hit(&mut self) -> CacheHit<'_> {
+        CacheHit { reply: &self.reply, entry_order: &mut self.entry_order }
     }
 }
 
 /// Returns the numbers of the entries in their order.
-pub(super) fn order(reply: &Reply) -> Vec<u32> {
+pub(super) fn initial_entry_order(reply: &Reply) -> Vec<u32> {
     (0..).take(reply.entries.len()).collect()
 }

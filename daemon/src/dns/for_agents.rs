@@ -4,11 +4,11 @@
 //! use half of its time at most. So a host with expensive questions delays mainly its own answers.
 
 use super::config::{DnsConfig, DnsOverrides};
-use super::on_thread;
 use super::resolver::{Protocol, Resolver, StateUnavailable};
-use super::shared_answers::{Content, SharedAnswers};
-use super::subscription::{self, Source, put_answer, put_limits};
-use crate::acl::Access;
+use super::shared_answers::{AnswerContent, SharedAnswers};
+use super::spawn_runtime_thread;
+use super::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
+use crate::acl::AclResolver;
 use crate::raft::{Consensus, ReadError, ReadPermit};
 use crate::telemetry::chain;
 use crate::watch::LastChange;
@@ -27,14 +27,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// Requests that wait for the thread. Further ones wait for a slot.
-const JOBS_MAX: usize = 1_024;
+const QUEUED_JOBS_MAX: usize = 1_024;
 /// The most configurations of hosts for which a resolver is kept.
 const RESOLVERS_MAX: usize = 64;
 /// A turn ends after the answer with which it reaches this time or this size.
-const SLICE_DURATION: Duration = Duration::from_millis(2);
-const SLICE_BYTES: usize = 64 << 10;
+const TIME_SLICE_DURATION: Duration = Duration::from_millis(2);
+const TIME_SLICE_BYTES: usize = 64 << 10;
 /// The size of all answers that one host follows. It forwards the queries for further ones.
-const FOLLOWED_BYTES_MAX: usize = 8 << 20;
+const SUBSCRIPTION_BYTES_MAX: usize = 8 << 20;
 /// Pause after a change, so that a service that changes constantly costs little.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// How often a server checks whether it may still answer from its state, and confirms to the host that it has sent all changes.
@@ -54,29 +54,37 @@ pub struct RequestingAgent {
 }
 
 enum Job {
-    Resolve { query: Bytes, protocol: Protocol, to: oneshot::Sender<Result<Option<Vec<u8>>, StateUnavailable>> },
-    Follow { questions: Vec<Query>, to: Frames, stop: CancellationToken },
+    Resolve {
+        query: Bytes,
+        protocol: Protocol,
+        reply_sender: oneshot::Sender<Result<Option<Vec<u8>>, StateUnavailable>>,
+    },
+    Subscribe {
+        questions: Vec<Query>,
+        frame_sender: FrameSender,
+        stop: CancellationToken,
+    },
 }
 
-type Frames = mpsc::Sender<io::Result<Bytes>>;
+type FrameSender = mpsc::Sender<io::Result<Bytes>>;
 
 impl AgentDns {
     /// Starts the thread, which serves until `stop` is cancelled. The returned future completes when it no longer uses the state.
     pub fn start(
         config: DnsConfig,
-        access: Access,
+        acl: AclResolver,
         consensus: Consensus,
         stop: CancellationToken,
     ) -> io::Result<(AgentDns, impl Future<Output = ()> + Send)> {
-        let (jobs, received) = mpsc::channel(JOBS_MAX);
-        let ended = on_thread("dns-agents", async move || {
+        let (jobs, received) = mpsc::channel(QUEUED_JOBS_MAX);
+        let ended = spawn_runtime_thread("dns-agents", async move || {
             let worker = Worker {
                 config,
-                access,
+                acl,
                 consensus,
                 resolvers: RefCell::default(),
-                shared: RefCell::default(),
-                turns: Semaphore::new(1),
+                shared_answers: RefCell::default(),
+                time_slice_permits: Semaphore::new(1),
                 paused_until: Cell::new(Instant::now()),
             };
             Rc::new(worker).serve(received, stop).await;
@@ -91,34 +99,34 @@ impl AgentDns {
         query: Bytes,
         protocol: Protocol,
     ) -> Result<Option<Vec<u8>>, StateUnavailable> {
-        let (to, response) = oneshot::channel();
+        let (reply_sender, response) = oneshot::channel();
         // If the thread has ended, the job is dropped with its sender.
-        drop(self.0.send((host, Job::Resolve { query, protocol, to })).await);
+        drop(self.0.send((host, Job::Resolve { query, protocol, reply_sender })).await);
         response.await.map_err(|_ended| ReadError::Stopping)?
     }
 
     /// Returns the answers to these questions, and each one again when it changes. They end when `stop` is cancelled, or when this node may
     /// not answer.
-    pub async fn follow(
+    pub async fn subscribe(
         &self,
         host: RequestingAgent,
         questions: Vec<Query>,
         stop: CancellationToken,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
-        let (to, frames) = mpsc::channel(1);
-        drop(self.0.send((host, Job::Follow { questions, to, stop })).await);
+        let (frame_sender, frames) = mpsc::channel(1);
+        drop(self.0.send((host, Job::Subscribe { questions, frame_sender, stop })).await);
         frames
     }
 }
 
 struct Worker {
     config: DnsConfig,
-    access: Access,
+    acl: AclResolver,
     consensus: Consensus,
     resolvers: RefCell<HashMap<DnsOverrides, Rc<Resolver>>>,
-    shared: RefCell<SharedAnswers>,
+    shared_answers: RefCell<SharedAnswers>,
     /// Orders the turns of the subscriptions.
-    turns: Semaphore,
+    time_slice_permits: Semaphore,
     paused_until: Cell<Instant>,
 }
 
@@ -127,28 +135,32 @@ impl Worker {
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {
-                Some((host, job)) = jobs.recv() => drop(tasks.spawn_local(Rc::clone(&self).run(host, job))),
+                Some((host, job)) = jobs.recv() => drop(tasks.spawn_local(Rc::clone(&self).run_job(host, job))),
                 Some(_) = tasks.join_next() => {}
                 () = stop.cancelled() => return tasks.shutdown().await,
             }
         }
     }
 
-    async fn run(self: Rc<Worker>, host: RequestingAgent, job: Job) {
+    async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
         let resolver = self.resolver(host.overrides.clone().unwrap_or_default());
         match job {
             // The host has given up.
-            Job::Resolve { to, .. } if to.is_closed() => {}
-            Job::Resolve { query, protocol, to } => {
-                drop(to.send(self.resolve(&resolver, &host, &query, protocol).await));
+            Job::Resolve { reply_sender, .. } if reply_sender.is_closed() => {}
+            Job::Resolve { query, protocol, reply_sender } => {
+                drop(reply_sender.send(self.resolve(&resolver, &host, &query, protocol).await));
             }
-            Job::Follow { questions, to, stop } => {
-                let subscription =
-                    Subscription { worker: &self, resolver: &resolver, has_sources: host.overrides.is_some(), to: &to };
+            Job::Subscribe { questions, frame_sender: reply_sender, stop } => {
+                let subscription = Subscription {
+                    worker: &self,
+                    resolver: &resolver,
+                    agent_reads_freshness: host.overrides.is_some(),
+                    frame_sender: &reply_sender,
+                };
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = to.closed() => {}
-                    error = Box::pin(subscription.follow(questions)) => {
+                    () = reply_sender.closed() => {}
+                    error = Box::pin(subscription.stream_answers(questions)) => {
                         let error = chain(&error);
                         tracing::debug!(host = host.name, error, "a host no longer receives the answers to its DNS queries");
                     }
@@ -162,9 +174,8 @@ impl Worker {
         if resolvers.len() > RESOLVERS_MAX {
             resolvers.clear();
         }
-        let new = |overrides: &DnsOverrides| {
-            Rc::new(Resolver::new(self.config.with_overrides(overrides), self.access.clone()))
-        };
+        let new =
+            |overrides: &DnsOverrides| Rc::new(Resolver::new(self.config.with_overrides(overrides), self.acl.clone()));
         Rc::clone(resolvers.entry(overrides).or_insert_with_key(new))
     }
 
@@ -178,26 +189,26 @@ impl Worker {
         let permit = resolver.permit(&self.consensus).await?;
         let resolved = resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?)?;
         Ok(resolved.map(|(message, state)| match host.overrides {
-            Some(_) => subscription::with_source(self.source(resolver, state), &message),
+            Some(_) => subscription::with_freshness(self.source(resolver, state), &message),
             None => message,
         }))
     }
 
-    fn source(&self, resolver: &Resolver, state: Index) -> Source {
+    fn source(&self, resolver: &Resolver, state_index: Index) -> ServerFreshness {
         let contact = self.consensus.leader_contact();
-        Source {
-            state,
+        ServerFreshness {
+            state_index,
             has_leader: contact.is_leader_known,
-            lag_ms: millis(contact.staleness),
+            since_leader_ms: millis(contact.staleness),
             max_stale_ms: resolver.config.max_stale.map(millis),
         }
     }
 
     /// Does this work after that of the subscriptions that already wait. The thread rests as long as the work has taken.
-    async fn throttled<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _turn = self.turns.acquire().await.expect("the semaphore is never closed");
+    async fn run_throttled<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _turn = self.time_slice_permits.acquire().await.expect("the semaphore is never closed");
         // Timers are too coarse for shorter rests, so these add up.
-        if self.paused_until.get() > Instant::now() + SLICE_DURATION {
+        if self.paused_until.get() > Instant::now() + TIME_SLICE_DURATION {
             sleep_until(self.paused_until.get()).await;
         } else {
             yield_now().await;
@@ -214,62 +225,63 @@ struct Subscription<'s> {
     worker: &'s Worker,
     resolver: &'s Resolver,
     /// Whether the host can read the sources of answers.
-    has_sources: bool,
-    to: &'s Frames,
+    agent_reads_freshness: bool,
+    frame_sender: &'s FrameSender,
 }
 
 /// A question of the host.
-struct FollowedQuestion {
+struct SubscribedQuestion {
     question: Query,
     last_change: LastChange,
-    progress: Progress,
+    delivery: AnswerDelivery,
 }
 
 #[derive(Clone, Copy)]
-enum Progress {
-    New,
-    /// The host has the answer with all changes up to `read_at`. Without a hash, it forwards the queries.
+enum AnswerDelivery {
+    Unsent,
+    /// The host has the answer with all changes up to `read_at_index`. Without a hash, it forwards the queries.
     Sent {
-        read_at: Index,
+        read_at_index: Index,
         hash: Option<u64>,
         bytes: usize,
     },
     /// The answer is too expensive, so it is not computed again.
-    Dropped,
+    TooExpensive,
 }
 
 /// One pass over the questions of a host.
-struct Round<'r> {
+struct UpdatePass<'r> {
     permit: ReadPermit,
     /// The answers contain at least the changes up to this index.
-    not_before: Index,
-    followed: &'r mut [FollowedQuestion],
+    state_index_min: Index,
+    questions: &'r mut [SubscribedQuestion],
     /// The number of the next question.
-    next: usize,
+    next_question: usize,
     /// The size of the answers that the host has.
-    bytes: &'r mut usize,
+    subscription_bytes: &'r mut usize,
 }
 
 impl Subscription<'_> {
     /// Sends the answers until this node may not answer.
-    async fn follow(&self, questions: Vec<Query>) -> StateUnavailable {
+    async fn stream_answers(&self, questions: Vec<Query>) -> StateUnavailable {
         let watches = self.worker.consensus.watches();
-        let topics: HashSet<_> = questions.iter().flat_map(|question| self.resolver.topics(question)).collect();
+        let topics: HashSet<_> =
+            questions.iter().flat_map(|question| self.resolver.topics_to_watch(question)).collect();
         let mut changes = watches.subscribe(topics.into_iter().collect());
         let followed = |question| {
-            let last_change = watches.subscribe(self.resolver.topics(&question)).last_change();
-            FollowedQuestion { question, last_change, progress: Progress::New }
+            let last_change = watches.subscribe(self.resolver.topics_to_watch(&question)).last_change();
+            SubscribedQuestion { question, last_change, delivery: AnswerDelivery::Unsent }
         };
-        let mut followed: Vec<FollowedQuestion> = questions.into_iter().map(followed).collect();
+        let mut followed: Vec<SubscribedQuestion> = questions.into_iter().map(followed).collect();
         let mut frames = Vec::new();
-        put_limits(&mut frames, &self.resolver.config.udp);
+        put_udp_limits(&mut frames, &self.resolver.config.udp);
         self.send(frames).await;
         let mut bytes = 0;
         let mut confirm_at = None;
         loop {
             // Read first, because the topics show the changes up to this index only.
             let published = watches.applied_index();
-            if let Err(error) = self.round(&mut followed, &mut bytes).await {
+            if let Err(error) = self.send_changed_answers(&mut followed, &mut bytes).await {
                 return error;
             }
             let due = confirm_at.get_or_insert_with(|| Instant::now() + FIRST_CONFIRM_DELAY);
@@ -288,67 +300,75 @@ impl Subscription<'_> {
         }
     }
 
-    fn source(&self, state: Index) -> Option<Source> {
-        self.has_sources.then(|| self.worker.source(self.resolver, state))
+    fn source(&self, state: Index) -> Option<ServerFreshness> {
+        self.agent_reads_freshness.then(|| self.worker.source(self.resolver, state))
     }
 
     async fn send(&self, frames: Vec<u8>) {
         if !frames.is_empty() {
             // If the host has closed its connection, the subscription is about to be dropped.
-            drop(self.to.send(Ok(Bytes::from(frames))).await);
+            drop(self.frame_sender.send(Ok(Bytes::from(frames))).await);
         }
     }
 
     /// Sends all answers that have changed.
-    async fn round(&self, followed: &mut [FollowedQuestion], bytes: &mut usize) -> Result<(), StateUnavailable> {
+    async fn send_changed_answers(
+        &self,
+        questions: &mut [SubscribedQuestion],
+        subscription_bytes: &mut usize,
+    ) -> Result<(), StateUnavailable> {
         let consensus = &self.worker.consensus;
         let permit = self.resolver.permit(consensus).await?;
-        let not_before =
+        let state_index_min =
             consensus.view(&permit)?.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
-        let mut round = Round { permit, not_before, followed, next: 0, bytes };
-        while round.followed[round.next..].iter().any(FollowedQuestion::is_due) {
-            let frames = self.worker.throttled(|| self.next_slice(&mut round)).await?;
+        let mut round = UpdatePass { permit, state_index_min, questions, next_question: 0, subscription_bytes };
+        while round.questions[round.next_question..].iter().any(SubscribedQuestion::needs_update) {
+            let frames = self.worker.run_throttled(|| self.encode_next_changes(&mut round)).await?;
             self.send(frames).await;
         }
         Ok(())
     }
 
     /// Returns the next answers that have changed.
-    fn next_slice(&self, round: &mut Round<'_>) -> Result<Vec<u8>, ReadError> {
+    fn encode_next_changes(&self, round: &mut UpdatePass<'_>) -> Result<Vec<u8>, ReadError> {
         let begun = Instant::now();
         let view = self.worker.consensus.view(&round.permit)?;
-        let mut shared = self.worker.shared.borrow_mut();
+        let mut shared = self.worker.shared_answers.borrow_mut();
         let mut frames = Vec::new();
-        for (number, followed) in round.followed.iter_mut().enumerate().skip(round.next).filter(|(_, it)| it.is_due()) {
-            round.next = number + 1;
-            let answer = shared.answer(self.resolver, &followed.question, &view, round.not_before)?;
-            let sent = match followed.progress {
-                Progress::Sent { hash, bytes, .. } => {
-                    *round.bytes -= bytes;
+        for (number, followed) in
+            round.questions.iter_mut().enumerate().skip(round.next_question).filter(|(_, it)| it.needs_update())
+        {
+            round.next_question = number + 1;
+            let answer = shared.answer(self.resolver, &followed.question, &view, round.state_index_min)?;
+            let sent = match followed.delivery {
+                AnswerDelivery::Sent { hash, bytes, .. } => {
+                    *round.subscription_bytes -= bytes;
                     Some(hash)
                 }
-                Progress::New | Progress::Dropped => None,
+                AnswerDelivery::Unsent | AnswerDelivery::TooExpensive => None,
             };
-            let read_at = answer.read_at;
+            let read_at_index = answer.read_at_index;
             let (reply, hash) = match &answer.content {
-                Content::Encoded { reply, hash } if *round.bytes + reply.len() <= FOLLOWED_BYTES_MAX => {
-                    *round.bytes += reply.len();
-                    followed.progress = Progress::Sent { read_at, hash: Some(*hash), bytes: reply.len() };
+                AnswerContent::Encoded { reply, hash }
+                    if *round.subscription_bytes + reply.len() <= SUBSCRIPTION_BYTES_MAX =>
+                {
+                    *round.subscription_bytes += reply.len();
+                    followed.delivery = AnswerDelivery::Sent { read_at_index, hash: Some(*hash), bytes: reply.len() };
                     (Some(&reply[..]), Some(*hash))
                 }
-                Content::Unwatched => {
-                    followed.progress = Progress::Sent { read_at, hash: None, bytes: 0 };
+                AnswerContent::NotWatchable => {
+                    followed.delivery = AnswerDelivery::Sent { read_at_index, hash: None, bytes: 0 };
                     (None, None)
                 }
-                Content::Encoded { .. } | Content::TooLong => {
-                    followed.progress = Progress::Dropped;
+                AnswerContent::Encoded { .. } | AnswerContent::TooLong => {
+                    followed.delivery = AnswerDelivery::TooExpensive;
                     (None, None)
                 }
             };
             if sent != Some(hash) {
-                put_answer(&mut frames, number, reply, self.source(answer.state));
+                put_answer(&mut frames, number, reply, self.source(answer.valid_since_index));
             }
-            if frames.len() >= SLICE_BYTES || begun.elapsed() >= SLICE_DURATION {
+            if frames.len() >= TIME_SLICE_BYTES || begun.elapsed() >= TIME_SLICE_DURATION {
                 break;
             }
         }
@@ -356,12 +376,12 @@ impl Subscription<'_> {
     }
 }
 
-impl FollowedQuestion {
-    fn is_due(&self) -> bool {
-        match self.progress {
-            Progress::New => true,
-            Progress::Sent { read_at, .. } => self.last_change.index() > read_at,
-            Progress::Dropped => false,
+impl SubscribedQuestion {
+    fn needs_update(&self) -> bool {
+        match self.delivery {
+            AnswerDelivery::Unsent => true,
+            AnswerDelivery::Sent { read_at_index, .. } => self.last_change.index() > read_at_index,
+            AnswerDelivery::TooExpensive => false,
         }
     }
 }

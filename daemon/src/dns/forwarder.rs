@@ -1,15 +1,15 @@
 //! The DNS interface of an agent. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
 //! the others. While no server answers, it returns the last answer.
 
-use super::answer_store::{AnswerStore, Forwarded, IDLE_TIMEOUT, UpstreamStatus, may_use_token};
+use super::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamReply, UpstreamStatus, may_be_prepared_query};
 use super::config::{DnsConfig, DnsOverrides};
 use super::message::{self, Request, Transport};
 use super::records::Reply;
-use super::responder::{Admission, Client};
-use super::shared_replies::SharedReplies;
-use super::subscription::{AnswerFrame, read_answer, read_limits, split_source, take_frame};
+use super::responder::{Client, QueryAdmission};
+use super::shared_replies::QueryCoalescer;
+use super::subscription::{AnswerFrame, read_answer, read_udp_limits, split_freshness, take_frame};
 use super::tcp::{self, Connections, QueryHandler};
-use super::{DRAIN_TIMEOUT, Sockets, on_thread, udp};
+use super::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::BytesMut;
@@ -36,24 +36,24 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// Queries over UDP that wait for a server at the same time. Further ones get the last answer, or SERVFAIL.
-const QUERIES_MAX: usize = 1_024;
+const PENDING_UDP_QUERIES_MAX: usize = 1_024;
 /// Time limit for the reply of a server. Stub resolvers give up after five seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a name whose last answer may be outdated. Meanwhile this host may find another server, or find that all have failed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this time without a leader this host has tried every server, also if they still accept connections.
-const SEARCH_DURATION_MAX: Duration = Duration::from_secs(15);
+const SERVER_SEARCH_DURATION_MAX: Duration = Duration::from_secs(15);
 /// How long further questions are collected before all of them are sent to a server again. It doubles each time, because the server has to
 /// send all answers again.
-const BATCH_DELAY_MIN: Duration = Duration::from_secs(1);
-const BATCH_DELAY_MAX: Duration = Duration::from_secs(30);
+const RESUBSCRIBE_DELAY_MIN: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
 const RETRY_DELAY_S: Range<f64> = 0.1..1.0;
 /// Pause after a server has refused the questions. Versions before 0.3.0 do not know them.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The parts of the DNS interface of an agent.
-pub struct ForwarderParts {
+pub struct ForwarderResources {
     pub sockets: Sockets,
     pub config: DnsConfig,
     pub metrics: DnsMetrics,
@@ -63,24 +63,24 @@ pub struct ForwarderParts {
 /// Starts the DNS thread, which serves until `stop` is cancelled. The returned future completes when the thread has ended. `runtime`: drives
 /// the connections to servers, which other threads use as well.
 pub fn start(
-    parts: ForwarderParts,
+    parts: ForwarderResources,
     runtime: Handle,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    on_thread("dns", async move || serve(parts, runtime, stop).await)
+    spawn_runtime_thread("dns", async move || serve(parts, runtime, stop).await)
 }
 
-async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) {
-    let ForwarderParts { sockets, config, metrics, upstream } = parts;
+async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationToken) {
+    let ForwarderResources { sockets, config, metrics, upstream } = parts;
     let connections = Connections::new(config.tcp, stop.clone());
-    let admission = Admission::new(&config, metrics);
+    let admission = QueryAdmission::new(&config, metrics);
     let forwarder = Rc::new(Forwarder {
         admission,
         upstream,
         runtime,
-        shared: SharedReplies::default(),
+        coalescer: QueryCoalescer::default(),
         store: RefCell::new(AnswerStore::new(Transport::udp(&config.udp), config.max_stale)),
-        overrides: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
+        overrides_parameter: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
         warns_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         resubscribe: Notify::new(),
     });
@@ -93,17 +93,17 @@ async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) 
     }
     let following = Rc::clone(&forwarder);
     tasks.spawn_local(async move {
-        stop.run_until_cancelled(Box::pin(following.follow())).await;
+        stop.run_until_cancelled(Box::pin(following.run_subscription())).await;
     });
     while tasks.join_next().await.is_some() {}
     // Replies that take longer are dropped with the thread's tasks.
-    drop(timeout(DRAIN_TIMEOUT, connections.drained()).await);
+    drop(timeout(DRAIN_TIMEOUT, connections.until_drained()).await);
 }
 
 async fn serve_udp(socket: std::net::UdpSocket, forwarder: Rc<Forwarder>, stop: CancellationToken) {
     let address = socket.local_addr();
     let tasks = TaskTracker::new();
-    if let Err(error) = forward_all(socket, &forwarder, &tasks, &stop).await {
+    if let Err(error) = answer_udp_queries(socket, &forwarder, &tasks, &stop).await {
         tracing::error!(?address, %error, "this host no longer serves DNS over UDP; restart it");
     }
     tasks.close();
@@ -111,7 +111,7 @@ async fn serve_udp(socket: std::net::UdpSocket, forwarder: Rc<Forwarder>, stop: 
 }
 
 /// Answers the queries of a socket until `stop` is cancelled. Each one waits for a server, so many are answered at the same time.
-async fn forward_all(
+async fn answer_udp_queries(
     socket: std::net::UdpSocket,
     forwarder: &Rc<Forwarder>,
     tasks: &TaskTracker,
@@ -120,8 +120,8 @@ async fn forward_all(
     socket.set_nonblocking(true)?;
     let is_wildcard = udp::enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
-    let replies = udp::Replies { socket: Rc::clone(&socket), tasks: tasks.clone() };
-    let places = Arc::new(Semaphore::new(QUERIES_MAX));
+    let replies = udp::ReplySender { socket: Rc::clone(&socket), tasks: tasks.clone() };
+    let places = Arc::new(Semaphore::new(PENDING_UDP_QUERIES_MAX));
     let mut query = vec![0; udp::QUERY_BYTES_MAX];
     loop {
         let next = socket.async_io(Interest::READABLE, || udp::receive(&socket, &mut query, is_wildcard));
@@ -135,14 +135,16 @@ async fn forward_all(
                 continue;
             }
         };
-        let (query, mut reply) = (&query[..arrived.bytes], Vec::new());
+        let (query, mut reply) = (&query[..arrived.len], Vec::new());
         let Some(request) = forwarder.answer_locally(query, Client::Udp(arrived.client), &mut reply) else {
             replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
         };
         // Not waiting for a slot, because the next queries may need no server.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            replies.send(&forwarder.admission, query, &mut forwarder.or_cached(&request, false, None), arrived).await;
+            replies
+                .send(&forwarder.admission, query, &mut forwarder.reply_or_fallback(&request, false, None), arrived)
+                .await;
             continue;
         };
         let (query, replies, forwarder) = (query.to_vec(), replies.clone(), Rc::clone(forwarder));
@@ -155,14 +157,14 @@ async fn forward_all(
 }
 
 struct Forwarder {
-    admission: Admission,
+    admission: QueryAdmission,
     upstream: Upstream,
     /// Runs the requests to servers.
     runtime: Handle,
-    shared: SharedReplies,
+    coalescer: QueryCoalescer,
     store: RefCell<AnswerStore>,
     /// The settings of this host, as a parameter of requests.
-    overrides: String,
+    overrides_parameter: String,
     /// Whether this host has settings, and has not logged yet that a server ignores them.
     warns_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
@@ -171,9 +173,9 @@ struct Forwarder {
 
 /// A server does not send answers.
 #[derive(Debug, thiserror::Error)]
-enum FollowError {
+enum SubscribeError {
     #[error(transparent)]
-    Path(#[from] InvalidUri),
+    InvalidPath(#[from] InvalidUri),
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
     #[error("the server answered {0}")]
@@ -181,11 +183,11 @@ enum FollowError {
     #[error("receive an answer")]
     Receive(#[from] hyper::Error),
     #[error("read an answer")]
-    Answer(#[from] DecodeError),
+    DecodeAnswer(#[from] DecodeError),
 }
 
 impl QueryHandler for Forwarder {
-    fn admission(&self) -> &Admission {
+    fn admission(&self) -> &QueryAdmission {
         &self.admission
     }
 
@@ -207,8 +209,10 @@ impl Forwarder {
         if store.record_query(&request, query, &upstream_status) {
             self.resubscribe.notify_one();
         }
-        let Some(reply) = store.reply(&request, client == Client::Tcp, &upstream_status) else { return Some(request) };
-        self.admission.count(&request, result(&reply));
+        let Some(reply) = store.reply_without_forwarding(&request, client == Client::Tcp, &upstream_status) else {
+            return Some(request);
+        };
+        self.admission.count_query(&request, result_for_metrics(&reply));
         out.extend(reply);
         None
     }
@@ -218,11 +222,11 @@ impl Forwarder {
         let acl_version = self.status_for(&request.question).acl_version;
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
-            let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides);
+            let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides_parameter);
             let limit =
                 if self.store.borrow().has_fallback(&request.question) { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT };
             let forwarded = self
-                .on_runtime(forward(self.upstream.clone(), path, query.to_vec(), acl_version, limit))
+                .spawn_on_runtime(forward(self.upstream.clone(), path, query.to_vec(), acl_version, limit))
                 .await
                 .ok()??;
             if forwarded.source.is_none() && self.warns_of_old_server.take() {
@@ -230,32 +234,32 @@ impl Forwarder {
                     "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
                 );
             }
-            self.store.borrow_mut().newest(request, is_tcp, forwarded, &self.status_for(&request.question))
+            self.store.borrow_mut().newest_reply(request, is_tcp, forwarded, &self.status_for(&request.question))
         };
-        let reply = self.shared.reply(query, is_tcp, acl_version, forward).await;
-        self.or_cached(request, is_tcp, reply)
+        let reply = self.coalescer.reply(query, is_tcp, acl_version, forward).await;
+        self.reply_or_fallback(request, is_tcp, reply)
     }
 
     /// Returns this reply of a server, or else the last one that this host knows, or else SERVFAIL.
-    fn or_cached(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
+    fn reply_or_fallback(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
         let last = || self.store.borrow_mut().last_reply(request, is_tcp, &self.status_for(&request.question));
         let reply = reply.or_else(last).unwrap_or_else(|| {
             let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
-            message::write(&mut reply, request, &failed, &mut [], Transport::Tcp, &mut rand::rng());
+            message::write_reply(&mut reply, request, &failed, &mut [], Transport::Tcp, &mut rand::rng());
             reply
         });
-        self.admission.count(request, result(&reply));
+        self.admission.count_query(request, result_for_metrics(&reply));
         reply
     }
 
     /// Lets a server send the answers to repeated questions, and each one again when it changes.
-    async fn follow(&self) {
-        let mut gather = BATCH_DELAY_MIN;
+    async fn run_subscription(&self) {
+        let mut gather = RESUBSCRIBE_DELAY_MIN;
         loop {
             let (questions, request) = self.store.borrow_mut().subscribe(&self.anonymous_status());
             let more = async {
                 // Queries that arrived before the last request may have signalled as well.
-                while !self.store.borrow().is_outdated(&self.anonymous_status()) {
+                while !self.store.borrow().needs_resubscribe(&self.anonymous_status()) {
                     // Nothing signals that a question is no longer asked.
                     drop(timeout(IDLE_TIMEOUT, self.resubscribe.notified()).await);
                 }
@@ -265,20 +269,23 @@ impl Forwarder {
                 more.await;
                 continue;
             }
-            let receiving = self.upstream.switched().run_until_cancelled_owned(self.receive(&questions, request));
+            let receiving = self
+                .upstream
+                .server_switch_token()
+                .run_until_cancelled_owned(self.receive_answers(&questions, request));
             let ended = tokio::select! {
                 ended = receiving => ended,
                 () = more => {
-                    gather = (gather * 2).min(BATCH_DELAY_MAX);
+                    gather = (gather * 2).min(RESUBSCRIBE_DELAY_MAX);
                     continue;
                 }
             };
             self.store.borrow_mut().unsubscribe(&self.anonymous_status());
             match ended {
-                Some(Err(FollowError::Refused(_))) => sleep(REFUSED_BACKOFF).await,
+                Some(Err(SubscribeError::Refused(_))) => sleep(REFUSED_BACKOFF).await,
                 ended => {
                     tracing::debug!(?ended, "no server keeps the DNS answers of this host up to date; trying again");
-                    self.pause().await;
+                    self.wait_before_resubscribe().await;
                 }
             }
         }
@@ -286,26 +293,26 @@ impl Forwarder {
 
     /// Waits before the questions are sent again, at least until this host reaches a server. Its heartbeats look for one, and further attempts
     /// would compete with those of all other hosts.
-    async fn pause(&self) {
+    async fn wait_before_resubscribe(&self) {
         loop {
             sleep(Duration::from_secs_f64(rand::random_range(RETRY_DELAY_S))).await;
-            if self.upstream.unconnected().is_none() {
+            if self.upstream.servers_if_unreachable().is_none() {
                 return;
             }
         }
     }
 
     /// Receives the answers to these questions until the server ends.
-    async fn receive(&self, questions: &[Query], request: Vec<u8>) -> Result<(), FollowError> {
-        let path = format!("/v1/internal/agent/answers?settings={}", self.overrides);
-        let request = upstream::request(Method::POST, &path, request)?;
-        let upstream = self.upstream.watching();
+    async fn receive_answers(&self, questions: &[Query], request: Vec<u8>) -> Result<(), SubscribeError> {
+        let path = format!("/v1/internal/agent/answers?settings={}", self.overrides_parameter);
+        let request = upstream::build_request(Method::POST, &path, request)?;
+        let upstream = self.upstream.for_blocking_queries();
         let response = self
-            .on_runtime(async move { upstream.send(request).await })
+            .spawn_on_runtime(async move { upstream.send(request).await })
             .await
-            .map_err(|_stopped| UpstreamError::Lost)??;
+            .map_err(|_stopped| UpstreamError::LostAfterSend)??;
         if response.status() != StatusCode::OK {
-            return Err(FollowError::Refused(response.status()));
+            return Err(SubscribeError::Refused(response.status()));
         }
         let (mut body, mut received, mut has_limits) = (response.into_body(), BytesMut::new(), false);
         while let Some(part) = body.frame().await {
@@ -313,13 +320,13 @@ impl Forwarder {
             while let Some(frame) = take_frame(&mut received)? {
                 let mut store = self.store.borrow_mut();
                 if !std::mem::replace(&mut has_limits, true) {
-                    store.set_udp_limits(read_limits(&frame)?);
+                    store.set_udp_limits(read_udp_limits(&frame)?);
                     continue;
                 }
-                let AnswerFrame { number, reply, source } = read_answer(&frame)?;
-                match (questions.get(number), source) {
+                let AnswerFrame { question_number, reply, source } = read_answer(&frame)?;
+                match (questions.get(question_number), source) {
                     (Some(question), _) => store.store_answer(question, reply, source, &self.anonymous_status()),
-                    (None, Some(source)) => store.confirm(source, &self.anonymous_status()),
+                    (None, Some(source)) => store.confirm_up_to_date(source, &self.anonymous_status()),
                     (None, None) => {}
                 }
             }
@@ -330,8 +337,8 @@ impl Forwarder {
     /// Returns the current upstream status for a question.
     fn status_for(&self, question: &Query) -> UpstreamStatus {
         let upstream_status = self.anonymous_status();
-        if may_use_token(question) {
-            UpstreamStatus { acl_version: self.upstream.revoked().get(), ..upstream_status }
+        if may_be_prepared_query(question) {
+            UpstreamStatus { acl_version: self.upstream.revocation_index().get(), ..upstream_status }
         } else {
             upstream_status
         }
@@ -340,20 +347,24 @@ impl Forwarder {
     /// Returns the current upstream status for questions that only depend on the permissions of clients without a token.
     fn anonymous_status(&self) -> UpstreamStatus {
         let upstream = &self.upstream;
-        let silence = upstream.silence();
+        let since_leader_contact = upstream.leader_contact_age();
         UpstreamStatus {
             now: Instant::now(),
-            reach: upstream.reach(),
-            have_all_failed: silence.is_some_and(|silence| silence > SEARCH_DURATION_MAX)
-                || upstream.unconnected().is_some(),
-            silence,
+            reach: upstream.connectivity(),
+            have_all_failed: since_leader_contact
+                .is_some_and(|since_leader_contact| since_leader_contact > SERVER_SEARCH_DURATION_MAX)
+                || upstream.servers_if_unreachable().is_some(),
+            since_leader_contact,
             acl_version: upstream.dns_acl_version(),
         }
     }
 
     /// Carries out a request on the runtime of the connections. An `async fn` would store the large future of the request in the task of
     /// each waiting query.
-    fn on_runtime<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+    fn spawn_on_runtime<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = T> + Send + 'static,
+    ) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(self.runtime.spawn(request))
     }
 }
@@ -365,11 +376,11 @@ async fn forward(
     query: Vec<u8>,
     acl_version: u64,
     limit: Duration,
-) -> Option<Forwarded> {
-    let request = || upstream::request(Method::POST, &path, query.clone()).ok();
+) -> Option<UpstreamReply> {
+    let request = || upstream::build_request(Method::POST, &path, query.clone()).ok();
     let answered = timeout(limit, async {
-        match upstream.call(request()?).await {
-            Err(UpstreamError::Lost) => upstream.call(request()?).await.ok(),
+        match upstream.send_internal(request()?).await {
+            Err(UpstreamError::LostAfterSend) => upstream.send_internal(request()?).await.ok(),
             answered => answered.ok(),
         }
     });
@@ -378,14 +389,14 @@ async fn forward(
         return None;
     }
     if answer.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
-        return Some(Forwarded { message: answer.body().to_vec(), source: None, acl_version });
+        return Some(UpstreamReply { message: answer.body().to_vec(), source: None, acl_version });
     }
-    let (source, message) = split_source(answer.body()).ok()?;
-    Some(Forwarded { message: message.to_vec(), source: Some(source), acl_version })
+    let (source, message) = split_freshness(answer.body()).ok()?;
+    Some(UpstreamReply { message: message.to_vec(), source: Some(source), acl_version })
 }
 
 /// Returns the result for the metrics.
-fn result(reply: &[u8]) -> DnsResult {
+fn result_for_metrics(reply: &[u8]) -> DnsResult {
     let code = ResponseCode::from_low(reply.get(3).copied().unwrap_or_default());
     let has_answers = reply.get(6..8).is_some_and(|count| count != [0, 0]);
     match code {

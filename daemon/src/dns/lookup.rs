@@ -1,13 +1,13 @@
 //! Determines the content of an answer, as a function of the question, the rules and one version of the state.
 
 use super::config::RecordRules;
-use super::names::{CatalogNames, Kind};
-use super::records::{Entry, Owner, Record, Reply, Suffix, Target};
-use super::zone::{NameCategory, Subject, Zone};
-use crate::acl::{Access, AccessError, Guard};
+use super::names::{CatalogNames, DottedNameKind};
+use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition};
+use super::zone::{NameCategory, NameSubject, Zone};
+use crate::acl::{AccessError, AclResolver, Guard};
 use crate::go_format::duration::parse_nanos;
 use crate::prepared_query::near::{ClientLocation, Near};
-use crate::prepared_query::{QueryError, resolved, selects, token_holder};
+use crate::prepared_query::{QueryError, find_and_render, selects_instance, token_holder};
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use hickory_proto::op::ResponseCode;
@@ -21,15 +21,15 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 /// The service whose instances are the members of the cluster. They are the name servers of its domains.
-const SERVER_SERVICE: &str = "consul";
+const SERVER_SERVICE_NAME: &str = "consul";
 /// Maximum number of name servers in an answer.
-const SERVERS_MAX: usize = 3;
+const NAME_SERVERS_MAX: usize = 3;
 /// Maximum number of aliases that are followed.
-const ALIASES_MAX: u8 = 3;
+const ALIAS_DEPTH_MAX: u8 = 3;
 /// Offset of the target name in a record, after type, class, TTL and length. In an SRV record, priority, weight and port precede it
 /// too.
-const NS_TARGET_AT: usize = 10;
-const SRV_TARGET_AT: usize = 16;
+const NS_TARGET_OFFSET: usize = 10;
+const SRV_TARGET_OFFSET: usize = 16;
 /// Maximum length of each string in a TXT record.
 const TXT_BYTES_MAX: usize = 255;
 
@@ -40,31 +40,31 @@ pub(super) struct Lookup<'a> {
     pub(super) rules: &'a RecordRules,
     pub(super) view: &'a View,
     /// Filters what clients may see.
-    pub(super) guard: &'a Guard,
+    pub(super) acl_guard: &'a Guard,
     /// Resolves the token of a prepared query that has one.
-    pub(super) access: &'a Access,
+    pub(super) acl: &'a AclResolver,
     pub(super) names: &'a Mutex<CatalogNames>,
     /// The name of the client's host.
     pub(super) node: &'a str,
     /// The serial number of the zone, in seconds since 1970.
-    pub(super) serial: u32,
+    pub(super) zone_serial: u32,
 }
 
 /// Returns the topics on which an answer depends, as far as the question determines them.
-pub(super) fn topics(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
-    let NameCategory::Ours(domain) = zone.category(name) else { return Vec::new() };
+pub(super) fn topics_to_watch(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
+    let NameCategory::InOwnDomain(domain) = zone.category(name) else { return Vec::new() };
     let of_service =
         |name: &str| [WatchKind::Services, WatchKind::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
-    match (kind, zone.subject(name, domain)) {
-        (RecordType::SOA | RecordType::NS, Subject::Parent) => of_service(SERVER_SERVICE),
-        (_, Subject::Service { name, .. }) => of_service(&name),
-        (_, Subject::Node { name }) => vec![Topic::key(WatchKind::Nodes, name.as_bytes())],
+    match (kind, zone.parse_subject(name, domain)) {
+        (RecordType::SOA | RecordType::NS, NameSubject::EmptyNonTerminal) => of_service(SERVER_SERVICE_NAME),
+        (_, NameSubject::Service { name, .. }) => of_service(&name),
+        (_, NameSubject::Node { name }) => vec![Topic::key(WatchKind::Nodes, name.as_bytes())],
         // A prepared query may select any service.
-        (_, Subject::Query { .. }) => {
+        (_, NameSubject::PreparedQuery { .. }) => {
             let tables = [WatchKind::PreparedQueries, WatchKind::Nodes, WatchKind::Services, WatchKind::Checks];
             tables.map(|table| Topic::prefix(table, b"")).into()
         }
-        (_, Subject::Address(_) | Subject::Parent | Subject::Nothing) => Vec::new(),
+        (_, NameSubject::Address(_) | NameSubject::EmptyNonTerminal | NameSubject::Nonexistent) => Vec::new(),
     }
 }
 
@@ -93,82 +93,85 @@ struct UsableInstance<'v> {
 
 impl Lookup<'_> {
     pub(super) fn answer(&self, name: &Name, kind: RecordType) -> Result<Reply, StateError> {
-        self.follow(name, kind, ALIASES_MAX)
+        self.answer_with_alias_limit(name, kind, ALIAS_DEPTH_MAX)
     }
 
-    fn follow(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
-        let NameCategory::Ours(domain) = self.zone.category(name) else {
+    fn answer_with_alias_limit(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
+        let NameCategory::InOwnDomain(domain) = self.zone.category(name) else {
             return Ok(Reply::non_authoritative(ResponseCode::Refused));
         };
         let asked = DomainQuestion { name, domain, kind, aliases_left };
         match kind {
             RecordType::SOA if name.iter().len() == domain.iter().len() => {
-                let servers = self.servers(domain)?;
-                let entries = self.authority(domain);
-                return Ok(Reply { entries, authority: servers, ..Reply::of(ResponseCode::NoError) });
+                let servers = self.name_server_entries(domain)?;
+                let entries = self.soa_entries(domain);
+                return Ok(Reply { entries, authority: servers, ..Reply::empty(ResponseCode::NoError) });
             }
             RecordType::NS if name.num_labels() == domain.num_labels() => {
-                return Ok(Reply { entries: self.servers(domain)?, ..Reply::of(ResponseCode::NoError) });
+                return Ok(Reply { entries: self.name_server_entries(domain)?, ..Reply::empty(ResponseCode::NoError) });
             }
-            RecordType::AXFR | RecordType::IXFR => return Ok(Reply::of(ResponseCode::NotImp)),
+            RecordType::AXFR | RecordType::IXFR => return Ok(Reply::empty(ResponseCode::NotImp)),
             _ => {}
         }
-        match self.zone.subject(name, domain) {
-            Subject::Service { name, tag } => self.service(asked, &name, tag.as_deref()),
-            Subject::Node { name } => self.node(asked, &name),
-            Subject::Query { name } => self.query(asked, &name),
-            Subject::Address(address) => {
+        match self.zone.parse_subject(name, domain) {
+            NameSubject::Service { name, tag } => self.service_reply(asked, &name, tag.as_deref()),
+            NameSubject::Node { name } => self.node(asked, &name),
+            NameSubject::PreparedQuery { name } => self.prepared_query_reply(asked, &name),
+            NameSubject::Address(address) => {
                 Ok(self.single_reply(asked, address_record(kind, self.rules.node_ttl, address)))
             }
-            Subject::Parent => Ok(self.negative_reply(domain, ResponseCode::NoError)),
-            Subject::Nothing => Ok(self.negative_reply(domain, ResponseCode::NXDomain)),
+            NameSubject::EmptyNonTerminal => Ok(self.negative_reply(domain, ResponseCode::NoError)),
+            NameSubject::Nonexistent => Ok(self.negative_reply(domain, ResponseCode::NXDomain)),
         }
     }
 
     /// Returns a reply with this record, or a reply without answers if there is no such record.
     fn single_reply(&self, asked: DomainQuestion<'_>, record: Option<Record>) -> Reply {
         match record {
-            Some(record) => Reply { entries: vec![Entry::alone(record)], ..Reply::of(ResponseCode::NoError) },
+            Some(record) => {
+                Reply { entries: vec![RecordGroup::from_record(record)], ..Reply::empty(ResponseCode::NoError) }
+            }
             None => self.negative_reply(asked.domain, ResponseCode::NoError),
         }
     }
 
     /// Returns a reply without answers, with the time for which resolvers may cache it.
     fn negative_reply(&self, domain: &Name, code: ResponseCode) -> Reply {
-        Reply { authority: self.authority(domain), ..Reply::of(code) }
+        Reply { authority: self.soa_entries(domain), ..Reply::empty(code) }
     }
 
     /// Returns the reply for a name without records. The name exists if there is another name below it (RFC 8020).
-    fn absent_reply(&self, asked: DomainQuestion<'_>, has_below: bool) -> Reply {
+    fn no_records_reply(&self, asked: DomainQuestion<'_>, has_below: bool) -> Reply {
         self.negative_reply(asked.domain, if has_below { ResponseCode::NoError } else { ResponseCode::NXDomain })
     }
 
-    fn has_subdomain(&self, kind: Kind, name: &str) -> Result<bool, StateError> {
-        lock(self.names).has_subdomain(self.view, self.guard, self.zone, (kind, name))
+    fn has_subdomain(&self, kind: DottedNameKind, name: &str) -> Result<bool, StateError> {
+        lock(self.names).has_subdomain(self.view, self.acl_guard, self.zone, (kind, name))
     }
 
-    fn authority(&self, domain: &Name) -> Vec<Entry> {
+    fn soa_entries(&self, domain: &Name) -> Vec<RecordGroup> {
         let below = |label: &[u8]| Name::from_labels([label]).and_then(|name| name.append_domain(domain));
         let (Ok(server), Ok(mailbox)) = (below(b"ns"), below(b"hostmaster")) else { return Vec::new() };
         let minimum = self.rules.soa_minimum;
-        let data = RData::SOA(SOA::new(server, mailbox, self.serial, 3_600, 600, 86_400, minimum));
-        Record::new(Owner::name(domain), minimum, data).map(Entry::alone).into_iter().collect()
+        let data = RData::SOA(SOA::new(server, mailbox, self.zone_serial, 3_600, 600, 86_400, minimum));
+        Record::new(OwnerName::name(domain), minimum, data).map(RecordGroup::from_record).into_iter().collect()
     }
 
     /// Returns members of the cluster as name servers of the domain.
-    fn servers(&self, domain: &Name) -> Result<Vec<Entry>, StateError> {
+    fn name_server_entries(&self, domain: &Name) -> Result<Vec<RecordGroup>, StateError> {
         let ttl = self.rules.node_ttl;
         let mut servers = Vec::new();
-        for UsableInstance { instance, .. } in self.usable(SERVER_SERVICE, None)? {
+        for UsableInstance { instance, .. } in self.usable_instances(SERVER_SERVICE_NAME, None)? {
             let node = &instance.node.value;
             let Some(name) = self.zone.node_name(node.name, domain).map(|name| name.to_lowercase()) else { continue };
-            let target = Target { at: NS_TARGET_AT, prefix_bytes: label_bytes(node.name), suffix: Suffix::Node };
-            let Some(record) = Record::new(Owner::name(domain), ttl, RData::NS(NS(name))) else { continue };
-            let address = node.address.parse().ok().and_then(|address| data_of(RecordType::ANY, address));
-            let glue = address.and_then(|data| Record::new(Owner::Target, ttl, data));
+            let target =
+                TargetPosition { offset: NS_TARGET_OFFSET, prefix_bytes: label_bytes(node.name), suffix: Suffix::Node };
+            let Some(record) = Record::new(OwnerName::name(domain), ttl, RData::NS(NS(name))) else { continue };
+            let address = node.address.parse().ok().and_then(|address| address_rdata(RecordType::ANY, address));
+            let glue = address.and_then(|data| Record::new(OwnerName::Target, ttl, data));
             let glue = glue.into_iter().collect();
-            servers.push(Entry { record, chain: Vec::new(), target: Some(target), glue });
-            if servers.len() == SERVERS_MAX {
+            servers.push(RecordGroup { record, alias_records: Vec::new(), target: Some(target), glue });
+            if servers.len() == NAME_SERVERS_MAX {
                 break;
             }
         }
@@ -177,8 +180,8 @@ impl Lookup<'_> {
 
     fn node(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
         use RecordType as T;
-        let Some(node) = self.view.node(name)?.filter(|node| self.guard.shows_node(node.value.name)) else {
-            let reply = self.absent_reply(asked, self.has_subdomain(Kind::Node, name)?);
+        let Some(node) = self.view.node(name)?.filter(|node| self.acl_guard.may_see_node(node.value.name)) else {
+            let reply = self.no_records_reply(asked, self.has_subdomain(DottedNameKind::Node, name)?);
             // It depends on the names of other hosts, too.
             return Ok(Reply { is_cacheable: false, ..reply });
         };
@@ -186,33 +189,33 @@ impl Lookup<'_> {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NoError));
         }
         let (node, ttl) = (node.value, self.rules.node_ttl);
-        let notes = metadata_records(&node, &Owner::Question, ttl);
-        let mut reply = Reply::of(ResponseCode::NoError);
+        let notes = metadata_records(&node, &OwnerName::Question, ttl);
+        let mut reply = Reply::empty(ResponseCode::NoError);
         if asked.kind != T::TXT {
             match node_target(&node, asked.kind) {
                 Some(ServiceTarget::Address(address)) => {
-                    reply.entries.extend(address_record(asked.kind, ttl, address).map(Entry::alone));
+                    reply.entries.extend(address_record(asked.kind, ttl, address).map(RecordGroup::from_record));
                 }
                 Some(ServiceTarget::Name(target)) => {
-                    reply.entries.extend(self.alias(asked, &target, ttl)?);
+                    reply.entries.extend(self.cname_entry(asked, &target, ttl)?);
                     reply.is_cacheable = false;
                 }
                 None => {}
             }
         }
         if matches!(asked.kind, T::TXT | T::ANY) {
-            reply.entries.extend(notes.into_iter().map(Entry::alone));
+            reply.entries.extend(notes.into_iter().map(RecordGroup::from_record));
         } else {
-            reply.optional = notes;
+            reply.optional_records = notes;
         }
         if reply.entries.is_empty() {
-            reply.authority = self.authority(asked.domain);
+            reply.authority = self.soa_entries(asked.domain);
         }
         Ok(reply)
     }
 
-    fn service(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
-        let usable = self.usable(name, tag)?;
+    fn service_reply(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
+        let usable = self.usable_instances(name, tag)?;
         if !usable.is_empty() {
             return self.instances_reply(asked, &usable, false);
         }
@@ -220,36 +223,40 @@ impl Lookup<'_> {
             // A name such as `_web._tcp.service.consul`.
             None => name.starts_with('_'),
             // A tag may contain dots.
-            Some(tag) => self.usable(name, None)?.iter().any(|usable| {
+            Some(tag) => self.usable_instances(name, None)?.iter().any(|usable| {
                 let ends =
                     |own: &str| own.to_ascii_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
                 usable.instance.service.value.tags.iter().flatten().any(|own| ends(own))
             }),
         };
-        Ok(self.absent_reply(asked, has_below))
+        Ok(self.no_records_reply(asked, has_below))
     }
 
     /// Runs a prepared query.
-    fn query(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
-        let query = match resolved(name, self.view) {
+    fn prepared_query_reply(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
+        let query = match find_and_render(name, self.view) {
             Ok(query) => query,
             Err(QueryError::State(error)) => return Err(error),
-            Err(QueryError::NotFound) => return Ok(self.absent_reply(asked, self.has_subdomain(Kind::Query, name)?)),
-            Err(error @ (QueryError::Template(_) | QueryError::Damaged { .. })) => {
+            Err(QueryError::NotFound) => {
+                return Ok(self.no_records_reply(asked, self.has_subdomain(DottedNameKind::PreparedQuery, name)?));
+            }
+            Err(error @ (QueryError::Template(_) | QueryError::DamagedDefinition { .. })) => {
                 tracing::debug!(error = chain(&error), "a prepared query cannot be run");
-                return Ok(Reply::of(ResponseCode::ServFail));
+                return Ok(Reply::empty(ResponseCode::ServFail));
             }
         };
-        let guard = match token_holder(&query).map(|holder| self.access.guard(holder, self.view)) {
-            None => self.guard.clone(),
+        let guard = match token_holder(&query).map(|holder| self.acl.guard_for(holder, self.view)) {
+            None => self.acl_guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
             // The token of the query was deleted, and its permissions with it.
-            Some(Err(AccessError::Unknown)) => return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain)),
+            Some(Err(AccessError::UnknownToken)) => {
+                return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
+            }
         };
-        let mut usable = self.matching(&query.service.service, |instance, checks| {
-            let is_found = guard.shows_instance(instance) && selects(&query.service, instance, checks);
-            is_found.then(|| match worst(checks) {
+        let mut usable = self.weighted_instances(&query.service.service, |instance, checks| {
+            let is_found = guard.may_see_instance(instance) && selects_instance(&query.service, instance, checks);
+            is_found.then(|| match worst_status(checks) {
                 CheckStatus::Passing => instance.service.value.weight_passing,
                 CheckStatus::Warning | CheckStatus::Critical => instance.service.value.weight_warning,
             })
@@ -257,12 +264,12 @@ impl Lookup<'_> {
         if usable.is_empty() {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
         }
-        let near = Near::of(&query.service.near, &ClientLocation { host: self.node.into(), client: None });
-        near.arrange(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
+        let near = Near::parse(&query.service.near, &ClientLocation { agent_name: self.node.into(), ip: None });
+        near.shuffle_near_first(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
         let ttl = parse_nanos(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
-        let is_ordered = near != Near::Nowhere;
-        let reply = Lookup { rules: &rules, guard: &guard, ..*self }.instances_reply(asked, &usable, is_ordered)?;
+        let is_ordered = near != Near::NoPreference;
+        let reply = Lookup { rules: &rules, acl_guard: &guard, ..*self }.instances_reply(asked, &usable, is_ordered)?;
         Ok(Reply { is_ordered, is_cacheable: reply.is_cacheable && !is_ordered, ..reply })
     }
 
@@ -275,7 +282,7 @@ impl Lookup<'_> {
     ) -> Result<Reply, StateError> {
         let reply = match asked.kind {
             RecordType::SRV => self.srv_reply(asked, usable)?,
-            _ => self.addresses(asked, usable, is_ordered)?,
+            _ => self.addresses_reply(asked, usable, is_ordered)?,
         };
         if reply.entries.is_empty() {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NoError));
@@ -284,14 +291,14 @@ impl Lookup<'_> {
     }
 
     /// Returns the instances with this tag that have no critical check, sorted by the name of their host.
-    fn usable(&self, name: &str, tag: Option<&str>) -> Result<Vec<UsableInstance<'_>>, StateError> {
-        self.matching(name, |instance, checks| {
+    fn usable_instances(&self, name: &str, tag: Option<&str>) -> Result<Vec<UsableInstance<'_>>, StateError> {
+        self.weighted_instances(name, |instance, checks| {
             let service = &instance.service.value;
             let has = |tag: &str| service.tags.iter().flatten().any(|own| own.eq_ignore_ascii_case(tag));
-            if !tag.is_none_or(has) || !self.guard.shows_instance(instance) {
+            if !tag.is_none_or(has) || !self.acl_guard.may_see_instance(instance) {
                 return None;
             }
-            match worst(checks) {
+            match worst_status(checks) {
                 CheckStatus::Passing => Some(service.weight_passing),
                 CheckStatus::Warning if !self.rules.only_passing => Some(service.weight_warning),
                 CheckStatus::Warning | CheckStatus::Critical => None,
@@ -301,7 +308,7 @@ impl Lookup<'_> {
 
     /// Returns the instances to which `weigh` gives a weight, sorted by the name of their host. `weigh` receives the checks of an
     /// instance and of its host.
-    fn matching(
+    fn weighted_instances(
         &self,
         name: &str,
         weigh: impl Fn(&Instance<'_>, &[Row<Check<'_>>]) -> Option<u32>,
@@ -319,20 +326,20 @@ impl Lookup<'_> {
 
     /// Returns the addresses of a service without duplicates. An alias is returned only if there is no address, because a name with
     /// an alias must not have other records. For the same reason each answer has the alias of only one instance.
-    fn addresses(
+    fn addresses_reply(
         &self,
         asked: DomainQuestion<'_>,
         usable: &[UsableInstance<'_>],
         is_ordered: bool,
     ) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
-        let mut reply = Reply::of(ResponseCode::NoError);
+        let mut reply = Reply::empty(ResponseCode::NoError);
         let mut seen = HashSet::new();
         let mut aliases = Vec::new();
         for UsableInstance { instance, .. } in usable {
             match self.instance_target(asked, instance) {
                 Some(ServiceTarget::Address(address)) if seen.insert(address) => {
-                    reply.entries.extend(address_record(asked.kind, ttl, address).map(Entry::alone));
+                    reply.entries.extend(address_record(asked.kind, ttl, address).map(RecordGroup::from_record));
                 }
                 Some(ServiceTarget::Name(name)) => aliases.push(name),
                 Some(ServiceTarget::Address(_)) | None => {}
@@ -340,7 +347,7 @@ impl Lookup<'_> {
         }
         let alias = if is_ordered { aliases.first() } else { aliases.choose(&mut rand::rng()) };
         if let Some(alias) = alias.filter(|_| reply.entries.is_empty()) {
-            reply.entries.extend(self.alias(asked, alias, ttl)?);
+            reply.entries.extend(self.cname_entry(asked, alias, ttl)?);
             reply.is_cacheable = false;
         }
         Ok(reply)
@@ -349,7 +356,7 @@ impl Lookup<'_> {
     /// Returns the host and the port of each instance of a service.
     fn srv_reply(&self, asked: DomainQuestion<'_>, usable: &[UsableInstance<'_>]) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
-        let mut reply = Reply::of(ResponseCode::NoError);
+        let mut reply = Reply::empty(ResponseCode::NoError);
         let (mut seen, mut noted) = (HashSet::new(), HashSet::new());
         // Many instances may have the same name as their address, so each name is resolved once.
         let mut resolved: HashMap<Name, Vec<Record>> = HashMap::new();
@@ -369,10 +376,15 @@ impl Lookup<'_> {
                             (name, if address.is_ipv4() { 9 } else { 33 }, Suffix::Address)
                         }
                     };
-                    let glue = data_of(RecordType::ANY, address).and_then(|data| Record::new(Owner::Target, ttl, data));
-                    let target = Some(Target { at: SRV_TARGET_AT, prefix_bytes, suffix });
+                    let glue = address_rdata(RecordType::ANY, address)
+                        .and_then(|data| Record::new(OwnerName::Target, ttl, data));
+                    let target = Some(TargetPosition { offset: SRV_TARGET_OFFSET, prefix_bytes, suffix });
                     let glue = glue.into_iter().collect();
-                    srv(ttl, *weight, service.port, name).map(|record| Entry { target, glue, ..Entry::alone(record) })
+                    srv_record(ttl, *weight, service.port, name).map(|record| RecordGroup {
+                        target,
+                        glue,
+                        ..RecordGroup::from_record(record)
+                    })
                 }
                 Some(ServiceTarget::Name(name)) => {
                     reply.is_cacheable = false;
@@ -383,7 +395,8 @@ impl Lookup<'_> {
                             resolved.entry(name.clone()).or_insert(glue).clone()
                         }
                     };
-                    srv(ttl, *weight, service.port, name).map(|record| Entry { glue, ..Entry::alone(record) })
+                    srv_record(ttl, *weight, service.port, name)
+                        .map(|record| RecordGroup { glue, ..RecordGroup::from_record(record) })
                 }
                 None => None,
             };
@@ -391,7 +404,7 @@ impl Lookup<'_> {
             if noted.insert(node.name)
                 && let Some(owner) = self.zone.node_name(node.name, asked.domain).filter(|_| has_metadata(node))
             {
-                reply.optional.extend(metadata_records(node, &Owner::name(&owner), ttl));
+                reply.optional_records.extend(metadata_records(node, &OwnerName::name(&owner), ttl));
             }
         }
         Ok(reply)
@@ -416,36 +429,42 @@ impl Lookup<'_> {
     }
 
     /// Returns an alias with the known records of its target.
-    fn alias(&self, asked: DomainQuestion<'_>, target: &Name, ttl: u32) -> Result<Option<Entry>, StateError> {
-        let Some(record) = Record::new(Owner::Question, ttl, RData::CNAME(CNAME(target.clone()))) else {
+    fn cname_entry(
+        &self,
+        asked: DomainQuestion<'_>,
+        target: &Name,
+        ttl: u32,
+    ) -> Result<Option<RecordGroup>, StateError> {
+        let Some(record) = Record::new(OwnerName::Question, ttl, RData::CNAME(CNAME(target.clone()))) else {
             return Ok(None);
         };
-        let chain = match asked.kind {
+        let alias_records = match asked.kind {
             RecordType::CNAME => Vec::new(),
             kind => self.target_records(target, kind, asked.aliases_left)?,
         };
-        Ok(Some(Entry { chain, ..Entry::alone(record) }))
+        Ok(Some(RecordGroup { alias_records, ..RecordGroup::from_record(record) }))
     }
 
     /// Returns the records of another name, if this node answers for it.
     fn target_records(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Vec<Record>, StateError> {
         let Some(aliases_left) = aliases_left.checked_sub(1) else { return Ok(Vec::new()) };
-        if !matches!(self.zone.category(name), NameCategory::Ours(_)) {
+        if !matches!(self.zone.category(name), NameCategory::InOwnDomain(_)) {
             return Ok(Vec::new());
         }
         let kind = if kind == RecordType::AAAA { kind } else { RecordType::A };
-        let reply = self.follow(name, kind, aliases_left)?;
-        let owner = Owner::name(name);
+        let reply = self.answer_with_alias_limit(name, kind, aliases_left)?;
+        let owner = OwnerName::name(name);
         let owned = |record: Record| match record.owner {
-            Owner::Question => Record { owner: owner.clone(), ..record },
-            Owner::Target | Owner::Name(_) => record,
+            OwnerName::Question => Record { owner: owner.clone(), ..record },
+            OwnerName::Target | OwnerName::Encoded(_) => record,
         };
-        let entries = reply.entries.into_iter().flat_map(|entry| std::iter::once(entry.record).chain(entry.chain));
+        let entries =
+            reply.entries.into_iter().flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
         Ok(entries.map(owned).collect())
     }
 }
 
-fn worst(checks: &[Row<Check<'_>>]) -> CheckStatus {
+fn worst_status(checks: &[Row<Check<'_>>]) -> CheckStatus {
     checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)
 }
 
@@ -454,8 +473,8 @@ fn label_bytes(node: &str) -> usize {
     node.len() + 1
 }
 
-fn srv(ttl: u32, weight: u16, port: u16, target: Name) -> Option<Record> {
-    Record::new(Owner::Question, ttl, RData::SRV(SRV::new(1, weight, port, target)))
+fn srv_record(ttl: u32, weight: u16, port: u16, target: Name) -> Option<Record> {
+    Record::new(OwnerName::Question, ttl, RData::SRV(SRV::new(1, weight, port, target)))
 }
 
 fn node_target(node: &Node<'_>, kind: RecordType) -> Option<ServiceTarget> {
@@ -490,11 +509,11 @@ fn select_target<'v>(
 }
 
 fn address_record(kind: RecordType, ttl: u32, address: IpAddr) -> Option<Record> {
-    Record::new(Owner::Question, ttl, data_of(kind, address)?)
+    Record::new(OwnerName::Question, ttl, address_rdata(kind, address)?)
 }
 
 /// Returns the data of a record for this address, or `None` if questions of this type do not ask for it. TXT does, as in Consul.
-fn data_of(kind: RecordType, address: IpAddr) -> Option<RData> {
+fn address_rdata(kind: RecordType, address: IpAddr) -> Option<RData> {
     use RecordType as T;
     match (address, kind) {
         (IpAddr::V4(address), T::A | T::ANY | T::TXT) => Some(RData::A(A(address))),
@@ -508,10 +527,10 @@ fn has_metadata(node: &Node<'_>) -> bool {
 }
 
 /// Returns the metadata of a host as TXT records in the format of RFC 1464.
-fn metadata_records(node: &Node<'_>, owner: &Owner, ttl: u32) -> Vec<Record> {
+fn metadata_records(node: &Node<'_>, owner: &OwnerName, ttl: u32) -> Vec<Record> {
     let text = |(key, value): &(&str, &str)| {
         let is_plain = key.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rfc1035-"));
-        let text = if is_plain { (*value).to_owned() } else { attribute(key, value) };
+        let text = if is_plain { (*value).to_owned() } else { format_txt_attribute(key, value) };
         let parts: Vec<&[u8]> =
             if text.is_empty() { vec![text.as_bytes()] } else { text.as_bytes().chunks(TXT_BYTES_MAX).collect() };
         Record::new(owner.clone(), ttl, RData::TXT(TXT::try_new(parts.into_iter()).ok()?))
@@ -520,7 +539,7 @@ fn metadata_records(node: &Node<'_>, owner: &Owner, ttl: u32) -> Vec<Record> {
 }
 
 /// Formats `key=value`. A backquote escapes special characters in the key.
-fn attribute(key: &str, value: &str) -> String {
+fn format_txt_attribute(key: &str, value: &str) -> String {
     let inner = key.trim_matches(' ');
     let before = key.len() - key.trim_start_matches(' ').len();
     let after = if inner.is_empty() { 0 } else { key.len() - key.trim_end_matches(' ').len() };

@@ -1,7 +1,7 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
 use super::config::UdpLimits;
-use super::records::{Entry, Owner, Record, Reply, Suffix, Target, put_name};
+use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition, put_name};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, RecordType};
@@ -10,14 +10,14 @@ use rand::seq::SliceRandom as _;
 
 const HEADER_BYTES: usize = 12;
 /// The size of a message over UDP that every client accepts.
-const PLAIN_BYTES: usize = 512;
+const NON_EDNS_UDP_BYTES_MAX: usize = 512;
 /// The maximum size of any message.
 const MESSAGE_BYTES_MAX: usize = 65_535;
 /// The offset of the question, which is the first name in a message.
-const QUESTION_AT: u16 = 12;
+const QUESTION_OFFSET: u16 = 12;
 /// The greatest offset to which a pointer can refer.
-const POINTER_MAX: usize = 0x3fff;
-const POINTER: u16 = 0xc000;
+const POINTER_OFFSET_MAX: usize = 0x3fff;
+const NAME_POINTER_FLAG: u16 = 0xc000;
 const POINTER_BYTES: usize = 2;
 
 /// A valid query.
@@ -27,20 +27,20 @@ pub(super) struct Request {
     recursion_desired: bool,
     checking_disabled: bool,
     pub(super) question: Query,
-    extension: Option<EdnsOptions>,
+    edns: Option<EdnsOptions>,
 }
 
 /// The EDNS options of a client.
 #[derive(Debug)]
 struct EdnsOptions {
     /// The largest reply over UDP that the client accepts.
-    bytes_max: u16,
+    udp_reply_bytes_max: u16,
     subnet: Option<ClientSubnet>,
 }
 
 /// A message that is not a valid query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unanswerable {
+pub(super) enum InvalidQuery {
     /// Gets no reply, because it is itself a reply or no DNS message. Otherwise two servers could answer each other forever.
     Ignored,
     /// Gets this reply.
@@ -68,28 +68,28 @@ impl Transport {
 }
 
 /// Parses a query.
-pub(super) fn read(bytes: &[u8]) -> Result<Request, Unanswerable> {
+pub(super) fn parse_query(bytes: &[u8]) -> Result<Request, InvalidQuery> {
     if bytes.len() < HEADER_BYTES || bytes[2] & 0x80 != 0 {
-        return Err(Unanswerable::Ignored);
+        return Err(InvalidQuery::Ignored);
     }
     if bytes[2] & 0x78 != 0 {
-        return Err(refused(bytes, ResponseCode::NotImp));
+        return Err(refuse_query(bytes, ResponseCode::NotImp));
     }
-    let Ok(message) = Message::from_vec(bytes) else { return Err(refused(bytes, ResponseCode::FormErr)) };
+    let Ok(message) = Message::from_vec(bytes) else { return Err(refuse_query(bytes, ResponseCode::FormErr)) };
     let Ok([question]) = <[Query; 1]>::try_from(message.queries) else {
-        return Err(refused(bytes, ResponseCode::FormErr));
+        return Err(refuse_query(bytes, ResponseCode::FormErr));
     };
     if !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
-        return Err(refused(bytes, ResponseCode::Refused));
+        return Err(refuse_query(bytes, ResponseCode::Refused));
     }
     let extension = match message.edns {
-        Some(edns) if edns.version() > 0 => return Err(bad_version(bytes)),
+        Some(edns) if edns.version() > 0 => return Err(refuse_edns_version(bytes)),
         Some(edns) => {
             let subnet = match edns.option(EdnsCode::Subnet) {
                 Some(EdnsOption::Subnet(subnet)) => Some(*subnet),
                 _ => None,
             };
-            Some(EdnsOptions { bytes_max: edns.max_payload(), subnet })
+            Some(EdnsOptions { udp_reply_bytes_max: edns.max_payload(), subnet })
         }
         None => None,
     };
@@ -98,27 +98,27 @@ pub(super) fn read(bytes: &[u8]) -> Result<Request, Unanswerable> {
         recursion_desired: message.metadata.recursion_desired,
         checking_disabled: message.metadata.checking_disabled,
         question,
-        extension,
+        edns: extension,
     })
 }
 
 /// Returns an error reply: the header of the query as that of a reply without records, followed by the question if there is one.
-fn refused(query: &[u8], code: ResponseCode) -> Unanswerable {
+fn refuse_query(query: &[u8], code: ResponseCode) -> InvalidQuery {
     let mut reply = vec![0; HEADER_BYTES];
     reply[..2].copy_from_slice(&query[..2]);
-    if let Some(question) = question(query) {
+    if let Some(question) = raw_question(query) {
         reply[5] = 1;
         reply.extend_from_slice(question);
     }
     // The flag of a reply, with the opcode and the RD flag of the query.
     reply[2] = 0x80 | query[2] & 0x79;
     reply[3] = code.low();
-    Unanswerable::Refused(code, reply)
+    InvalidQuery::Refused(code, reply)
 }
 
 /// Returns the bytes of the question, if there is exactly one. Its name cannot end with a pointer, because no other name precedes
 /// it.
-fn question(query: &[u8]) -> Option<&[u8]> {
+fn raw_question(query: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER_BYTES;
     while let length @ 1..64 = *query.get(end)? {
         end += 1 + usize::from(length);
@@ -129,7 +129,7 @@ fn question(query: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns a label for metrics. Rare types share one, which limits the number of labels.
-pub(super) fn type_label(kind: RecordType) -> &'static str {
+pub(super) fn type_metric_label(kind: RecordType) -> &'static str {
     match kind {
         RecordType::A => "A",
         RecordType::AAAA => "AAAA",
@@ -144,28 +144,28 @@ pub(super) fn type_label(kind: RecordType) -> &'static str {
 
 /// Returns whether the first answer in a reply of this module is an alias, without parsing the others.
 pub(super) fn begins_with_alias(reply: &[u8]) -> bool {
-    let rest = question(reply).and_then(|question| reply.get(HEADER_BYTES + question.len() + POINTER_BYTES..));
+    let rest = raw_question(reply).and_then(|question| reply.get(HEADER_BYTES + question.len() + POINTER_BYTES..));
     rest.is_some_and(|rest| rest.starts_with(&u16::from(RecordType::CNAME).to_be_bytes()))
 }
 
 /// Returns a message as it is sent over TCP.
-pub(super) fn with_length(message: &[u8]) -> Vec<u8> {
+pub(super) fn with_length_prefix(message: &[u8]) -> Vec<u8> {
     [&to_u16(message.len()).to_be_bytes(), message].concat()
 }
 
 /// Returns the reply to an unsupported version of EDNS. It states that this node supports version 0.
-fn bad_version(query: &[u8]) -> Unanswerable {
-    let Unanswerable::Refused(code, mut reply) = refused(query, ResponseCode::BADVERS) else {
-        return Unanswerable::Ignored;
+fn refuse_edns_version(query: &[u8]) -> InvalidQuery {
+    let InvalidQuery::Refused(code, mut reply) = refuse_query(query, ResponseCode::BADVERS) else {
+        return InvalidQuery::Ignored;
     };
     reply[11] = 1;
-    put_extension(&mut reply, 512, ResponseCode::BADVERS.high(), None);
-    Unanswerable::Refused(code, reply)
+    put_opt_record(&mut reply, 512, ResponseCode::BADVERS.high(), None);
+    InvalidQuery::Refused(code, reply)
 }
 
 /// Appends the reply to `out`, and returns whether answers are missing in it. `order`: a permutation of the entries. It is shuffled
 /// unless the reply has a fixed order, so that clients that use the first answer are spread over all of them.
-pub(super) fn write(
+pub(super) fn write_reply(
     out: &mut Vec<u8>,
     request: &Request,
     reply: &Reply,
@@ -175,23 +175,23 @@ pub(super) fn write(
 ) -> bool {
     let (bytes_max, entries_max) = request.reply_limits(transport);
     let mut page = MessageWriter::begin(out, request, bytes_max);
-    let picked_max = entries_max.min(page.entries_max()).min(order.len());
+    let picked_max = entries_max.min(page.remaining_entries_max()).min(order.len());
     let picked = if reply.is_ordered { &mut order[..picked_max] } else { order.partial_shuffle(random, picked_max).0 };
     let mut answers = 0;
     for number in picked {
         let Some(count) = page.put_entry(&reply.entries[to_usize(*number)]) else { break };
-        page.counts[0] += count;
+        page.section_counts[0] += count;
         answers += 1;
     }
     let is_cut = answers < reply.entries.len();
     for entry in &reply.authority {
-        page.counts[1] += page.put_entry(entry).unwrap_or(0);
+        page.section_counts[1] += page.put_entry(entry).unwrap_or(0);
     }
     page.put_glue();
-    let notes: usize = reply.optional.iter().map(|note| owner_bytes(&note.owner) + note.body.len()).sum();
+    let notes: usize = reply.optional_records.iter().map(|note| owner_bytes(&note.owner) + note.body.len()).sum();
     if !is_cut && notes <= page.bytes_left() {
-        reply.optional.iter().for_each(|note| page.put(note, None));
-        page.counts[2] += to_u16(reply.optional.len());
+        reply.optional_records.iter().for_each(|note| page.put_record(note, None));
+        page.section_counts[2] += to_u16(reply.optional_records.len());
     }
     let marks_truncated = matches!(transport, Transport::Udp { marks_truncated: true, .. });
     page.end(request, reply, is_cut && marks_truncated);
@@ -200,9 +200,9 @@ pub(super) fn write(
 
 /// Appends a reply that only asks the client to repeat the query over TCP.
 pub(super) fn write_truncated(out: &mut Vec<u8>, request: &Request) {
-    let mut page = MessageWriter::begin(out, request, PLAIN_BYTES);
+    let mut page = MessageWriter::begin(out, request, NON_EDNS_UDP_BYTES_MAX);
     page.put_glue();
-    page.end(request, &Reply::of(ResponseCode::NoError), true);
+    page.end(request, &Reply::empty(ResponseCode::NoError), true);
 }
 
 impl Request {
@@ -211,9 +211,10 @@ impl Request {
         match transport {
             Transport::Tcp => (MESSAGE_BYTES_MAX, usize::MAX),
             Transport::Udp { answers_max, bytes_max, .. } => {
-                let accepted = self.extension.as_ref().map_or(PLAIN_BYTES, |it| usize::from(it.bytes_max));
-                let bytes = accepted.min(bytes_max).max(PLAIN_BYTES);
-                let is_limited = bytes == PLAIN_BYTES && answers_max > 0;
+                let accepted =
+                    self.edns.as_ref().map_or(NON_EDNS_UDP_BYTES_MAX, |it| usize::from(it.udp_reply_bytes_max));
+                let bytes = accepted.min(bytes_max).max(NON_EDNS_UDP_BYTES_MAX);
+                let is_limited = bytes == NON_EDNS_UDP_BYTES_MAX && answers_max > 0;
                 (bytes, if is_limited { answers_max } else { usize::MAX })
             }
         }
@@ -223,40 +224,40 @@ impl Request {
 /// A message that is being written.
 struct MessageWriter<'p> {
     out: &'p mut Vec<u8>,
-    start: usize,
+    start_offset: usize,
     bytes_max: usize,
     /// The number of records in the sections answer, authority and additional.
-    counts: [u16; 3],
+    section_counts: [u16; 3],
     /// Written records whose targets have addresses, with their offsets.
-    pending_glue: Vec<(&'p Entry, usize)>,
+    pending_glue: Vec<(&'p RecordGroup, usize)>,
     /// The size of these addresses, which follow after all other sections.
     glue_bytes: usize,
     /// The offsets at which common suffixes of names are written in full.
-    suffixes: [Option<u16>; 2],
+    suffix_offsets: [Option<u16>; 2],
 }
 
 impl<'p> MessageWriter<'p> {
     fn begin(out: &'p mut Vec<u8>, request: &Request, bytes_max: usize) -> MessageWriter<'p> {
-        let start = out.len();
+        let start_offset = out.len();
         out.extend_from_slice(&[0; HEADER_BYTES]);
         put_name(out, request.question.name());
         out.extend_from_slice(&u16::from(request.question.query_type()).to_be_bytes());
         out.extend_from_slice(&u16::from(request.question.query_class()).to_be_bytes());
-        let extension = request.extension.as_ref().map_or(0, EdnsOptions::bytes);
+        let extension = request.edns.as_ref().map_or(0, EdnsOptions::encoded_len);
         let bytes_max = bytes_max - extension;
         MessageWriter {
             out,
-            start,
+            start_offset,
             bytes_max,
-            counts: [0; 3],
+            section_counts: [0; 3],
             pending_glue: Vec::new(),
             glue_bytes: 0,
-            suffixes: [None; 2],
+            suffix_offsets: [None; 2],
         }
     }
 
     fn offset(&self) -> usize {
-        self.out.len() - self.start
+        self.out.len() - self.start_offset
     }
 
     fn bytes_left(&self) -> usize {
@@ -264,85 +265,85 @@ impl<'p> MessageWriter<'p> {
     }
 
     /// Returns an upper limit for the number of entries that fit: the smallest record has an IPv4 address.
-    fn entries_max(&self) -> usize {
+    fn remaining_entries_max(&self) -> usize {
         self.bytes_left() / 16 + 1
     }
 
     /// Writes an entry if all of it fits. Returns the number of its records.
-    fn put_entry(&mut self, entry: &'p Entry) -> Option<u16> {
+    fn put_entry(&mut self, entry: &'p RecordGroup) -> Option<u16> {
         let record = |record: &Record| owner_bytes(&record.owner) + record.body.len();
         let at = self.offset() + owner_bytes(&entry.record.owner);
-        let tails = entry.target.map_or(self.suffixes, |target| self.suffixes_with(target, at));
-        let owner = |owner: &Owner| match (owner, entry.target) {
-            (Owner::Target, Some(target)) => target_bytes(tails, target, at, &entry.record.body),
+        let tails = entry.target.map_or(self.suffix_offsets, |target| self.suffix_offsets_with(target, at));
+        let owner = |owner: &OwnerName| match (owner, entry.target) {
+            (OwnerName::Target, Some(target)) => target_bytes(tails, target, at, &entry.record.body),
             (owner, _) => owner_bytes(owner),
         };
         let glue: usize = entry.glue.iter().map(|glue| owner(&glue.owner) + glue.body.len()).sum();
-        let own: usize = record(&entry.record) + entry.chain.iter().map(record).sum::<usize>();
+        let own: usize = record(&entry.record) + entry.alias_records.iter().map(record).sum::<usize>();
         if own + glue > self.bytes_left() {
             return None;
         }
-        self.put(&entry.record, None);
-        entry.chain.iter().for_each(|record| self.put(record, None));
+        self.put_record(&entry.record, None);
+        entry.alias_records.iter().for_each(|record| self.put_record(record, None));
         if !entry.glue.is_empty() {
             self.pending_glue.push((entry, at));
             self.glue_bytes += glue;
         }
-        self.suffixes = tails;
-        Some(1 + to_u16(entry.chain.len()))
+        self.suffix_offsets = tails;
+        Some(1 + to_u16(entry.alias_records.len()))
     }
 
-    /// Writes the addresses of all targets. Only the records in `optional` may follow.
+    /// Writes the addresses of all targets. Only the records in `optional_records` may follow.
     fn put_glue(&mut self) {
         for (entry, at) in std::mem::take(&mut self.pending_glue) {
             for glue in &entry.glue {
-                self.put(glue, entry.target.map(|target| (target, at, &*entry.record.body)));
+                self.put_record(glue, entry.target.map(|target| (target, at, &*entry.record.body)));
             }
-            self.counts[2] += to_u16(entry.glue.len());
+            self.section_counts[2] += to_u16(entry.glue.len());
         }
         self.glue_bytes = 0;
     }
 
     /// Returns the known suffixes including that of this target, whose record has its body at `at`.
-    fn suffixes_with(&self, target: Target, at: usize) -> [Option<u16>; 2] {
-        let mut tails = self.suffixes;
+    fn suffix_offsets_with(&self, target: TargetPosition, at: usize) -> [Option<u16>; 2] {
+        let mut tails = self.suffix_offsets;
         let tail = &mut tails[suffix_index(target.suffix)];
-        *tail = tail.or_else(|| pointer(at + target.at + target.prefix_bytes));
+        *tail = tail.or_else(|| compression_pointer(at + target.offset + target.prefix_bytes));
         tails
     }
 
-    fn put(&mut self, record: &Record, target: Option<(Target, usize, &[u8])>) {
+    fn put_record(&mut self, record: &Record, target: Option<(TargetPosition, usize, &[u8])>) {
         match (&record.owner, target) {
-            (Owner::Name(name), _) => self.out.extend_from_slice(name),
-            (Owner::Target, Some((target, at, body))) => self.put_target(target, at, body),
-            (Owner::Question | Owner::Target, _) => self.put_pointer(QUESTION_AT),
+            (OwnerName::Encoded(name), _) => self.out.extend_from_slice(name),
+            (OwnerName::Target, Some((target, at, body))) => self.put_target(target, at, body),
+            (OwnerName::Question | OwnerName::Target, _) => self.put_pointer(QUESTION_OFFSET),
         }
         self.out.extend_from_slice(&record.body);
     }
 
     /// Writes the target of a record again, as a pointer to it or to its common suffix.
-    fn put_target(&mut self, target: Target, at: usize, body: &[u8]) {
-        if let Some(pointer) = pointer(at + target.at) {
+    fn put_target(&mut self, target: TargetPosition, at: usize, body: &[u8]) {
+        if let Some(pointer) = compression_pointer(at + target.offset) {
             return self.put_pointer(pointer);
         }
-        match self.suffixes[suffix_index(target.suffix)] {
+        match self.suffix_offsets[suffix_index(target.suffix)] {
             Some(tail) => {
-                self.out.extend_from_slice(&body[target.at..target.at + target.prefix_bytes]);
+                self.out.extend_from_slice(&body[target.offset..target.offset + target.prefix_bytes]);
                 self.put_pointer(tail);
             }
-            None => self.out.extend_from_slice(&body[target.at..]),
+            None => self.out.extend_from_slice(&body[target.offset..]),
         }
     }
 
     fn put_pointer(&mut self, to: u16) {
-        self.out.extend_from_slice(&(POINTER | to).to_be_bytes());
+        self.out.extend_from_slice(&(NAME_POINTER_FLAG | to).to_be_bytes());
     }
 
     fn end(self, request: &Request, reply: &Reply, is_truncated: bool) {
-        let MessageWriter { out, start, mut counts, .. } = self;
-        if let Some(extension) = &request.extension {
-            put_extension(out, extension.bytes_max, reply.code.high(), extension.subnet);
-            counts[2] += 1;
+        let MessageWriter { out, start_offset, mut section_counts, .. } = self;
+        if let Some(extension) = &request.edns {
+            put_opt_record(out, extension.udp_reply_bytes_max, reply.code.high(), extension.subnet);
+            section_counts[2] += 1;
         }
         let flag = |is_set: bool, bit: u8| if is_set { 1 << bit } else { 0_u8 };
         let first = flag(true, 7)
@@ -350,29 +351,29 @@ impl<'p> MessageWriter<'p> {
             | flag(is_truncated, 1)
             | flag(request.recursion_desired, 0);
         let second = flag(reply.offers_recursion, 7) | flag(request.checking_disabled, 4) | reply.code.low();
-        let header = &mut out[start..start + HEADER_BYTES];
+        let header = &mut out[start_offset..start_offset + HEADER_BYTES];
         header[..2].copy_from_slice(&request.id.to_be_bytes());
         header[2..4].copy_from_slice(&[first, second]);
         header[5] = 1;
-        for (count, place) in counts.iter().zip(header[6..].chunks_exact_mut(2)) {
+        for (count, place) in section_counts.iter().zip(header[6..].chunks_exact_mut(2)) {
             place.copy_from_slice(&count.to_be_bytes());
         }
     }
 }
 
 /// Returns the size of a record's owner, unless that is a target.
-fn owner_bytes(owner: &Owner) -> usize {
+fn owner_bytes(owner: &OwnerName) -> usize {
     match owner {
-        Owner::Question | Owner::Target => POINTER_BYTES,
-        Owner::Name(name) => name.len(),
+        OwnerName::Question | OwnerName::Target => POINTER_BYTES,
+        OwnerName::Encoded(name) => name.len(),
     }
 }
 
-fn target_bytes(tails: [Option<u16>; 2], target: Target, at: usize, body: &[u8]) -> usize {
-    match (pointer(at + target.at), tails[suffix_index(target.suffix)]) {
+fn target_bytes(tails: [Option<u16>; 2], target: TargetPosition, at: usize, body: &[u8]) -> usize {
+    match (compression_pointer(at + target.offset), tails[suffix_index(target.suffix)]) {
         (Some(_), _) => POINTER_BYTES,
         (None, Some(_)) => target.prefix_bytes + POINTER_BYTES,
-        (None, None) => body.len() - target.at,
+        (None, None) => body.len() - target.offset,
     }
 }
 
@@ -384,8 +385,8 @@ fn suffix_index(tail: Suffix) -> usize {
 }
 
 /// Returns a pointer to this offset, or `None` if the offset is too large.
-fn pointer(at: usize) -> Option<u16> {
-    (at <= POINTER_MAX).then(|| to_u16(at))
+fn compression_pointer(at: usize) -> Option<u16> {
+    (at <= POINTER_OFFSET_MAX).then(|| to_u16(at))
 }
 
 fn to_u16(number: usize) -> u16 {
@@ -397,13 +398,13 @@ fn to_usize(number: u32) -> usize {
 }
 
 impl EdnsOptions {
-    fn bytes(&self) -> usize {
+    fn encoded_len(&self) -> usize {
         11 + self.subnet.map_or(0, |subnet| 4 + usize::from(subnet.len()))
     }
 }
 
 /// Writes the OPT record. As in Consul, it repeats the size that the client accepts. The answer is the same for every network.
-fn put_extension(out: &mut Vec<u8>, bytes_max: u16, code_high: u8, subnet: Option<ClientSubnet>) {
+fn put_opt_record(out: &mut Vec<u8>, bytes_max: u16, code_high: u8, subnet: Option<ClientSubnet>) {
     out.push(0);
     out.extend_from_slice(&u16::from(RecordType::OPT).to_be_bytes());
     out.extend_from_slice(&bytes_max.to_be_bytes());

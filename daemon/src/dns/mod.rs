@@ -35,9 +35,9 @@ mod tests;
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 pub use for_agents::{AgentDns, RequestingAgent};
 pub use resolver::{Protocol, StateUnavailable};
-pub use subscription::questions;
+pub use subscription::decode_questions;
 
-use crate::acl::Access;
+use crate::acl::AclResolver;
 use crate::metrics::DnsMetrics;
 use crate::raft::{Consensus, Consistency};
 use responder::Responder;
@@ -71,9 +71,9 @@ pub struct Sockets {
 }
 
 /// The parts of the DNS interface.
-pub struct Parts {
+pub struct DnsResources {
     /// The access control of clients. Over DNS they never have a token.
-    pub access: Access,
+    pub acl: AclResolver,
     pub sockets: Sockets,
     pub config: DnsConfig,
     pub metrics: DnsMetrics,
@@ -84,16 +84,16 @@ pub struct Parts {
 /// Starts the DNS thread, which serves until `stop` is cancelled. The returned future completes when the thread no longer uses the
 /// state. Until `member` is received, queries get SERVFAIL.
 pub fn start(
-    parts: Parts,
+    parts: DnsResources,
     member: oneshot::Receiver<Consensus>,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    on_thread("dns", async move || serve(parts, member, stop).await)
+    spawn_runtime_thread("dns", async move || serve(parts, member, stop).await)
 }
 
 /// Starts a thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future completes
 /// when the thread has ended.
-fn on_thread(
+fn spawn_runtime_thread(
     name: &'static str,
     work: impl AsyncFnOnce() + Send + 'static,
 ) -> io::Result<impl Future<Output = ()> + Send> {
@@ -107,15 +107,15 @@ fn on_thread(
     Ok(async { ended.await.unwrap_or(()) })
 }
 
-async fn serve(parts: Parts, member: oneshot::Receiver<Consensus>, stop: CancellationToken) {
-    let Parts { access, sockets, config, metrics, was_member } = parts;
+async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: CancellationToken) {
+    let DnsResources { acl, sockets, config, metrics, was_member } = parts;
     if sockets.udp.is_empty() && sockets.tcp.is_empty() {
         return;
     }
     let limits = config.tcp;
-    let responder = Rc::new(Responder::new(config, access, metrics));
+    let responder = Rc::new(Responder::new(config, acl, metrics));
     let mut tasks = JoinSet::new();
-    let mut beginning = Box::pin(begin(Rc::clone(&responder), member, was_member));
+    let mut beginning = Box::pin(provide_state_when_recent(Rc::clone(&responder), member, was_member));
     // A new member has no state yet, so its clients get an error at once and can ask another server.
     let hold = if was_member { STARTUP_WAIT_MAX } else { Duration::ZERO };
     match stop.run_until_cancelled(timeout(hold, &mut beginning)).await {
@@ -137,25 +137,25 @@ async fn serve(parts: Parts, member: oneshot::Receiver<Consensus>, stop: Cancell
     // Replies that take longer are dropped with the thread's tasks.
     let drained = async {
         while tasks.join_next().await.is_some() {}
-        connections.drained().await;
+        connections.until_drained().await;
     };
     drop(timeout(DRAIN_TIMEOUT, drained).await);
 }
 
 /// Gives the state to the responder when it is recent enough. An outdated state would report that existing services do not exist,
 /// and resolvers would cache that.
-async fn begin(responder: Rc<Responder>, member: oneshot::Receiver<Consensus>, was_member: bool) {
+async fn provide_state_when_recent(responder: Rc<Responder>, member: oneshot::Receiver<Consensus>, was_member: bool) {
     // If the sender is dropped, the node is stopping.
     let Ok(consensus) = member.await else { return };
     if was_member {
-        drop(timeout(CATCH_UP_TIMEOUT, caught_up(&consensus)).await);
+        drop(timeout(CATCH_UP_TIMEOUT, until_caught_up(&consensus)).await);
     } else {
-        caught_up(&consensus).await;
+        until_caught_up(&consensus).await;
     }
-    responder.begin(consensus);
+    responder.provide_state(consensus);
 }
 
-async fn caught_up(consensus: &Consensus) {
+async fn until_caught_up(consensus: &Consensus) {
     while consensus.permit(Consistency::Leader).await.is_err() {
         sleep(CATCH_UP_INTERVAL).await;
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// After reading the catalog, changes are ignored for this multiple of the time that reading took. So a large catalog that changes
 /// constantly occupies the thread for a tenth of the time at most.
-const STALE_FACTOR: u32 = 9;
+const STALE_TO_SCAN_RATIO: u32 = 9;
 
 /// Names that were read from the catalog.
 #[derive(Default)]
@@ -21,18 +21,18 @@ pub(super) struct CatalogNames {
     /// lookups.
     by_address: HashMap<IpAddr, Name>,
     /// Suffixes of names that contain dots, such as `example.net` for the host `n1.example.net`.
-    parents: HashSet<(Kind, String)>,
+    name_suffixes: HashSet<(DottedNameKind, String)>,
     /// The indexes of the state that was read.
-    indexes: Option<[Index; 4]>,
+    read_at_indexes: Option<[Index; 4]>,
     reuse_until: Option<Instant>,
     reads_addresses: bool,
 }
 
 /// The types of names that may contain dots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum DottedNameKind {
     Node,
-    Query,
+    PreparedQuery,
 }
 
 impl CatalogNames {
@@ -42,7 +42,7 @@ impl CatalogNames {
     }
 
     /// Returns the name for a reverse lookup.
-    pub(super) fn of_address(
+    pub(super) fn reverse_lookup(
         &mut self,
         view: &View,
         guard: &Guard,
@@ -59,10 +59,10 @@ impl CatalogNames {
         view: &View,
         guard: &Guard,
         zone: &Zone,
-        (kind, name): (Kind, &str),
+        (kind, name): (DottedNameKind, &str),
     ) -> Result<bool, StateError> {
         self.refresh(view, guard, zone)?;
-        Ok(!self.parents.is_empty() && self.parents.contains(&(kind, name.to_owned())))
+        Ok(!self.name_suffixes.is_empty() && self.name_suffixes.contains(&(kind, name.to_owned())))
     }
 
     fn refresh(&mut self, view: &View, guard: &Guard, zone: &Zone) -> Result<(), StateError> {
@@ -73,43 +73,43 @@ impl CatalogNames {
         let of = |table| view.catalog_index(table);
         let services = if self.reads_addresses { of(CatalogTable::Services)? } else { Index::ZERO };
         let indexes = [of(CatalogTable::Nodes)?, services, view.prepared_query_index()?, guard.index()];
-        if self.indexes != Some(indexes) {
-            self.parents = parents(view, guard)?;
+        if self.read_at_indexes != Some(indexes) {
+            self.name_suffixes = read_name_suffixes(view, guard)?;
             if self.reads_addresses {
-                self.by_address = by_address(view, guard, zone)?;
+                self.by_address = read_names_by_address(view, guard, zone)?;
             }
-            self.indexes = Some(indexes);
+            self.read_at_indexes = Some(indexes);
             let took: Duration = begun.elapsed();
-            self.reuse_until = Some(Instant::now() + took * STALE_FACTOR);
+            self.reuse_until = Some(Instant::now() + took * STALE_TO_SCAN_RATIO);
         }
         Ok(())
     }
 }
 
-fn parents(view: &View, guard: &Guard) -> Result<HashSet<(Kind, String)>, StateError> {
+fn read_name_suffixes(view: &View, guard: &Guard) -> Result<HashSet<(DottedNameKind, String)>, StateError> {
     let mut parents = HashSet::new();
     let mut add = |kind, name: &str| {
         let ends = name.match_indices('.').map(|(at, _)| name[at + 1..].to_ascii_lowercase());
         parents.extend(ends.map(|end| (kind, end)));
     };
-    for node in view.nodes()?.iter().filter(|node| guard.shows_node(node.value.name)) {
-        add(Kind::Node, node.value.name);
+    for node in view.nodes()?.iter().filter(|node| guard.may_see_node(node.value.name)) {
+        add(DottedNameKind::Node, node.value.name);
     }
     // Every client may run prepared queries, so access control does not filter their names.
-    view.prepared_queries()?.iter().for_each(|query| add(Kind::Query, query.value.name));
+    view.prepared_queries()?.iter().for_each(|query| add(DottedNameKind::PreparedQuery, query.value.name));
     Ok(parents)
 }
 
-fn by_address(view: &View, guard: &Guard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
+fn read_names_by_address(view: &View, guard: &Guard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
     let domain = zone.main_domain();
     let mut names = HashMap::new();
-    for node in view.nodes()?.into_iter().filter(|node| guard.shows_node(node.value.name)) {
+    for node in view.nodes()?.into_iter().filter(|node| guard.may_see_node(node.value.name)) {
         if let (Ok(address), Some(name)) = (node.value.address.parse(), zone.node_name(node.value.name, domain)) {
             names.entry(address).or_insert(name);
         }
     }
     view.each_service(|node, service| {
-        if guard.shows_service_on(node, &service.value)
+        if guard.may_see_service_on(node, &service.value)
             && let Ok(address) = service.value.address.parse()
             && let Some(name) = zone.service_name(service.value.name, domain)
         {

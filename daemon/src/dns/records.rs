@@ -7,39 +7,39 @@ use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncodi
 /// A record without its owner name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
-    pub(super) owner: Owner,
+    pub(super) owner: OwnerName,
     /// The bytes from the type to the end of the data. Names in it are not compressed.
     pub(super) body: Box<[u8]>,
 }
 
 /// The owner name of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum OwnerName {
     /// The queried name.
     Question,
     /// The name to which the main record of its entry points.
     Target,
     /// Another name, in encoded form.
-    Name(Box<[u8]>),
+    Encoded(Box<[u8]>),
 }
 
 /// A record with the records that belong to it. A message contains either all of them or none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct RecordGroup {
     pub(super) record: Record,
     /// Records that follow in the same section: the addresses of an alias.
-    pub(super) chain: Vec<Record>,
+    pub(super) alias_records: Vec<Record>,
     /// The position of the name to which the record points.
-    pub(super) target: Option<Target>,
+    pub(super) target: Option<TargetPosition>,
     /// The addresses of that name, for the additional section.
     pub(super) glue: Vec<Record>,
 }
 
 /// A name in the body of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct TargetPosition {
     /// The offset of the name.
-    pub(super) at: usize,
+    pub(super) offset: usize,
     /// The number of bytes before the suffix that all names of this kind have in common.
     pub(super) prefix_bytes: usize,
     pub(super) suffix: Suffix,
@@ -61,19 +61,19 @@ pub(super) struct Reply {
     pub(super) is_authoritative: bool,
     /// Whether to set the flag RA. As in Consul, it is set for a reverse lookup that another server has to answer.
     pub(super) offers_recursion: bool,
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<RecordGroup>,
     /// Whether the order of the entries must be kept.
     pub(super) is_ordered: bool,
-    pub(super) authority: Vec<Entry>,
+    pub(super) authority: Vec<RecordGroup>,
     /// Additional records that are sent only if everything fits.
-    pub(super) optional: Vec<Record>,
+    pub(super) optional_records: Vec<Record>,
     /// Whether the answer depends only on topics that the question determines, so that it can be cached.
     pub(super) is_cacheable: bool,
 }
 
 impl Record {
     /// Encodes a record. Returns `None` if the data does not fit.
-    pub(super) fn new(owner: Owner, ttl: u32, data: RData) -> Option<Record> {
+    pub(super) fn new(owner: OwnerName, ttl: u32, data: RData) -> Option<Record> {
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_name_encoding(NameEncoding::Uncompressed);
@@ -83,11 +83,11 @@ impl Record {
     }
 }
 
-impl Owner {
-    pub(super) fn name(name: &Name) -> Owner {
+impl OwnerName {
+    pub(super) fn name(name: &Name) -> OwnerName {
         let mut bytes = Vec::with_capacity(name.len() + 1);
         put_name(&mut bytes, name);
-        Owner::Name(bytes.into())
+        OwnerName::Encoded(bytes.into())
     }
 }
 
@@ -100,15 +100,15 @@ pub(super) fn put_name(out: &mut Vec<u8>, name: &Name) {
     out.push(0);
 }
 
-impl Entry {
-    pub(super) fn alone(record: Record) -> Entry {
-        Entry { record, chain: Vec::new(), target: None, glue: Vec::new() }
+impl RecordGroup {
+    pub(super) fn from_record(record: Record) -> RecordGroup {
+        RecordGroup { record, alias_records: Vec::new(), target: None, glue: Vec::new() }
     }
 }
 
 impl Reply {
     /// Returns a reply without records.
-    pub(super) fn of(code: ResponseCode) -> Reply {
+    pub(super) fn empty(code: ResponseCode) -> Reply {
         Reply {
             code,
             is_authoritative: true,
@@ -116,23 +116,24 @@ impl Reply {
             entries: Vec::new(),
             is_ordered: false,
             authority: Vec::new(),
-            optional: Vec::new(),
+            optional_records: Vec::new(),
             is_cacheable: true,
         }
     }
 
     /// Returns the reply for a name that this node does not answer for.
     pub(super) fn non_authoritative(code: ResponseCode) -> Reply {
-        Reply { is_authoritative: false, ..Reply::of(code) }
+        Reply { is_authoritative: false, ..Reply::empty(code) }
     }
 
     /// Returns the approximate memory size.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let record = |record: &Record| record.body.len() + size_of::<Record>();
         let records = |records: &[Record]| records.iter().map(record).sum::<usize>();
-        let entry =
-            |entry: &Entry| size_of::<Entry>() + entry.record.body.len() + records(&entry.chain) + records(&entry.glue);
+        let entry = |entry: &RecordGroup| {
+            size_of::<RecordGroup>() + entry.record.body.len() + records(&entry.alias_records) + records(&entry.glue)
+        };
         let entries: usize = self.entries.iter().chain(&self.authority).map(entry).sum();
-        size_of::<Reply>() + entries + records(&self.optional)
+        size_of::<Reply>() + entries + records(&self.optional_records)
     }
 }

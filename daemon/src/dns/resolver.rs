@@ -1,13 +1,13 @@
 //! Answers queries from one version of the state. It keeps no answers, so threads can share it.
 
-use super::cache::order;
+use super::cache::initial_entry_order;
 use super::config::DnsConfig;
-use super::lookup::{Lookup, topics};
-use super::message::{self, Transport, Unanswerable};
+use super::lookup::{Lookup, topics_to_watch};
+use super::message::{self, InvalidQuery, Transport};
 use super::names::CatalogNames;
-use super::records::{Entry, Owner, Record, Reply};
-use super::zone::{NameCategory, Subject, Zone};
-use crate::acl::{Access, AccessError, Caller, Guard, Principal};
+use super::records::{OwnerName, Record, RecordGroup, Reply};
+use super::zone::{NameCategory, NameSubject, Zone};
+use crate::acl::{AccessError, AclResolver, Caller, Guard, Principal};
 use crate::raft::{Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::Topic;
 use hickory_proto::op::{Query, ResponseCode};
@@ -21,14 +21,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Answers queries by the rules of this node. The caller chooses the version of the state.
 pub(super) struct Resolver {
     pub(super) config: DnsConfig,
-    access: Access,
+    acl: AclResolver,
     /// `None`: the configuration has an invalid domain. Its validation refuses that.
     zone: Option<Zone>,
     names: Mutex<CatalogNames>,
 }
 
 /// The instances that a question is about.
-pub(super) struct Selection {
+pub(super) struct InstanceSelector {
     pub(super) service: String,
     pub(super) tag: Option<String>,
 }
@@ -44,31 +44,31 @@ pub enum Protocol {
 #[derive(Debug, thiserror::Error)]
 pub enum StateUnavailable {
     #[error(transparent)]
-    Refused(#[from] ReadError),
+    ReadRefused(#[from] ReadError),
     #[error("the last contact to a leader was longer ago than dns.max_stale allows")]
     Stale,
 }
 
 impl Resolver {
     /// Creates a resolver for clients without a token.
-    pub(super) fn new(config: DnsConfig, access: Access) -> Resolver {
+    pub(super) fn new(config: DnsConfig, acl: AclResolver) -> Resolver {
         Resolver {
             zone: Zone::new(&config.domains, &config.datacenter),
             names: Mutex::new(CatalogNames::new(config.answers_reverse)),
             config,
-            access,
+            acl,
         }
     }
 
     /// Returns the permit to answer queries from the state of this node.
     pub(super) async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, StateUnavailable> {
         match consensus.permit(Consistency::Stale).await {
-            Ok(_) if self.is_too_old(consensus) => Err(StateUnavailable::Stale),
+            Ok(_) if self.exceeds_max_stale(consensus) => Err(StateUnavailable::Stale),
             permit => permit.map_err(StateUnavailable::from),
         }
     }
 
-    fn is_too_old(&self, consensus: &Consensus) -> bool {
+    fn exceeds_max_stale(&self, consensus: &Consensus) -> bool {
         self.config.max_stale.is_some_and(|max| !consensus.leader_contact().is_fresh_within(max))
     }
 
@@ -81,15 +81,22 @@ impl Resolver {
         host: &str,
         view: &View,
     ) -> Result<Option<(Vec<u8>, Index)>, ReadError> {
-        let request = match message::read(query) {
+        let request = match message::parse_query(query) {
             Ok(request) => request,
-            Err(Unanswerable::Ignored) => return Ok(None),
-            Err(Unanswerable::Refused(_, reply)) => return Ok(Some((reply, Index::ZERO))),
+            Err(InvalidQuery::Ignored) => return Ok(None),
+            Err(InvalidQuery::Refused(_, reply)) => return Ok(Some((reply, Index::ZERO))),
         };
         let reply = self.reply(&request.question, host, view)?;
         let mut out = Vec::new();
-        message::write(&mut out, &request, &reply, &mut order(&reply), self.transport(protocol), &mut rand::rng());
-        let state = match self.selection(&request.question).filter(|_| reply.is_cacheable) {
+        message::write_reply(
+            &mut out,
+            &request,
+            &reply,
+            &mut initial_entry_order(&reply),
+            self.transport(protocol),
+            &mut rand::rng(),
+        );
+        let state = match self.instance_selector(&request.question).filter(|_| reply.is_cacheable) {
             Some(selection) => view.service_index(&selection.service),
             None => view.applied_index(),
         };
@@ -112,24 +119,26 @@ impl Resolver {
     }
 
     /// Returns the topics on which the answer depends, as far as the question determines them.
-    pub(super) fn topics(&self, question: &Query) -> Vec<Topic> {
-        self.zone.as_ref().map_or_else(Vec::new, |zone| topics(zone, question.name(), question.query_type()))
+    pub(super) fn topics_to_watch(&self, question: &Query) -> Vec<Topic> {
+        self.zone.as_ref().map_or_else(Vec::new, |zone| topics_to_watch(zone, question.name(), question.query_type()))
     }
 
     /// Returns the instances that a question is about, if it is about one service.
-    pub(super) fn selection(&self, question: &Query) -> Option<Selection> {
-        let NameCategory::Ours(domain) = self.category(question)? else { return None };
-        let Subject::Service { name, tag } = self.zone.as_ref()?.subject(question.name(), domain) else { return None };
+    pub(super) fn instance_selector(&self, question: &Query) -> Option<InstanceSelector> {
+        let NameCategory::InOwnDomain(domain) = self.category(question)? else { return None };
+        let NameSubject::Service { name, tag } = self.zone.as_ref()?.parse_subject(question.name(), domain) else {
+            return None;
+        };
         let is_of_zone = matches!(question.query_type(), RecordType::SOA | RecordType::NS);
-        (!is_of_zone && !name.is_empty()).then_some(Selection { service: name, tag })
+        (!is_of_zone && !name.is_empty()).then_some(InstanceSelector { service: name, tag })
     }
 
     /// Returns what clients may see. Over DNS they never have a token.
-    pub(super) fn guard(&self, view: &View) -> Result<Guard, ReadError> {
-        self.access.guard(Caller::of(Principal::Dns), view).map_err(|error| match error {
+    pub(super) fn anonymous_guard(&self, view: &View) -> Result<Guard, ReadError> {
+        self.acl.guard_for(Caller::without_address(Principal::Dns), view).map_err(|error| match error {
             AccessError::State(source) => ReadError::StateUnreadable { source },
             // Clients without a token always have the anonymous one.
-            AccessError::Unknown => ReadError::Stopping,
+            AccessError::UnknownToken => ReadError::Stopping,
         })
     }
 
@@ -139,24 +148,24 @@ impl Resolver {
             return Ok(Reply::non_authoritative(ResponseCode::ServFail));
         };
         let failed = |source| ReadError::StateUnreadable { source };
-        let guard = self.guard(view)?;
+        let guard = self.anonymous_guard(view)?;
         match place {
             NameCategory::Foreign => Ok(Reply::non_authoritative(ResponseCode::Refused)),
             NameCategory::Reverse(address) => {
                 let mut names = lock(&self.names);
-                let name = address.map(|address| names.of_address(view, &guard, zone, address)).transpose();
+                let name = address.map(|address| names.reverse_lookup(view, &guard, zone, address)).transpose();
                 Ok(ptr_reply(name.map_err(failed)?.flatten()))
             }
-            NameCategory::Ours(_) => {
+            NameCategory::InOwnDomain(_) => {
                 let lookup = Lookup {
                     zone,
                     rules: &self.config.records,
                     view,
-                    guard: &guard,
-                    access: &self.access,
+                    acl_guard: &guard,
+                    acl: &self.acl,
                     names: &self.names,
                     node: host,
-                    serial: seconds(),
+                    zone_serial: unix_time_s(),
                 };
                 lookup.answer(question.name(), question.query_type()).map_err(failed)
             }
@@ -167,8 +176,10 @@ impl Resolver {
 /// Returns the reply to a reverse lookup. If the address is not in the catalog, the reply is an error, so that resolvers ask
 /// another server.
 pub(super) fn ptr_reply(name: Option<&Name>) -> Reply {
-    let reply = match name.and_then(|name| Record::new(Owner::Question, 0, RData::PTR(PTR(name.clone())))) {
-        Some(record) => Reply { entries: vec![Entry::alone(record)], ..Reply::of(ResponseCode::NoError) },
+    let reply = match name.and_then(|name| Record::new(OwnerName::Question, 0, RData::PTR(PTR(name.clone())))) {
+        Some(record) => {
+            Reply { entries: vec![RecordGroup::from_record(record)], ..Reply::empty(ResponseCode::NoError) }
+        }
         None => Reply { offers_recursion: true, ..Reply::non_authoritative(ResponseCode::ServFail) },
     };
     // Any host or service may get the address.
@@ -176,7 +187,7 @@ pub(super) fn ptr_reply(name: Option<&Name>) -> Reply {
 }
 
 /// Returns the seconds since 1970. As in Consul, they are the serial number of the zone.
-fn seconds() -> u32 {
+fn unix_time_s() -> u32 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     // Serial numbers wrap around to 0.
     u32::try_from(since & u64::from(u32::MAX)).unwrap_or(0)

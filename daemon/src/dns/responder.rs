@@ -1,13 +1,13 @@
 //! Computes the bytes of a reply from the bytes of a query.
 
-use super::cache::{AnswerCache, AnswerOrigin, CacheHit, order};
+use super::cache::{AnswerCache, AnswerOrigin, CacheHit, initial_entry_order};
 use super::config::DnsConfig;
-use super::message::{self, Request, Transport, Unanswerable};
+use super::message::{self, InvalidQuery, Request, Transport};
 use super::records::Reply;
 use super::recursor::{PendingReply, Recursor};
 use super::resolver::{Protocol, Resolver};
 use super::zone::NameCategory;
-use crate::acl::Access;
+use crate::acl::AclResolver;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::{Consensus, ReadError, ReadPermit};
@@ -27,10 +27,10 @@ pub(super) struct Responder {
     resolver: Resolver,
     /// Set when the state may be used.
     consensus: OnceCell<Consensus>,
-    pub(super) admission: Admission,
-    memory: RefCell<ResponderState>,
+    pub(super) admission: QueryAdmission,
+    cache_and_rng: RefCell<ResponderState>,
     /// Whether the last queries were answered from the state.
-    is_serving: Cell<bool>,
+    answers_from_state: Cell<bool>,
 }
 
 struct ResponderState {
@@ -55,92 +55,98 @@ impl Client {
 }
 
 /// Parses and counts queries, and limits the replies to each network.
-pub(super) struct Admission {
+pub(super) struct QueryAdmission {
     /// Networks without that limit.
-    exempt: Vec<IpNet>,
+    rate_exempt_networks: Vec<IpNet>,
     rate: RateLimit,
     recursor: Option<Rc<Recursor>>,
     pub(super) metrics: DnsMetrics,
 }
 
-impl Admission {
-    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> Admission {
+impl QueryAdmission {
+    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> QueryAdmission {
         let limits = &config.udp.rate;
         // All addresses of a network share one limit, so exempt addresses are checked before.
         let rate = RateLimit::new(RateConfig { exempt: Vec::new(), ..limits.clone() });
-        Admission { exempt: limits.exempt.clone(), rate, recursor: Recursor::new(config, metrics.clone()), metrics }
+        QueryAdmission {
+            rate_exempt_networks: limits.exempt.clone(),
+            rate,
+            recursor: Recursor::new(config, metrics.clone()),
+            metrics,
+        }
     }
 
     /// Parses a query. Returns `None` if it gets no complete answer. Its short reply is then appended to `out`, if it gets one.
     pub(super) fn admit(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
-        let request = match message::read(query) {
+        let request = match message::parse_query(query) {
             Ok(request) => request,
-            Err(Unanswerable::Ignored) => return None,
-            Err(Unanswerable::Refused(_, reply)) => {
-                self.metrics.count("other", DnsResult::Invalid);
+            Err(InvalidQuery::Ignored) => return None,
+            Err(InvalidQuery::Refused(_, reply)) => {
+                self.metrics.count_query("other", DnsResult::Invalid);
                 out.extend_from_slice(&reply);
                 return None;
             }
         };
         if let Client::Udp(address) = client
-            && !self.may_send(address)
+            && !self.is_within_rate_limit(address)
         {
-            self.count(&request, DnsResult::Limited);
+            self.count_query(&request, DnsResult::Limited);
             message::write_truncated(out, &request);
             return None;
         }
-        let is_on_standby = !standby::admits_query(query);
+        let is_on_standby = !standby::admits_dns_query(query);
         if is_on_standby && client == Client::Tcp {
             // This closes the connection. It may be left from the relay, and its client reaches Consul with the next one.
-            self.count(&request, DnsResult::Refused);
+            self.count_query(&request, DnsResult::Refused);
             return None;
         }
         // Decided here, so that an agent needs no server for these names.
-        if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_foreign(&request.question)) {
-            self.count(&request, DnsResult::Refused);
+        if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_outside_zone(&request.question)) {
+            self.count_query(&request, DnsResult::Refused);
             let reply = Reply::non_authoritative(ResponseCode::Refused);
-            message::write(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
+            message::write_reply(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
             return None;
         }
         Some(request)
     }
 
     /// Returns the rest of the work if this reply needs a recursor. Every reply passes here before it is sent.
-    pub(super) fn pending_reply(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<PendingReply> {
-        self.recursor.as_ref().filter(|_| standby::admits_query(query))?.pending_reply(query, reply, client)
+    pub(super) fn pending_recursion(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<PendingReply> {
+        self.recursor.as_ref().filter(|_| standby::admits_dns_query(query))?.pending_reply(query, reply, client)
     }
 
     /// Returns whether the network of this address may receive another complete reply. The limit protects victims: an attacker can
     /// send queries with the address of a victim, which then receives the replies.
-    fn may_send(&self, address: IpAddr) -> bool {
+    fn is_within_rate_limit(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.exempt.iter().any(|exempt| exempt.contains(&address)) || self.rate.check(network(address)).is_ok()
+        self.rate_exempt_networks.iter().any(|exempt| exempt.contains(&address))
+            || self.rate.check(rate_limit_network(address)).is_ok()
     }
 
-    pub(super) fn count(&self, request: &Request, result: DnsResult) {
+    pub(super) fn count_query(&self, request: &Request, result: DnsResult) {
         let is_taken_over = matches!(result, DnsResult::Refused | DnsResult::Failed)
-            && self.recursor.as_ref().is_some_and(|recursor| recursor.handles(&request.question));
+            && self.recursor.as_ref().is_some_and(|recursor| recursor.may_recurse_for(&request.question));
         if !is_taken_over {
-            self.metrics.count(message::type_label(request.question.query_type()), result);
+            self.metrics.count_query(message::type_metric_label(request.question.query_type()), result);
         }
     }
 }
 
 impl Responder {
-    pub(super) fn new(config: DnsConfig, access: Access, metrics: DnsMetrics) -> Responder {
-        let admission = Admission::new(&config, metrics);
+    pub(super) fn new(config: DnsConfig, access: AclResolver, metrics: DnsMetrics) -> Responder {
+        let admission = QueryAdmission::new(&config, metrics);
         let memory = ResponderState { cache: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
         Responder {
             resolver: Resolver::new(config, access),
             consensus: OnceCell::new(),
             admission,
-            memory: RefCell::new(memory),
-            is_serving: Cell::new(true),
+            cache_and_rng: RefCell::new(memory),
+            answers_from_state: Cell::new(true),
         }
     }
 
     /// Starts to answer queries from this state.
-    pub(super) fn begin(&self, consensus: Consensus) {
+    pub(super) fn provide_state(&self, consensus: Consensus) {
         self.consensus.get_or_init(|| consensus);
     }
 
@@ -148,7 +154,7 @@ impl Responder {
     pub(super) async fn permit(&self) -> Option<ReadPermit> {
         let consensus = self.consensus.get()?;
         let permit = self.resolver.permit(consensus).await;
-        match (&permit, self.is_serving.replace(permit.is_ok())) {
+        match (&permit, self.answers_from_state.replace(permit.is_ok())) {
             (Err(error), true) => tracing::warn!(error = chain(error), "DNS queries are answered with SERVFAIL"),
             (Ok(_), false) => tracing::info!("DNS queries are answered again"),
             (Ok(_), true) | (Err(_), false) => {}
@@ -160,20 +166,26 @@ impl Responder {
     pub(super) fn respond(&self, query: &[u8], client: Client, permit: Option<&ReadPermit>, out: &mut Vec<u8>) -> bool {
         let before = out.len();
         if let Some(request) = self.admission.admit(query, client, out) {
-            let result = self.answer(&request, client, permit, out);
-            self.admission.count(&request, result);
+            let result = self.write_answer(&request, client, permit, out);
+            self.admission.count_query(&request, result);
         }
         out.len() > before
     }
 
-    fn answer(&self, request: &Request, client: Client, permit: Option<&ReadPermit>, out: &mut Vec<u8>) -> DnsResult {
-        let ResponderState { cache, random } = &mut *self.memory.borrow_mut();
+    fn write_answer(
+        &self,
+        request: &Request,
+        client: Client,
+        permit: Option<&ReadPermit>,
+        out: &mut Vec<u8>,
+    ) -> DnsResult {
+        let ResponderState { cache, random } = &mut *self.cache_and_rng.borrow_mut();
         let transport = self.resolver.transport(client.protocol());
         let mut write = |found: CacheHit<'_>| {
-            if message::write(out, request, found.reply, found.order, transport, random) {
-                self.admission.metrics.truncated.inc();
+            if message::write_reply(out, request, found.reply, found.entry_order, transport, random) {
+                self.admission.metrics.truncated_replies.inc();
             }
-            result(found.reply)
+            result_for_metrics(found.reply)
         };
         // The permit also covers cached answers, because computing them again would give the same result.
         if permit.is_some()
@@ -181,35 +193,37 @@ impl Responder {
         {
             return write(found);
         }
-        match self.reply(&request.question, permit) {
+        match self.compute_reply(&request.question, permit) {
             Some((reply, Some(made))) if reply.is_cacheable && !reply.entries.is_empty() => {
                 write(cache.insert(request.question.clone(), reply, made))
             }
-            Some((reply, _)) => write(CacheHit { order: &mut order(&reply), reply: &reply }),
+            Some((reply, _)) => write(CacheHit { entry_order: &mut initial_entry_order(&reply), reply: &reply }),
             None => {
                 let reply = Reply::non_authoritative(ResponseCode::ServFail);
-                write(CacheHit { reply: &reply, order: &mut [] })
+                write(CacheHit { reply: &reply, entry_order: &mut [] })
             }
         }
     }
 
     /// Computes a reply. Returns `None` if the state may not be used.
-    fn reply(&self, question: &Query, permit: Option<&ReadPermit>) -> Option<(Reply, Option<AnswerOrigin>)> {
+    fn compute_reply(&self, question: &Query, permit: Option<&ReadPermit>) -> Option<(Reply, Option<AnswerOrigin>)> {
         let place = self.resolver.category(question)?;
         if place == NameCategory::Foreign {
             return Some((Reply::non_authoritative(ResponseCode::Refused), None));
         }
         let (consensus, permit) = (self.consensus.get()?, permit?);
-        let begun = Instant::now();
+        let compute_started_at = Instant::now();
         let watch = match place {
-            NameCategory::Ours(_) => Some(consensus.watches().subscribe(self.resolver.topics(question))),
+            NameCategory::InOwnDomain(_) => {
+                Some(consensus.watches().subscribe(self.resolver.topics_to_watch(question)))
+            }
             NameCategory::Reverse(_) | NameCategory::Foreign => None,
         };
         let read = || {
             let view = consensus.view(permit)?;
-            let read_at = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
+            let read_at_index = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
             let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
-            Ok::<_, ReadError>((reply, watch.map(|watch| AnswerOrigin { watch, read_at, begun })))
+            Ok::<_, ReadError>((reply, watch.map(|watch| AnswerOrigin { watch, read_at_index, compute_started_at })))
         };
         match read() {
             Ok(read) => Some(read),
@@ -221,7 +235,7 @@ impl Responder {
     }
 }
 
-fn result(reply: &Reply) -> DnsResult {
+fn result_for_metrics(reply: &Reply) -> DnsResult {
     match reply.code {
         ResponseCode::NoError if reply.entries.is_empty() => DnsResult::NoData,
         ResponseCode::NoError => DnsResult::Answered,
@@ -232,7 +246,7 @@ fn result(reply: &Reply) -> DnsResult {
 }
 
 /// Returns the network that an attacker can flood by flooding one of its addresses: the first 24 bits (IPv4) or 56 bits (IPv6).
-fn network(address: IpAddr) -> IpAddr {
+fn rate_limit_network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() >> 8 << 8).into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 72 << 72).into(),

@@ -4,7 +4,7 @@
 //! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
 
 use super::config::DnsOverrides;
-use super::resolver::{Resolver, Selection};
+use super::resolver::{InstanceSelector, Resolver};
 use super::subscription::encode_reply;
 use crate::acl::Guard;
 use crate::raft::ReadError;
@@ -15,50 +15,50 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 /// Size of all answers and digests. When it is reached, they are removed: followed questions soon bring theirs back.
-const BYTES_MAX: usize = 32 << 20;
+const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The approximate size of an entry without its content.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// A longer answer is not sent, because each change would send all of it again. The host forwards queries for it.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct SharedAnswers {
-    services: HashMap<String, ServiceDigests>,
+    digests_by_service: HashMap<String, ServiceDigests>,
     /// Each answer with the digest of its instances.
-    answers: HashMap<DnsOverrides, HashMap<Query, (u64, Content)>>,
-    bytes: usize,
+    answers: HashMap<DnsOverrides, HashMap<Query, (u64, AnswerContent)>>,
+    used_bytes: usize,
     /// How many answers were computed.
     #[cfg(test)]
-    pub(super) computed: usize,
+    pub(super) computed_count: usize,
 }
 
 /// The digests of a service.
 struct ServiceDigests {
     /// The indexes of the last changes of the service and of the permissions.
-    indexes: [Index; 2],
-    read_at: Index,
-    all: u64,
+    service_and_acl_indexes: [Index; 2],
+    read_at_index: Index,
+    all_instances: u64,
     /// A name also depends on the tags that end with a dot and its tag.
     by_tag: HashMap<String, u64>,
 }
 
 /// An answer for a host.
 pub(super) struct Answer {
-    pub(super) content: Content,
+    pub(super) content: AnswerContent,
     /// A state that has this answer: as far as it is known, the earliest one.
-    pub(super) state: Index,
+    pub(super) valid_since_index: Index,
     /// The answer contains all changes up to this index.
-    pub(super) read_at: Index,
+    pub(super) read_at_index: Index,
 }
 
 #[derive(Clone)]
-pub(super) enum Content {
+pub(super) enum AnswerContent {
     Encoded {
         reply: Bytes,
         hash: u64,
     },
     /// The answer depends on more than the topics of its question.
-    Unwatched,
+    NotWatchable,
     TooLong,
 }
 
@@ -74,47 +74,74 @@ impl SharedAnswers {
         let failed = |source| ReadError::StateUnreadable { source };
         let applied = view.applied_index().map_err(failed)?;
         // Other answers consist of a few rows.
-        let Some(selection) = resolver.selection(question) else {
-            return Ok(Answer { content: content(resolver, question, view)?, state: applied, read_at: applied });
+        let Some(selection) = resolver.instance_selector(question) else {
+            return Ok(Answer {
+                content: compute_content(resolver, question, view)?,
+                valid_since_index: applied,
+                read_at_index: applied,
+            });
         };
-        let guard = resolver.guard(view)?;
-        let indexes = [view.service_index(&selection.service).map_err(failed)?, guard.index()];
-        if self.bytes > BYTES_MAX {
+        let guard = resolver.anonymous_guard(view)?;
+        let service_and_acl_indexes = [view.service_index(&selection.service).map_err(failed)?, guard.index()];
+        if self.used_bytes > CACHE_BYTES_MAX {
             *self = SharedAnswers::default();
         }
-        if let Some(scan) = self.services.get_mut(&selection.service).filter(|scan| scan.indexes == indexes) {
-            scan.read_at = applied;
+        if let Some(scan) = self
+            .digests_by_service
+            .get_mut(&selection.service)
+            .filter(|scan| scan.service_and_acl_indexes == service_and_acl_indexes)
+        {
+            scan.read_at_index = applied;
         }
-        if let Some(known) = self.cached(resolver, question, &selection).filter(|known| known.read_at >= not_before) {
+        if let Some(known) =
+            self.cached_answer(resolver, question, &selection).filter(|known| known.read_at_index >= not_before)
+        {
             return Ok(known);
         }
         // The digest and the answer have to come from the same state.
-        if self.services.get(&selection.service).is_none_or(|scan| scan.indexes != indexes) {
-            let empty = ServiceDigests { indexes, read_at: applied, all: 0, by_tag: HashMap::new() };
+        if self
+            .digests_by_service
+            .get(&selection.service)
+            .is_none_or(|scan| scan.service_and_acl_indexes != service_and_acl_indexes)
+        {
+            let empty = ServiceDigests {
+                service_and_acl_indexes,
+                read_at_index: applied,
+                all_instances: 0,
+                by_tag: HashMap::new(),
+            };
             let scan = empty.add_instances(&selection.service, view, &guard).map_err(failed)?;
-            self.bytes += scan.bytes();
-            self.bytes -= self.services.insert(selection.service.clone(), scan).map_or(0, |before| before.bytes());
+            self.used_bytes += scan.memory_bytes();
+            self.used_bytes -= self
+                .digests_by_service
+                .insert(selection.service.clone(), scan)
+                .map_or(0, |before| before.memory_bytes());
         }
-        if let Some(known) = self.cached(resolver, question, &selection) {
+        if let Some(known) = self.cached_answer(resolver, question, &selection) {
             return Ok(known);
         }
-        let content = content(resolver, question, view)?;
+        let content = compute_content(resolver, question, view)?;
         #[cfg(test)]
         {
-            self.computed += 1;
+            self.computed_count += 1;
         }
-        let digest = self.services[&selection.service].digest(&selection);
+        let digest = self.digests_by_service[&selection.service].digest(&selection);
         let answers = self.answers.entry(resolver.config.overrides.clone()).or_default();
-        self.bytes += content.bytes();
-        self.bytes -= answers.insert(question.clone(), (digest, content.clone())).map_or(0, |(_, it)| it.bytes());
-        Ok(Answer { content, state: indexes[0], read_at: applied })
+        self.used_bytes += content.memory_bytes();
+        self.used_bytes -=
+            answers.insert(question.clone(), (digest, content.clone())).map_or(0, |(_, it)| it.memory_bytes());
+        Ok(Answer { content, valid_since_index: service_and_acl_indexes[0], read_at_index: applied })
     }
 
     /// Returns the answer that belongs to the last digests of the service.
-    fn cached(&self, resolver: &Resolver, question: &Query, selection: &Selection) -> Option<Answer> {
-        let scan = self.services.get(&selection.service)?;
+    fn cached_answer(&self, resolver: &Resolver, question: &Query, selection: &InstanceSelector) -> Option<Answer> {
+        let scan = self.digests_by_service.get(&selection.service)?;
         let (digest, content) = self.answers.get(&resolver.config.overrides)?.get(question)?;
-        let answer = || Answer { content: content.clone(), state: scan.indexes[0], read_at: scan.read_at };
+        let answer = || Answer {
+            content: content.clone(),
+            valid_since_index: scan.service_and_acl_indexes[0],
+            read_at_index: scan.read_at_index,
+        };
         (*digest == scan.digest(selection)).then(answer)
     }
 }
@@ -122,14 +149,14 @@ impl SharedAnswers {
 impl ServiceDigests {
     /// Adds everything of the instances of a service on which answers depend.
     fn add_instances(mut self, service: &str, view: &View, guard: &Guard) -> Result<ServiceDigests, StateError> {
-        for instance in view.instances(service)?.iter().filter(|instance| guard.shows_instance(instance)) {
+        for instance in view.instances(service)?.iter().filter(|instance| guard.may_see_instance(instance)) {
             let (node, service) = (&instance.node, &instance.service);
             let mut checks = view.checks_of_instance(node.value.name, "")?;
             checks.extend(view.checks_of_instance(node.value.name, service.value.id)?);
             let status = checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
             let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
             let own = hash(&(rows, std::mem::discriminant(&status)));
-            self.all = hash(&(self.all, own));
+            self.all_instances = hash(&(self.all_instances, own));
             for tag in service.value.tags.iter().flatten() {
                 let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
                 for end in std::iter::once(*tag).chain(ends) {
@@ -141,34 +168,34 @@ impl ServiceDigests {
         Ok(self)
     }
 
-    fn digest(&self, selection: &Selection) -> u64 {
-        selection.tag.as_ref().map_or(self.all, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
+    fn digest(&self, selection: &InstanceSelector) -> u64 {
+        selection.tag.as_ref().map_or(self.all_instances, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
     }
 
-    fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.by_tag.keys().map(|tag| tag.len() + size_of::<(String, u64)>()).sum::<usize>()
+    fn memory_bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.by_tag.keys().map(|tag| tag.len() + size_of::<(String, u64)>()).sum::<usize>()
     }
 }
 
-impl Content {
-    fn bytes(&self) -> usize {
+impl AnswerContent {
+    fn memory_bytes(&self) -> usize {
         match self {
-            Content::Encoded { reply, .. } => ENTRY_BYTES + reply.len(),
-            Content::Unwatched | Content::TooLong => ENTRY_BYTES,
+            AnswerContent::Encoded { reply, .. } => ENTRY_OVERHEAD_BYTES + reply.len(),
+            AnswerContent::NotWatchable | AnswerContent::TooLong => ENTRY_OVERHEAD_BYTES,
         }
     }
 }
 
-fn content(resolver: &Resolver, question: &Query, view: &View) -> Result<Content, ReadError> {
+fn compute_content(resolver: &Resolver, question: &Query, view: &View) -> Result<AnswerContent, ReadError> {
     // An answer that depends on the host of the client cannot be kept.
     let reply = resolver.reply(question, "", view)?;
-    Ok(if reply.bytes() > ANSWER_BYTES_MAX {
-        Content::TooLong
+    Ok(if reply.memory_bytes() > ANSWER_BYTES_MAX {
+        AnswerContent::TooLong
     } else if reply.is_cacheable {
         let reply = Bytes::from(encode_reply(&reply));
-        Content::Encoded { hash: hash(&reply), reply }
+        AnswerContent::Encoded { hash: hash(&reply), reply }
     } else {
-        Content::Unwatched
+        AnswerContent::NotWatchable
     })
 }
 

@@ -6,24 +6,24 @@ use std::rc::{Rc, Weak};
 use tokio::sync::OnceCell;
 
 /// The length of the id with which a query and its reply begin.
-const ID_BYTES: usize = 2;
+const MESSAGE_ID_BYTES: usize = 2;
 
 /// The reply of a server; `None`: no server has replied in time.
-type Shared = OnceCell<Option<Vec<u8>>>;
+type SharedReplyCell = OnceCell<Option<Vec<u8>>>;
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Key {
+struct CoalescingKey {
     /// The query without its id.
-    query: Vec<u8>,
+    query_without_id: Vec<u8>,
     is_tcp: bool,
     acl_version: u64,
 }
 
 /// The requests for which clients wait.
 #[derive(Debug, Default)]
-pub(super) struct SharedReplies(RefCell<HashMap<Key, Weak<Shared>>>);
+pub(super) struct QueryCoalescer(RefCell<HashMap<CoalescingKey, Weak<SharedReplyCell>>>);
 
-impl SharedReplies {
+impl QueryCoalescer {
     /// Returns the reply to an equal query that already waits, or else that of `forward`. `acl_version` names the permissions on which the
     /// reply depends.
     pub(super) async fn reply(
@@ -33,14 +33,14 @@ impl SharedReplies {
         acl_version: u64,
         forward: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
-        let (id, query) = query.split_at_checked(ID_BYTES)?;
-        let shared = self.join(Key { query: query.to_vec(), is_tcp, acl_version });
+        let (id, query) = query.split_at_checked(MESSAGE_ID_BYTES)?;
+        let shared = self.join_or_create_cell(CoalescingKey { query_without_id: query.to_vec(), is_tcp, acl_version });
         let mut reply = shared.get_or_init(|| forward).await.clone()?;
-        reply.get_mut(..ID_BYTES)?.copy_from_slice(id);
+        reply.get_mut(..MESSAGE_ID_BYTES)?.copy_from_slice(id);
         Some(reply)
     }
 
-    fn join(&self, key: Key) -> Rc<Shared> {
+    fn join_or_create_cell(&self, key: CoalescingKey) -> Rc<SharedReplyCell> {
         let mut waiting = self.0.borrow_mut();
         if let Some(shared) = waiting.get(&key).and_then(Weak::upgrade).filter(|shared| !shared.initialized()) {
             return shared;
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_equal_queries_at_the_same_time_share_a_reply() {
-        let replies = SharedReplies::default();
+        let replies = QueryCoalescer::default();
         let sent = Cell::new(b'0');
         let ask = async |query: &[u8], is_tcp, acl_version| {
             let forward = async {

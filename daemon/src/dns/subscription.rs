@@ -3,20 +3,20 @@
 //! The host sends its queries, each preceded by its length, as over TCP. The response is a stream of frames, each preceded by its length. The
 //! first one has the limits for replies over UDP. Each of the others has the number of a query and the answer to it.
 //!
-//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`Source`], and a frame with the number after the last
+//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`ServerFreshness`], and a frame with the number after the last
 //! query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
 
 use super::config::{DnsOverrides, UdpLimits};
 use super::message::{self, Transport};
-use super::records::{Entry, Owner, Record, Reply, Suffix, Target};
+use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition};
 use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
     Decode, DecodeError, Encode, Index, Reader, Writer, decode_versioned, encode_versioned, encoded, fields, variants,
 };
 
-const VERSION: u8 = 1;
-const LENGTH_BYTES: usize = 4;
+const FORMAT_VERSION: u8 = 1;
+const LENGTH_PREFIX_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// The most questions that a host follows.
@@ -24,12 +24,12 @@ pub(super) const QUESTIONS_MAX: usize = 1_000;
 
 /// The origin of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct ServerFreshness {
     /// The index of a state that has the answer.
-    pub(super) state: Index,
+    pub(super) state_index: Index,
     pub(super) has_leader: bool,
     /// The time since the server has heard a leader.
-    pub(super) lag_ms: u64,
+    pub(super) since_leader_ms: u64,
     /// `dns.max_stale` for this host.
     pub(super) max_stale_ms: Option<u64>,
 }
@@ -38,30 +38,30 @@ pub(super) struct Source {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct AnswerFrame {
     /// The number of the query.
-    pub(super) number: usize,
+    pub(super) question_number: usize,
     /// `None`: the host has to forward the query.
     pub(super) reply: Option<Reply>,
-    pub(super) source: Option<Source>,
+    pub(super) source: Option<ServerFreshness>,
 }
 
 impl DnsOverrides {
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(FORMAT_VERSION, self)
     }
 
     /// Decodes the overrides that a host has sent.
     pub fn decode(bytes: &[u8]) -> Result<DnsOverrides, DecodeError> {
-        decode_versioned(VERSION, "DNS settings", bytes)
+        decode_versioned(FORMAT_VERSION, "DNS settings", bytes)
     }
 }
 
 /// Returns the response to a forwarded query of a host that has sent its overrides.
-pub(super) fn with_source(source: Source, message: &[u8]) -> Vec<u8> {
+pub(super) fn with_freshness(source: ServerFreshness, message: &[u8]) -> Vec<u8> {
     [&encoded(&source), message].concat()
 }
 
 /// Returns the source and the message in such a response.
-pub(super) fn split_source(response: &[u8]) -> Result<(Source, &[u8]), DecodeError> {
+pub(super) fn split_freshness(response: &[u8]) -> Result<(ServerFreshness, &[u8]), DecodeError> {
     let mut from = Reader::new(response);
     Ok((Decode::get(&mut from, "source")?, from.rest()))
 }
@@ -73,11 +73,11 @@ pub(super) fn put_query(out: &mut Vec<u8>, query: &[u8]) {
 }
 
 /// Returns the questions in the request of a host; `None`: one of them is not valid, or there are too many.
-pub fn questions(mut request: &[u8]) -> Option<Vec<Query>> {
+pub fn decode_questions(mut request: &[u8]) -> Option<Vec<Query>> {
     let mut questions = Vec::new();
     while let Some((length, rest)) = request.split_first_chunk().filter(|_| questions.len() < QUESTIONS_MAX) {
         let (query, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
-        questions.push(message::read(query).ok()?.question);
+        questions.push(message::parse_query(query).ok()?.question);
         request = rest;
     }
     request.is_empty().then_some(questions)
@@ -95,26 +95,26 @@ pub(super) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, De
     if length > FRAME_BYTES_MAX {
         return Err(DecodeError::Invalid { what: "length" });
     }
-    if received.len() < LENGTH_BYTES + length {
+    if received.len() < LENGTH_PREFIX_BYTES + length {
         return Ok(None);
     }
-    let mut frame = received.split_to(LENGTH_BYTES + length);
-    Ok(Some(frame.split_off(LENGTH_BYTES)))
+    let mut frame = received.split_to(LENGTH_PREFIX_BYTES + length);
+    Ok(Some(frame.split_off(LENGTH_PREFIX_BYTES)))
 }
 
 /// Appends the first frame.
-pub(super) fn put_limits(out: &mut Vec<u8>, udp: &UdpLimits) {
-    put_frame(out, encode_versioned(VERSION, &(udp.answers_max, udp.bytes_max, udp.marks_truncated)));
+pub(super) fn put_udp_limits(out: &mut Vec<u8>, udp: &UdpLimits) {
+    put_frame(out, encode_versioned(FORMAT_VERSION, &(udp.answers_max, udp.bytes_max, udp.marks_truncated)));
 }
 
 /// Decodes the first frame.
-pub(super) fn read_limits(frame: &[u8]) -> Result<Transport, DecodeError> {
-    let (answers_max, bytes_max, marks_truncated) = decode_versioned(VERSION, "limits of DNS answers", frame)?;
+pub(super) fn read_udp_limits(frame: &[u8]) -> Result<Transport, DecodeError> {
+    let (answers_max, bytes_max, marks_truncated) = decode_versioned(FORMAT_VERSION, "limits of DNS answers", frame)?;
     Ok(Transport::Udp { answers_max, bytes_max, marks_truncated })
 }
 
 /// Appends another frame. `reply`: from [`encode_reply`].
-pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>, source: Option<Source>) {
+pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>, source: Option<ServerFreshness>) {
     let mut frame = Writer::new();
     frame.usize(number);
     frame.bool(reply.is_some());
@@ -126,11 +126,11 @@ pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>,
 /// Decodes another frame.
 pub(super) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
-    let number = from.usize("number")?;
+    let question_number = from.usize("number")?;
     let reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
     let source = if from.rest().is_empty() { None } else { Some(Decode::get(&mut from, "source")?) };
     from.expect_end("answer")?;
-    Ok(AnswerFrame { number, reply, source })
+    Ok(AnswerFrame { question_number, reply, source })
 }
 
 pub(super) fn encode_reply(reply: &Reply) -> Vec<u8> {
@@ -141,7 +141,7 @@ pub(super) fn encode_reply(reply: &Reply) -> Vec<u8> {
     }
     reply.entries.put(&mut out);
     reply.authority.put(&mut out);
-    reply.optional.put(&mut out);
+    reply.optional_records.put(&mut out);
     out.into_vec()
 }
 
@@ -153,11 +153,11 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         is_ordered: from.bool("order")?,
         entries: Decode::get(from, "entries")?,
         authority: Decode::get(from, "authority")?,
-        optional: Decode::get(from, "notes")?,
+        optional_records: Decode::get(from, "notes")?,
         is_cacheable: true,
     };
-    let is_in_record = |entry: &Entry| {
-        let end = entry.target.map_or(Some(0), |target| target.at.checked_add(target.prefix_bytes));
+    let is_in_record = |entry: &RecordGroup| {
+        let end = entry.target.map_or(Some(0), |target| target.offset.checked_add(target.prefix_bytes));
         end.is_some_and(|end| end <= entry.record.body.len())
     };
     if !reply.entries.iter().chain(&reply.authority).all(is_in_record) {
@@ -166,18 +166,18 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
     Ok(reply)
 }
 
-impl Encode for Source {
+impl Encode for ServerFreshness {
     fn put(&self, to: &mut Writer) {
-        (self.state.get(), self.has_leader).put(to);
-        (self.lag_ms, self.max_stale_ms).put(to);
+        (self.state_index.get(), self.has_leader).put(to);
+        (self.since_leader_ms, self.max_stale_ms).put(to);
     }
 }
 
-impl Decode<'_> for Source {
-    fn get(from: &mut Reader<'_>, what: &'static str) -> Result<Source, DecodeError> {
+impl Decode<'_> for ServerFreshness {
+    fn get(from: &mut Reader<'_>, what: &'static str) -> Result<ServerFreshness, DecodeError> {
         let (state, has_leader) = Decode::get(from, what)?;
-        let (lag_ms, max_stale_ms) = Decode::get(from, what)?;
-        Ok(Source { state: Index::new(state), has_leader, lag_ms, max_stale_ms })
+        let (since_leader_ms, max_stale_ms) = Decode::get(from, what)?;
+        Ok(ServerFreshness { state_index: Index::new(state), has_leader, since_leader_ms, max_stale_ms })
     }
 }
 
@@ -194,11 +194,11 @@ fields!(DnsOverrides {
     udp_bytes_max,
     marks_truncated
 });
-fields!(Entry { record, chain, target, glue });
-fields!(Target { at, prefix_bytes, suffix });
+fields!(RecordGroup { record, alias_records, target, glue });
+fields!(TargetPosition { offset, prefix_bytes, suffix });
 variants!(Suffix { 0 => Address, 1 => Node });
 fields!(Record { owner, body });
-variants!(Owner { 0 => Question, 1 => Target, 2 => Name(name) });
+variants!(OwnerName { 0 => Question, 1 => Target, 2 => Encoded(name) });
 
 #[cfg(test)]
 mod tests {
@@ -206,33 +206,42 @@ mod tests {
     use crate::mangled::fuzz;
     use hickory_proto::op::ResponseCode;
 
-    fn reply() -> Reply {
+    fn sample_reply() -> Reply {
         let record = |owner, body: &[u8]| Record { owner, body: body.into() };
-        let entry = Entry {
-            record: record(Owner::Question, b"srv record"),
-            chain: vec![record(Owner::Name(b"\x01a\0".as_slice().into()), b"address")],
-            target: Some(Target { at: 2, prefix_bytes: 3, suffix: Suffix::Address }),
-            glue: vec![record(Owner::Target, b"glue")],
+        let entry = RecordGroup {
+            record: record(OwnerName::Question, b"srv record"),
+            alias_records: vec![record(OwnerName::Encoded(b"\x01a\0".as_slice().into()), b"address")],
+            target: Some(TargetPosition { offset: 2, prefix_bytes: 3, suffix: Suffix::Address }),
+            glue: vec![record(OwnerName::Target, b"glue")],
         };
-        let optional = vec![record(Owner::Question, b"text")];
-        Reply { entries: vec![entry.clone()], authority: vec![entry], optional, ..Reply::of(ResponseCode::NXDomain) }
+        let optional_records = vec![record(OwnerName::Question, b"text")];
+        Reply {
+            entries: vec![entry.clone()],
+            authority: vec![entry],
+            optional_records,
+            ..Reply::empty(ResponseCode::NXDomain)
+        }
     }
 
     #[test]
     fn an_answer_round_trips() {
-        let source = Source { state: Index::new(9), has_leader: true, lag_ms: 3, max_stale_ms: Some(5) };
+        let source =
+            ServerFreshness { state_index: Index::new(9), has_leader: true, since_leader_ms: 3, max_stale_ms: Some(5) };
         let frames = [None, Some(source)].map(|source| {
             let mut out = Vec::new();
-            put_answer(&mut out, 7, Some(&encode_reply(&reply())), source);
-            let frame = out.split_off(LENGTH_BYTES);
-            assert_eq!(read_answer(&frame).unwrap(), AnswerFrame { number: 7, reply: Some(reply()), source });
+            put_answer(&mut out, 7, Some(&encode_reply(&sample_reply())), source);
+            let frame = out.split_off(LENGTH_PREFIX_BYTES);
+            assert_eq!(
+                read_answer(&frame).unwrap(),
+                AnswerFrame { question_number: 7, reply: Some(sample_reply()), source }
+            );
             frame
         });
         assert_eq!(frames[1], [&frames[0][..], &[9, 1, 3, 1, 5]].concat(), "as it was first written");
-        assert_eq!(split_source(&with_source(source, b"message")).unwrap(), (source, &b"message"[..]));
+        assert_eq!(split_freshness(&with_freshness(source, b"message")).unwrap(), (source, &b"message"[..]));
         let (main, address) = ([0, 10].as_slice(), b"\x01\x02\x03\x01a\0\x07address");
         let entry = [main, b"srv record", address, &[1, 2, 3, 0, 1, 1, 4], b"glue"].concat();
-        assert_eq!(encoded(&reply().entries[0]), entry, "version 1 as it was first written");
+        assert_eq!(encoded(&sample_reply().entries[0]), entry, "version 1 as it was first written");
         fuzz(&frames, |mangled| drop(read_answer(mangled)));
     }
 

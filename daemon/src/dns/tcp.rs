@@ -1,8 +1,8 @@
 //! Answers queries over TCP, where each message is preceded by its length.
 
 use super::config::TcpLimits;
-use super::message::with_length;
-use super::responder::{Admission, Client, Responder};
+use super::message::with_length_prefix;
+use super::responder::{Client, QueryAdmission, Responder};
 use crate::clock::rate::client_prefix;
 use crate::clock::slots::ClientSlots;
 use crate::metrics::DnsMetrics;
@@ -25,13 +25,13 @@ use tokio_util::task::TaskTracker;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a query. Valid queries with all usual options are smaller.
 const QUERY_BYTES_MAX: usize = 4_096;
-const LENGTH_BYTES: usize = 2;
+const LENGTH_PREFIX_BYTES: usize = 2;
 /// Pause before the next attempt to accept, if the process has no file descriptor left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Answers the queries of connections.
 pub(super) trait QueryHandler: 'static {
-    fn admission(&self) -> &Admission;
+    fn admission(&self) -> &QueryAdmission;
 
     fn metrics(&self) -> &DnsMetrics {
         &self.admission().metrics
@@ -42,7 +42,7 @@ pub(super) trait QueryHandler: 'static {
 }
 
 impl QueryHandler for Responder {
-    fn admission(&self) -> &Admission {
+    fn admission(&self) -> &QueryAdmission {
         &self.admission
     }
 
@@ -66,7 +66,7 @@ impl Connections {
     }
 
     /// Waits until all pending replies have been sent. Called after the interface was stopped.
-    pub(super) async fn drained(&self) {
+    pub(super) async fn until_drained(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -86,7 +86,7 @@ pub(super) async fn serve<A: QueryHandler>(
     let stop = connections.stop.clone();
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
-            Ok((stream, client)) if crate::open_files::is_reserved(&stream) => {
+            Ok((stream, client)) if crate::open_files::uses_reserved_fd(&stream) => {
                 responder.metrics().refused_connections.inc();
                 tracing::debug!(%client, "too many DNS connections for the limit of open files");
             }
@@ -129,11 +129,11 @@ async fn serve_connection(
     let mut waiting = FuturesUnordered::new();
     loop {
         let next = {
-            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read(&mut reader, &mut query))));
+            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read_query(&mut reader, &mut query))));
             loop {
                 tokio::select! {
                     next = &mut next => break next,
-                    Some(reply) = waiting.next() => write(&mut writer, reply).await?,
+                    Some(reply) = waiting.next() => write_reply(&mut writer, reply).await?,
                 }
             }
         };
@@ -143,25 +143,25 @@ async fn serve_connection(
         if !next? || !responder.answer(&query, &mut reply).await {
             break;
         }
-        match responder.admission().pending_reply(&query, &mut reply, client) {
+        match responder.admission().pending_recursion(&query, &mut reply, client) {
             Some(unfinished) => waiting.push(async move { unfinished.finish(true).await }),
-            None => write(&mut writer, Some(reply)).await?,
+            None => write_reply(&mut writer, Some(reply)).await?,
         }
     }
     while let Some(reply) = waiting.next().await {
-        write(&mut writer, reply).await?;
+        write_reply(&mut writer, reply).await?;
     }
     Ok(())
 }
 
-async fn write(stream: &mut WriteHalf<'_>, reply: Option<Vec<u8>>) -> io::Result<()> {
+async fn write_reply(stream: &mut WriteHalf<'_>, reply: Option<Vec<u8>>) -> io::Result<()> {
     let reply = reply.ok_or_else(|| io::Error::other("the answer of a recursor cannot be encoded"))?;
-    timeout(IDLE_TIMEOUT, stream.write_all(&with_length(&reply))).await?
+    timeout(IDLE_TIMEOUT, stream.write_all(&with_length_prefix(&reply))).await?
 }
 
 /// Reads a message. Returns false if the client has closed the connection instead.
-async fn read(stream: &mut ReadHalf<'_>, query: &mut Vec<u8>) -> io::Result<bool> {
-    let mut length = [0; LENGTH_BYTES];
+async fn read_query(stream: &mut ReadHalf<'_>, query: &mut Vec<u8>) -> io::Result<bool> {
+    let mut length = [0; LENGTH_PREFIX_BYTES];
     match stream.read_exact(&mut length).await {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),

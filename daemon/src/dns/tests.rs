@@ -1,17 +1,17 @@
 //! Answers questions from a catalog that the test fills, without sockets.
 
-use super::cache::order;
+use super::cache::initial_entry_order;
 use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use super::lookup::Lookup;
-use super::message::{self, Transport, Unanswerable};
+use super::message::{self, InvalidQuery, Transport};
 use super::names::CatalogNames;
 use super::recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
-use super::shared_answers::{Content, SharedAnswers};
+use super::shared_answers::{AnswerContent, SharedAnswers};
 use super::subscription::encode_reply;
 use super::zone::{NameCategory, Zone};
-use crate::acl::{Access, Caller, Principal};
+use crate::acl::{AclResolver, Caller, Principal};
 use crate::clock::Clock;
 use crate::clock::rate::RateConfig;
 use crate::mangled::fuzz;
@@ -125,22 +125,23 @@ impl Server {
     }
 
     fn reply(&self, query: &[u8], transport: Transport) -> Vec<u8> {
-        let request = message::read(query).unwrap();
+        let request = message::parse_query(query).unwrap();
         let view = self.scratch.store().view().unwrap();
         let (name, kind) = (request.question.name(), request.question.query_type());
-        let access = Access::new("dc1", Clock::start());
-        let guard = access.guard(Caller::of(Principal::Dns), &view).unwrap();
+        let acl = AclResolver::new("dc1", Clock::start());
+        let acl_guard = acl.guard_for(Caller::without_address(Principal::Dns), &view).unwrap();
         let names = Mutex::new(CatalogNames::new(true));
         let reply = match self.zone.category(name) {
             NameCategory::Reverse(address) => {
                 let mut names = names.lock().unwrap();
-                let found = address.and_then(|address| names.of_address(&view, &guard, &self.zone, address).unwrap());
+                let found =
+                    address.and_then(|address| names.reverse_lookup(&view, &acl_guard, &self.zone, address).unwrap());
                 super::resolver::ptr_reply(found)
             }
-            NameCategory::Ours(_) | NameCategory::Foreign => {
-                let (zone, rules, access, names) = (&self.zone, &self.rules, &access, &names);
-                let (view, guard, node) = (&view, &guard, "n1");
-                let lookup = Lookup { zone, rules, view, guard, access, names, node, serial: 1 };
+            NameCategory::InOwnDomain(_) | NameCategory::Foreign => {
+                let (zone, rules, acl, names) = (&self.zone, &self.rules, &acl, &names);
+                let (view, acl_guard, node) = (&view, &acl_guard, "n1");
+                let lookup = Lookup { zone, rules, view, acl_guard, acl, names, node, zone_serial: 1 };
                 lookup.answer(name, kind).unwrap()
             }
         };
@@ -166,7 +167,7 @@ fn pairs(object: &Value) -> Vec<(String, String)> {
 
 fn written(request: &message::Request, reply: &Reply, transport: Transport, random: &mut SmallRng) -> Vec<u8> {
     let mut out = Vec::new();
-    message::write(&mut out, request, reply, &mut order(reply), transport, random);
+    message::write_reply(&mut out, request, reply, &mut initial_entry_order(reply), transport, random);
     out
 }
 
@@ -412,26 +413,26 @@ fn invalid_queries_get_an_error_or_no_reply() {
     let changed = |at: usize, byte: u8| {
         let mut bytes = good.clone();
         bytes[at] = byte;
-        message::read(&bytes).map(drop)
+        message::parse_query(&bytes).map(drop)
     };
-    let code = |result: Result<(), Unanswerable>| match result {
-        Err(Unanswerable::Refused(code, reply)) => {
+    let code = |result: Result<(), InvalidQuery>| match result {
+        Err(InvalidQuery::Refused(code, reply)) => {
             assert_eq!((&reply[..2], reply[2] & 0x80), (&good[..2], 0x80));
             Some(code)
         }
-        Ok(()) | Err(Unanswerable::Ignored) => None,
+        Ok(()) | Err(InvalidQuery::Ignored) => None,
     };
-    assert_eq!(message::read(&good[..11]).map(drop), Err(Unanswerable::Ignored));
-    assert_eq!(changed(2, 0x81), Err(Unanswerable::Ignored), "a reply is not answered");
+    assert_eq!(message::parse_query(&good[..11]).map(drop), Err(InvalidQuery::Ignored));
+    assert_eq!(changed(2, 0x81), Err(InvalidQuery::Ignored), "a reply is not answered");
     assert_eq!(code(changed(2, 0x28)), Some(ResponseCode::NotImp), "an update");
     assert_eq!(code(changed(5, 2)), Some(ResponseCode::FormErr), "two questions");
     assert_eq!(code(changed(good.len() - 1, 3)), Some(ResponseCode::Refused), "another class");
-    let Err(Unanswerable::Refused(_, reply)) = changed(good.len() - 1, 3) else { panic!("class CH is refused") };
+    let Err(InvalidQuery::Refused(_, reply)) = changed(good.len() - 1, 3) else { panic!("class CH is refused") };
     assert_eq!(Message::from_vec(&reply).unwrap().queries.len(), 1, "the question is repeated");
     let mut newer = query("web.service.consul", "A", Some(1_232));
     let version = newer.len() - 5;
     newer[version] = 1;
-    let Err(Unanswerable::Refused(_, reply)) = message::read(&newer) else { panic!("version 1 is not known") };
+    let Err(InvalidQuery::Refused(_, reply)) = message::parse_query(&newer) else { panic!("version 1 is not known") };
     // The library reads code 16 as BADSIG, which has the same number as BADVERS.
     assert_eq!(u16::from(Message::from_vec(&reply).unwrap().metadata.response_code), 16);
 }
@@ -442,7 +443,7 @@ fn arbitrary_bytes_cause_no_panic() {
     let names = [("dweb.service.consul", "SRV"), ("dn1.node.consul", "ANY"), ("1.0.5.10.in-addr.arpa", "PTR")];
     let samples: Vec<Vec<u8>> = names.iter().map(|(name, kind)| query(name, kind, Some(1_232))).collect();
     fuzz(&samples, |bytes| {
-        if message::read(bytes).is_ok() {
+        if message::parse_query(bytes).is_ok() {
             assert!(Message::from_vec(&server.reply(bytes, UDP)).is_ok(), "{bytes:02x?}");
         }
     });
@@ -451,7 +452,7 @@ fn arbitrary_bytes_cause_no_panic() {
 #[test]
 fn a_resolver_answers_one_query_from_the_given_state() {
     let server = Server::new([json!({ "Node": "n1", "Address": "10.0.5.1" })]);
-    let resolver = Resolver::new(config(), Access::new("dc1", Clock::start()));
+    let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let view = server.scratch.store().view().unwrap();
     let asked = |bytes: &[u8]| resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|(reply, _)| reply);
     for (name, kind) in [("n1.node.consul", "A"), ("1.5.0.10.in-addr.arpa", "PTR")] {
@@ -466,7 +467,7 @@ fn a_resolver_answers_one_query_from_the_given_state() {
         ("n2.node.consul", "A", false),
         ("1.5.0.10.in-addr.arpa", "PTR", false),
     ] {
-        let question = message::read(&query(name, kind, None)).unwrap().question;
+        let question = message::parse_query(&query(name, kind, None)).unwrap().question;
         assert_eq!(resolver.reply(&question, "n1", &view).unwrap().is_cacheable, expected, "{name}");
     }
 }
@@ -503,17 +504,18 @@ fn shard(number: u32, tag: &str, check: &str, status: &str) -> Value {
 #[test]
 fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
     let server = Server::new((0..20).map(|number| shard(number, &format!("shard{number}"), "up", "passing")));
-    let resolver = Resolver::new(config(), Access::new("dc1", Clock::start()));
+    let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let mut shared = SharedAnswers::default();
     let mut computed = || {
         let view = server.scratch.store().view().unwrap();
         for _host in 0..3 {
             for number in 0..20 {
-                let request = message::read(&query(&format!("shard{number}.db.service.consul"), "A", None)).unwrap();
+                let request =
+                    message::parse_query(&query(&format!("shard{number}.db.service.consul"), "A", None)).unwrap();
                 shared.answer(&resolver, &request.question, &view, view.applied_index().unwrap()).unwrap();
             }
         }
-        std::mem::take(&mut shared.computed)
+        std::mem::take(&mut shared.computed_count)
     };
     assert_eq!(computed(), 20);
     server.register(&shard(7, "shard7", "other", "passing"));
@@ -527,7 +529,7 @@ fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
     let server = Server::new([]);
     let only_passing = DnsOverrides { only_passing: Some(true), service_ttl: Some(5), ..DnsOverrides::default() };
     let configs = [config(), config().with_overrides(&DnsOverrides::decode(&only_passing.encode()).unwrap())];
-    let resolvers = configs.map(|config| Resolver::new(config, Access::new("dc1", Clock::start())));
+    let resolvers = configs.map(|config| Resolver::new(config, AclResolver::new("dc1", Clock::start())));
     let mut shared = SharedAnswers::default();
     let random = &mut SmallRng::seed_from_u64(1);
     for step in 0..60 {
@@ -536,9 +538,10 @@ fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
         server.register(&shard(random.random_range(0..3), tag, "up", status));
         let view = server.scratch.store().view().unwrap();
         for (resolver, name) in resolvers.iter().flat_map(|it| ["db", "blue.db", "green.db"].map(|name| (it, name))) {
-            let question = message::read(&query(&format!("{name}.service.consul"), "SRV", None)).unwrap().question;
+            let question =
+                message::parse_query(&query(&format!("{name}.service.consul"), "SRV", None)).unwrap().question;
             let answer = shared.answer(resolver, &question, &view, view.applied_index().unwrap()).unwrap();
-            let Content::Encoded { reply, .. } = answer.content else { panic!("{name} is not followed") };
+            let AnswerContent::Encoded { reply, .. } = answer.content else { panic!("{name} is not followed") };
             let alone = resolver.reply(&question, "n1", &view).unwrap();
             // The serial number in an answer without records is the time.
             let compared = if alone.entries.is_empty() { 6 } else { reply.len() };

@@ -1,6 +1,6 @@
 //! Answers queries over UDP.
 
-use super::responder::{Admission, Client, Responder};
+use super::responder::{Client, QueryAdmission, Responder};
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
@@ -19,17 +19,17 @@ use tokio_util::task::TaskTracker;
 /// Maximum size of a query. Valid queries with all usual options are smaller.
 pub(super) const QUERY_BYTES_MAX: usize = 4_096;
 /// Maximum number of queries that are answered before other tasks of the thread run.
-const BATCH: usize = 64;
+const QUERIES_PER_BATCH_MAX: usize = 64;
 /// Pause after an error of the socket.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A received query.
 pub(super) struct Datagram {
-    pub(super) bytes: usize,
-    from: SockaddrStorage,
+    pub(super) len: usize,
+    source_address: SockaddrStorage,
     pub(super) client: IpAddr,
     /// The destination address of the query, if the socket has several addresses.
-    to: Option<IpAddr>,
+    destination_ip: Option<IpAddr>,
 }
 
 /// Answers queries until `stop` is cancelled. Later queries stay in the socket. If it belongs to systemd, the next process answers
@@ -45,12 +45,12 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
     socket.set_nonblocking(true)?;
     let is_wildcard = enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
-    let replies = Replies { socket: Rc::clone(&socket), tasks: TaskTracker::new() };
+    let replies = ReplySender { socket: Rc::clone(&socket), tasks: TaskTracker::new() };
     let (mut query, mut reply) = (vec![0; QUERY_BYTES_MAX], Vec::new());
     while let Some(ready) = stop.run_until_cancelled(socket.readable()).await {
         ready?;
         let permit = responder.permit().await;
-        for _ in 0..BATCH {
+        for _ in 0..QUERIES_PER_BATCH_MAX {
             let arrived = match socket.try_io(Interest::READABLE, || receive(&socket, &mut query, is_wildcard)) {
                 Ok(Some(arrived)) => arrived,
                 Ok(None) => continue,
@@ -63,10 +63,10 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
                 }
             };
             reply.clear();
-            if !responder.respond(&query[..arrived.bytes], Client::Udp(arrived.client), permit.as_ref(), &mut reply) {
+            if !responder.respond(&query[..arrived.len], Client::Udp(arrived.client), permit.as_ref(), &mut reply) {
                 continue;
             }
-            replies.send(&responder.admission, &query[..arrived.bytes], &mut reply, arrived).await;
+            replies.send(&responder.admission, &query[..arrived.len], &mut reply, arrived).await;
         }
     }
     replies.tasks.close();
@@ -76,16 +76,16 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
 
 /// Sends the replies of a socket.
 #[derive(Clone)]
-pub(super) struct Replies {
+pub(super) struct ReplySender {
     pub(super) socket: Rc<UdpSocket>,
     /// Owns the replies that wait for a recursor.
     pub(super) tasks: TaskTracker,
 }
 
-impl Replies {
+impl ReplySender {
     /// Sends a reply, if there is one. Does not wait for recursors.
-    pub(super) async fn send(&self, admission: &Admission, query: &[u8], reply: &mut [u8], arrived: Datagram) {
-        let Some(unfinished) = admission.pending_reply(query, reply, arrived.client) else {
+    pub(super) async fn send(&self, admission: &QueryAdmission, query: &[u8], reply: &mut [u8], arrived: Datagram) {
+        let Some(unfinished) = admission.pending_recursion(query, reply, arrived.client) else {
             return self.send_now(reply, &arrived).await;
         };
         let replies = self.clone();
@@ -127,9 +127,14 @@ pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -
         control.as_mut_slice()
     });
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, control, MsgFlags::MSG_DONTWAIT)?;
-    let Some((from, client)) = message.address.and_then(|from| Some((from, ip_of(&from)?))) else { return Ok(None) };
-    let to = if is_wildcard { message.cmsgs()?.find_map(|message| destination(&message)) } else { None };
-    Ok(Some(Datagram { bytes: message.bytes, from, client, to }))
+    let Some((source_address, client)) =
+        message.address.and_then(|source_address| Some((source_address, ip_of(&source_address)?)))
+    else {
+        return Ok(None);
+    };
+    let destination_ip =
+        if is_wildcard { message.cmsgs()?.find_map(|message| pktinfo_destination(&message)) } else { None };
+    Ok(Some(Datagram { len: message.bytes, source_address, client, destination_ip }))
 }
 
 fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -137,7 +142,7 @@ fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
 }
 
-fn destination(message: &ControlMessageOwned) -> Option<IpAddr> {
+fn pktinfo_destination(message: &ControlMessageOwned) -> Option<IpAddr> {
     match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             Some(Ipv4Addr::from_bits(u32::from_be(info.ipi_spec_dst.s_addr)).into())
@@ -150,16 +155,16 @@ fn destination(message: &ControlMessageOwned) -> Option<IpAddr> {
 /// Sends a reply from the address that was queried.
 fn send(socket: &UdpSocket, reply: &[u8], arrived: &Datagram) -> io::Result<()> {
     let (socket, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(reply)], MsgFlags::MSG_DONTWAIT);
-    let sent = match arrived.to {
-        None => sendmsg(socket, &slices, &[], flags, Some(&arrived.from)),
+    let sent = match arrived.destination_ip {
+        None => sendmsg(socket, &slices, &[], flags, Some(&arrived.source_address)),
         Some(IpAddr::V4(from)) => {
             let ipi_spec_dst = in_addr { s_addr: from.to_bits().to_be() };
             let info = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst, ipi_addr: in_addr { s_addr: 0 } };
-            sendmsg(socket, &slices, &[ControlMessage::Ipv4PacketInfo(&info)], flags, Some(&arrived.from))
+            sendmsg(socket, &slices, &[ControlMessage::Ipv4PacketInfo(&info)], flags, Some(&arrived.source_address))
         }
         Some(IpAddr::V6(from)) => {
             let info = in6_pktinfo { ipi6_addr: in6_addr { s6_addr: from.octets() }, ipi6_ifindex: 0 };
-            sendmsg(socket, &slices, &[ControlMessage::Ipv6PacketInfo(&info)], flags, Some(&arrived.from))
+            sendmsg(socket, &slices, &[ControlMessage::Ipv6PacketInfo(&info)], flags, Some(&arrived.source_address))
         }
     };
     sent.map(drop).map_err(io::Error::from)

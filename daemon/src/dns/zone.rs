@@ -17,7 +17,7 @@ pub(super) struct Zone {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NameCategory<'z> {
     /// The name is in this domain of the node.
-    Ours(&'z Name),
+    InOwnDomain(&'z Name),
     /// The name of an address, for a reverse lookup; `None`: the name of a network, or an invalid one.
     Reverse(Option<IpAddr>),
     /// Another server is responsible for the name.
@@ -26,7 +26,7 @@ pub(super) enum NameCategory<'z> {
 
 /// The subject of a name in a domain of this node. Names of services, tags and hosts are in lower case.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(super) enum NameSubject {
     /// `web.service.consul`, `primary.db.service.consul` or `_web._tcp.service.consul`
     Service { name: String, tag: Option<String> },
     /// `n1.node.consul`
@@ -34,15 +34,15 @@ pub(super) enum Subject {
     /// `0a000001.addr.consul`
     Address(IpAddr),
     /// `x.query.consul`, a prepared query
-    Query { name: String },
+    PreparedQuery { name: String },
     /// `service.consul` or `consul`: a name without records. There may be names below it, so it exists (RFC 8020).
-    Parent,
+    EmptyNonTerminal,
     /// A name that cannot exist.
-    Nothing,
+    Nonexistent,
 }
 
 /// Labels that determine the type of the preceding labels. The last three are types of Consul that do not exist here.
-const KINDS: [&str; 7] = ["service", "node", "addr", "query", "connect", "ingress", "virtual"];
+const LOOKUP_TYPE_LABELS: [&str; 7] = ["service", "node", "addr", "query", "connect", "ingress", "virtual"];
 
 impl Zone {
     /// Creates a zone whose main domain is the first one. Returns `None` if there is no domain, or one is not a DNS name.
@@ -61,7 +61,7 @@ impl Zone {
 
     pub(super) fn category(&self, name: &Name) -> NameCategory<'_> {
         if let Some(domain) = self.domains.iter().find(|domain| domain.zone_of(name)) {
-            return NameCategory::Ours(domain);
+            return NameCategory::InOwnDomain(domain);
         }
         if name.iter().next_back().is_some_and(|label| label.eq_ignore_ascii_case(b"arpa")) {
             let network = name.parse_arpa_name().ok();
@@ -73,28 +73,33 @@ impl Zone {
     }
 
     /// Returns the subject of a name below `domain`. In names in the format of RFC 2782, the label `service` is optional.
-    pub(super) fn subject(&self, name: &Name, domain: &Name) -> Subject {
+    pub(super) fn parse_subject(&self, name: &Name, domain: &Name) -> NameSubject {
         let labels: Option<Vec<String>> =
             name.iter().map(|label| std::str::from_utf8(label).ok().map(str::to_ascii_lowercase)).collect();
-        let Some(mut labels) = labels else { return Subject::Nothing };
+        let Some(mut labels) = labels else { return NameSubject::Nonexistent };
         labels.truncate(labels.len() - usize::from(domain.num_labels()));
         let is_short = |label: &str| label.starts_with('_');
-        let Some(at) = labels.iter().rposition(|label| KINDS.contains(&label.as_str()) || is_short(label)) else {
-            return if self.is_valid_suffix(&labels) { Subject::Parent } else { Subject::Nothing };
+        let Some(at) = labels.iter().rposition(|label| LOOKUP_TYPE_LABELS.contains(&label.as_str()) || is_short(label))
+        else {
+            return if self.is_valid_suffix(&labels) {
+                NameSubject::EmptyNonTerminal
+            } else {
+                NameSubject::Nonexistent
+            };
         };
         let parts = &labels[..at];
         match labels[at].as_str() {
-            _ if !self.is_own_datacenter(&labels[at + 1..]) => Subject::Nothing,
-            "service" | "node" | "addr" | "query" if parts.is_empty() => Subject::Parent,
+            _ if !self.is_own_datacenter(&labels[at + 1..]) => NameSubject::Nonexistent,
+            "service" | "node" | "addr" | "query" if parts.is_empty() => NameSubject::EmptyNonTerminal,
             "service" => service(parts),
-            "query" => Subject::Query { name: parts.join(".") },
-            "node" => Subject::Node { name: parts.join(".") },
+            "query" => NameSubject::PreparedQuery { name: parts.join(".") },
+            "node" => NameSubject::Node { name: parts.join(".") },
             "addr" => match parts {
-                [digits] => address(digits).map_or(Subject::Nothing, Subject::Address),
-                _ => Subject::Nothing,
+                [digits] => parse_hex_address(digits).map_or(NameSubject::Nonexistent, NameSubject::Address),
+                _ => NameSubject::Nonexistent,
             },
             label if is_short(label) => service(&labels[..=at]),
-            _ => Subject::Nothing,
+            _ => NameSubject::Nonexistent,
         }
     }
 
@@ -154,22 +159,22 @@ fn subdomain<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: &Name) -> O
     Name::from_labels(labels).ok()?.append_domain(domain).ok()
 }
 
-fn service(parts: &[String]) -> Subject {
+fn service(parts: &[String]) -> NameSubject {
     let plain = |label: &str| label.strip_prefix('_').map(str::to_owned);
     if let [name, tag] = parts
         && let (Some(name), Some(tag)) = (plain(name), plain(tag))
     {
         // In names according to RFC 2782, `tcp` is the protocol and not a tag.
-        return Subject::Service { name, tag: Some(tag).filter(|tag| tag != "tcp") };
+        return NameSubject::Service { name, tag: Some(tag).filter(|tag| tag != "tcp") };
     }
     match parts.split_last() {
         // A tag may contain dots.
-        Some((name, tag)) => Subject::Service { name: name.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) },
-        None => Subject::Nothing,
+        Some((name, tag)) => NameSubject::Service { name: name.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) },
+        None => NameSubject::Nonexistent,
     }
 }
 
-fn address(digits: &str) -> Option<IpAddr> {
+fn parse_hex_address(digits: &str) -> Option<IpAddr> {
     if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
@@ -188,26 +193,26 @@ mod tests {
         Zone::new(&["consul".to_owned(), "Svc.Example.net".to_owned()], "dc1").unwrap()
     }
 
-    fn subject(name: &str) -> Subject {
+    fn subject(name: &str) -> NameSubject {
         let (zone, name) = (zone(), Name::from_ascii(name).unwrap());
-        let NameCategory::Ours(domain) = zone.category(&name) else { panic!("{name} is not ours") };
-        zone.subject(&name, domain)
+        let NameCategory::InOwnDomain(domain) = zone.category(&name) else { panic!("{name} is not ours") };
+        zone.parse_subject(&name, domain)
     }
 
-    fn service(name: &str, tag: Option<&str>) -> Subject {
-        Subject::Service { name: name.to_owned(), tag: tag.map(str::to_owned) }
+    fn service(name: &str, tag: Option<&str>) -> NameSubject {
+        NameSubject::Service { name: name.to_owned(), tag: tag.map(str::to_owned) }
     }
 
     #[test]
     fn a_name_is_resolved_to_its_subject() {
-        let node = |name: &str| Subject::Node { name: name.to_owned() };
+        let node = |name: &str| NameSubject::Node { name: name.to_owned() };
         let table = [
             ("web.service.consul.", service("web", None)),
             ("WEB.Service.Consul.", service("web", None)),
             ("web.service.DC1.consul.", service("web", None)),
             ("web.service.svc.example.net.", service("web", None)),
-            ("web.service.dc2.consul.", Subject::Nothing),
-            ("web.service.dc1.more.consul.", Subject::Nothing),
+            ("web.service.dc2.consul.", NameSubject::Nonexistent),
+            ("web.service.dc1.more.consul.", NameSubject::Nonexistent),
             ("primary.db.service.consul.", service("db", Some("primary"))),
             ("a.b.db.service.consul.", service("db", Some("a.b"))),
             ("_web._tcp.service.consul.", service("web", None)),
@@ -217,30 +222,30 @@ mod tests {
             ("_web._blue.dc1.consul.", service("web", Some("blue"))),
             ("web.service.dc1.dc.consul.", service("web", None)),
             ("web.service.default.ns.default.ap.dc1.dc.consul.", service("web", None)),
-            ("web.service.team.ns.dc1.dc.consul.", Subject::Nothing),
-            ("web.service.dc2.dc.consul.", Subject::Nothing),
-            ("service.consul.", Subject::Parent),
-            ("service.dc1.dc.consul.", Subject::Parent),
-            ("consul.", Subject::Parent),
-            ("dc1.consul.", Subject::Parent),
-            ("dc1.dc.consul.", Subject::Parent),
-            ("dc.consul.", Subject::Parent),
-            ("ap.dc1.dc.consul.", Subject::Parent),
-            ("addr.dc1.consul.", Subject::Parent),
-            ("dc2.consul.", Subject::Nothing),
-            ("dc2.dc.consul.", Subject::Nothing),
-            ("other.dc1.dc.consul.", Subject::Nothing),
-            ("service.dc2.consul.", Subject::Nothing),
+            ("web.service.team.ns.dc1.dc.consul.", NameSubject::Nonexistent),
+            ("web.service.dc2.dc.consul.", NameSubject::Nonexistent),
+            ("service.consul.", NameSubject::EmptyNonTerminal),
+            ("service.dc1.dc.consul.", NameSubject::EmptyNonTerminal),
+            ("consul.", NameSubject::EmptyNonTerminal),
+            ("dc1.consul.", NameSubject::EmptyNonTerminal),
+            ("dc1.dc.consul.", NameSubject::EmptyNonTerminal),
+            ("dc.consul.", NameSubject::EmptyNonTerminal),
+            ("ap.dc1.dc.consul.", NameSubject::EmptyNonTerminal),
+            ("addr.dc1.consul.", NameSubject::EmptyNonTerminal),
+            ("dc2.consul.", NameSubject::Nonexistent),
+            ("dc2.dc.consul.", NameSubject::Nonexistent),
+            ("other.dc1.dc.consul.", NameSubject::Nonexistent),
+            ("service.dc2.consul.", NameSubject::Nonexistent),
             ("n1.node.consul.", node("n1")),
             ("n1.example.node.dc1.consul.", node("n1.example")),
-            ("node.consul.", Subject::Parent),
-            ("0a000001.addr.consul.", Subject::Address(Ipv4Addr::new(10, 0, 0, 1).into())),
-            ("20010db8000000000000000000000004.addr.dc1.consul.", Subject::Address("2001:db8::4".parse().unwrap())),
-            ("0a0001.addr.consul.", Subject::Nothing),
-            ("xa000001.addr.consul.", Subject::Nothing),
-            ("x.y.query.consul.", Subject::Query { name: "x.y".to_owned() }),
-            ("query.consul.", Subject::Parent),
-            ("x.connect.consul.", Subject::Nothing),
+            ("node.consul.", NameSubject::EmptyNonTerminal),
+            ("0a000001.addr.consul.", NameSubject::Address(Ipv4Addr::new(10, 0, 0, 1).into())),
+            ("20010db8000000000000000000000004.addr.dc1.consul.", NameSubject::Address("2001:db8::4".parse().unwrap())),
+            ("0a0001.addr.consul.", NameSubject::Nonexistent),
+            ("xa000001.addr.consul.", NameSubject::Nonexistent),
+            ("x.y.query.consul.", NameSubject::PreparedQuery { name: "x.y".to_owned() }),
+            ("query.consul.", NameSubject::EmptyNonTerminal),
+            ("x.connect.consul.", NameSubject::Nonexistent),
         ];
         for (name, expected) in table {
             assert_eq!(subject(name), expected, "{name}");

@@ -7,14 +7,14 @@ use std::borrow::Cow;
 
 /// Parses the first value of `text`, and ignores the rest. The error is Go's message.
 pub(crate) fn parse(text: &[u8]) -> Result<Value<'_>, String> {
-    let mut check = Checker { text, at: 0 };
+    let mut check = SyntaxChecker { text, offset: 0 };
     check.skip_blanks();
-    if check.at == text.len() {
+    if check.offset == text.len() {
         return Err("EOF".to_owned());
     }
-    let start = check.at;
-    check.value()?;
-    Ok(Value { text: &text[start..check.at] })
+    let start = check.offset;
+    check.check_value()?;
+    Ok(Value { text: &text[start..check.offset] })
 }
 
 /// A value whose syntax is valid.
@@ -69,19 +69,19 @@ impl<'j> Value<'j> {
     }
 
     /// Returns the elements of an array, or none for `null`. `None`: the value has another type.
-    pub(crate) fn elements(self) -> Option<Parts<'j>> {
-        self.parts(Kind::Array)
+    pub(crate) fn elements(self) -> Option<ChildCursor<'j>> {
+        self.children(Kind::Array)
     }
 
     /// Returns the fields of an object, or none for `null`.
-    pub(crate) fn fields(self) -> Option<Parts<'j>> {
-        self.parts(Kind::Object)
+    pub(crate) fn fields(self) -> Option<ChildCursor<'j>> {
+        self.children(Kind::Object)
     }
 
-    fn parts(self, kind: Kind) -> Option<Parts<'j>> {
+    fn children(self, kind: Kind) -> Option<ChildCursor<'j>> {
         match self.kind() {
-            Kind::Null => Some(Parts { rest: b"" }),
-            found => (found == kind).then(|| Parts { rest: &self.text[1..self.text.len() - 1] }),
+            Kind::Null => Some(ChildCursor { rest: b"" }),
+            found => (found == kind).then(|| ChildCursor { rest: &self.text[1..self.text.len() - 1] }),
         }
     }
 
@@ -89,7 +89,7 @@ impl<'j> Value<'j> {
     pub(crate) fn string(self) -> Option<Cow<'j, [u8]>> {
         match self.kind() {
             Kind::Null => Some(Cow::Borrowed(b"")),
-            found => (found == Kind::String).then(|| unescaped(&self.text[1..self.text.len() - 1])),
+            found => (found == Kind::String).then(|| unescape_string(&self.text[1..self.text.len() - 1])),
         }
     }
 
@@ -111,34 +111,34 @@ impl<'j> Value<'j> {
 
 /// The remaining elements or fields of a value.
 #[derive(Debug)]
-pub(crate) struct Parts<'j> {
+pub(crate) struct ChildCursor<'j> {
     rest: &'j [u8],
 }
 
-impl<'j> Parts<'j> {
+impl<'j> ChildCursor<'j> {
     /// Returns the next element of an array.
-    pub(crate) fn element(&mut self) -> Option<Value<'j>> {
-        let mut check = Checker { text: self.rest, at: 0 };
-        check.separators();
-        if check.at == self.rest.len() {
+    pub(crate) fn next_element(&mut self) -> Option<Value<'j>> {
+        let mut check = SyntaxChecker { text: self.rest, offset: 0 };
+        check.skip_separators();
+        if check.offset == self.rest.len() {
             return None;
         }
-        let start = check.at;
-        check.value().expect("checked before");
-        let value = Value { text: &self.rest[start..check.at] };
-        self.rest = &self.rest[check.at..];
+        let start = check.offset;
+        check.check_value().expect("checked before");
+        let value = Value { text: &self.rest[start..check.offset] };
+        self.rest = &self.rest[check.offset..];
         Some(value)
     }
 
     /// Returns the next name and value of an object.
-    pub(crate) fn entry(&mut self) -> Option<(Cow<'j, [u8]>, Value<'j>)> {
-        let name = self.element()?.string().expect("a checked name is a string");
-        Some((name, self.element().expect("a checked member has a value")))
+    pub(crate) fn next_field(&mut self) -> Option<(Cow<'j, [u8]>, Value<'j>)> {
+        let name = self.next_element()?.string().expect("a checked name is a string");
+        Some((name, self.next_element().expect("a checked member has a value")))
     }
 }
 
 /// Decodes the content of a valid string. Invalid UTF-8 is replaced by the replacement character.
-fn unescaped(inner: &[u8]) -> Cow<'_, [u8]> {
+fn unescape_string(inner: &[u8]) -> Cow<'_, [u8]> {
     if !inner.contains(&b'\\') {
         return match String::from_utf8_lossy(inner) {
             Cow::Borrowed(_) => Cow::Borrowed(inner),
@@ -153,7 +153,7 @@ fn unescaped(inner: &[u8]) -> Cow<'_, [u8]> {
         rest = &rest[at + 2..];
         match escape {
             b'u' => {
-                let (c, used) = unicode(rest);
+                let (c, used) = decode_unicode_escape(rest);
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
                 rest = &rest[used..];
             }
@@ -173,7 +173,7 @@ fn unescaped(inner: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Decodes the character after `\u`. Returns it with the number of bytes read: a surrogate pair consists of two escapes.
-fn unicode(rest: &[u8]) -> (char, usize) {
+fn decode_unicode_escape(rest: &[u8]) -> (char, usize) {
     let unit = |at: usize| -> Option<u16> {
         let digits = std::str::from_utf8(rest.get(at..at + 4)?).ok()?;
         u16::from_str_radix(digits, 16).ok()
@@ -190,52 +190,52 @@ fn unicode(rest: &[u8]) -> (char, usize) {
 }
 
 /// Checks the syntax of one value. Errors have Go's messages.
-struct Checker<'j> {
+struct SyntaxChecker<'j> {
     text: &'j [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl Checker<'_> {
+impl SyntaxChecker<'_> {
     fn skip_blanks(&mut self) {
-        while matches!(self.text.get(self.at), Some(b' ' | b'\t' | b'\r' | b'\n')) {
-            self.at += 1;
+        while matches!(self.text.get(self.offset), Some(b' ' | b'\t' | b'\r' | b'\n')) {
+            self.offset += 1;
         }
     }
 
     /// Skips blanks, commas and colons between parts whose syntax is valid.
-    fn separators(&mut self) {
-        while matches!(self.text.get(self.at), Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | b':')) {
-            self.at += 1;
+    fn skip_separators(&mut self) {
+        while matches!(self.text.get(self.offset), Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | b':')) {
+            self.offset += 1;
         }
     }
 
     fn peek(&self) -> Result<u8, String> {
-        self.text.get(self.at).copied().ok_or_else(|| "unexpected EOF".to_owned())
+        self.text.get(self.offset).copied().ok_or_else(|| "unexpected EOF".to_owned())
     }
 
-    fn invalid(&self, context: &str) -> String {
-        format!("invalid character {} {context}", quoted_char(self.text[self.at]))
+    fn invalid_char_error(&self, context: &str) -> String {
+        format!("invalid character {} {context}", quoted_char(self.text[self.offset]))
     }
 
     /// Checks one value. Nested values are handled without recursion, so each level costs one byte and not a stack frame.
-    fn value(&mut self) -> Result<(), String> {
+    fn check_value(&mut self) -> Result<(), String> {
         let mut open: Vec<u8> = Vec::new();
         loop {
             self.skip_blanks();
             let opened = match self.peek()? {
                 bracket @ (b'{' | b'[') => {
-                    self.at += 1;
+                    self.offset += 1;
                     self.skip_blanks();
                     open.push(bracket);
-                    !self.closes(&mut open)?
+                    !self.try_close_bracket(&mut open)?
                 }
                 _ => {
-                    self.scalar()?;
+                    self.check_scalar()?;
                     false
                 }
             };
             if opened {
-                self.name_if_object(&open)?;
+                self.check_key_if_in_object(&open)?;
                 continue;
             }
             // A value is complete. Close all brackets that end here.
@@ -245,132 +245,132 @@ impl Checker<'_> {
                 };
                 self.skip_blanks();
                 if self.peek()? == b',' {
-                    self.at += 1;
+                    self.offset += 1;
                     self.skip_blanks();
-                    self.name_if_object(&open)?;
+                    self.check_key_if_in_object(&open)?;
                     break;
                 }
-                if !self.closes(&mut open)? {
+                if !self.try_close_bracket(&mut open)? {
                     let what = if bracket == b'{' { "after object key:value pair" } else { "after array element" };
-                    return Err(self.invalid(what));
+                    return Err(self.invalid_char_error(what));
                 }
             }
         }
     }
 
     /// Closes the innermost bracket if the next character ends it. Returns whether it did.
-    fn closes(&mut self, open: &mut Vec<u8>) -> Result<bool, String> {
+    fn try_close_bracket(&mut self, open: &mut Vec<u8>) -> Result<bool, String> {
         let wanted = if open.last() == Some(&b'{') { b'}' } else { b']' };
         let closes = self.peek()? == wanted;
         if closes {
-            self.at += 1;
+            self.offset += 1;
             open.pop();
         }
         Ok(closes)
     }
 
-    fn name_if_object(&mut self, open: &[u8]) -> Result<(), String> {
+    fn check_key_if_in_object(&mut self, open: &[u8]) -> Result<(), String> {
         if open.last() != Some(&b'{') {
             return Ok(());
         }
         self.skip_blanks();
         if self.peek()? != b'"' {
-            return Err(self.invalid("looking for beginning of object key string"));
+            return Err(self.invalid_char_error("looking for beginning of object key string"));
         }
-        self.quoted()?;
+        self.check_string()?;
         self.skip_blanks();
         if self.peek()? != b':' {
-            return Err(self.invalid("after object key"));
+            return Err(self.invalid_char_error("after object key"));
         }
-        self.at += 1;
+        self.offset += 1;
         Ok(())
     }
 
-    fn scalar(&mut self) -> Result<(), String> {
+    fn check_scalar(&mut self) -> Result<(), String> {
         match self.peek()? {
-            b'"' => self.quoted(),
-            b't' => self.literal("true"),
-            b'f' => self.literal("false"),
-            b'n' => self.literal("null"),
-            b'-' | b'0'..=b'9' => self.number(),
-            _ => Err(self.invalid("looking for beginning of value")),
+            b'"' => self.check_string(),
+            b't' => self.check_literal("true"),
+            b'f' => self.check_literal("false"),
+            b'n' => self.check_literal("null"),
+            b'-' | b'0'..=b'9' => self.check_number(),
+            _ => Err(self.invalid_char_error("looking for beginning of value")),
         }
     }
 
-    fn literal(&mut self, word: &str) -> Result<(), String> {
+    fn check_literal(&mut self, word: &str) -> Result<(), String> {
         for expected in word.bytes() {
             if self.peek()? != expected {
                 let expected = char::from(expected);
-                return Err(self.invalid(&format!("in literal {word} (expecting '{expected}')")));
+                return Err(self.invalid_char_error(&format!("in literal {word} (expecting '{expected}')")));
             }
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(())
     }
 
-    fn quoted(&mut self) -> Result<(), String> {
-        self.at += 1;
+    fn check_string(&mut self) -> Result<(), String> {
+        self.offset += 1;
         loop {
             match self.peek()? {
                 b'"' => break,
                 b'\\' => {
-                    self.at += 1;
+                    self.offset += 1;
                     match self.peek()? {
                         b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => {}
                         b'u' => {
                             for _ in 0..4 {
-                                self.at += 1;
+                                self.offset += 1;
                                 if !self.peek()?.is_ascii_hexdigit() {
-                                    return Err(self.invalid("in \\u hexadecimal character escape"));
+                                    return Err(self.invalid_char_error("in \\u hexadecimal character escape"));
                                 }
                             }
                         }
-                        _ => return Err(self.invalid("in string escape code")),
+                        _ => return Err(self.invalid_char_error("in string escape code")),
                     }
                 }
-                0..=0x1f => return Err(self.invalid("in string literal")),
+                0..=0x1f => return Err(self.invalid_char_error("in string literal")),
                 _ => {}
             }
-            self.at += 1;
+            self.offset += 1;
         }
-        self.at += 1;
+        self.offset += 1;
         Ok(())
     }
 
-    fn number(&mut self) -> Result<(), String> {
+    fn check_number(&mut self) -> Result<(), String> {
         if self.peek()? == b'-' {
-            self.at += 1;
+            self.offset += 1;
         }
         match self.peek()? {
-            b'0' => self.at += 1,
-            b'1'..=b'9' => self.digits(),
-            _ => return Err(self.invalid("in numeric literal")),
+            b'0' => self.offset += 1,
+            b'1'..=b'9' => self.skip_digits(),
+            _ => return Err(self.invalid_char_error("in numeric literal")),
         }
-        if self.text.get(self.at) == Some(&b'.') {
-            self.at += 1;
-            self.digit("after decimal point in numeric literal")?;
+        if self.text.get(self.offset) == Some(&b'.') {
+            self.offset += 1;
+            self.expect_digit("after decimal point in numeric literal")?;
         }
-        if matches!(self.text.get(self.at), Some(b'e' | b'E')) {
-            self.at += 1;
+        if matches!(self.text.get(self.offset), Some(b'e' | b'E')) {
+            self.offset += 1;
             if matches!(self.peek()?, b'+' | b'-') {
-                self.at += 1;
+                self.offset += 1;
             }
-            self.digit("in exponent of numeric literal")?;
+            self.expect_digit("in exponent of numeric literal")?;
         }
         Ok(())
     }
 
-    fn digit(&mut self, context: &str) -> Result<(), String> {
+    fn expect_digit(&mut self, context: &str) -> Result<(), String> {
         if !self.peek()?.is_ascii_digit() {
-            return Err(self.invalid(context));
+            return Err(self.invalid_char_error(context));
         }
-        self.digits();
+        self.skip_digits();
         Ok(())
     }
 
-    fn digits(&mut self) {
-        while self.text.get(self.at).is_some_and(u8::is_ascii_digit) {
-            self.at += 1;
+    fn skip_digits(&mut self) {
+        while self.text.get(self.offset).is_some_and(u8::is_ascii_digit) {
+            self.offset += 1;
         }
     }
 }
@@ -432,33 +432,33 @@ mod tests {
     fn arrays_and_objects_can_be_iterated() {
         let text = br#" [ {"Key" : "a\n\u00e9\ud83d\ude00\ud800/\/", "N":18446744073709551615, "E":{}, "L":[], "Z":null}, 7 ] tail"#;
         let mut elements = parse(text).unwrap().elements().unwrap();
-        let mut members = elements.element().unwrap().fields().unwrap();
-        let (name, value) = members.entry().unwrap();
+        let mut members = elements.next_element().unwrap().fields().unwrap();
+        let (name, value) = members.next_field().unwrap();
         assert_eq!(&*name, b"Key");
         assert_eq!(&*value.string().unwrap(), "a\né😀\u{fffd}//".as_bytes());
-        assert_eq!(members.entry().unwrap().1.number(), Some("18446744073709551615"));
-        assert!(members.entry().unwrap().1.fields().unwrap().entry().is_none());
-        assert!(members.entry().unwrap().1.elements().unwrap().element().is_none());
-        let null = members.entry().unwrap().1;
-        assert!(members.entry().is_none());
+        assert_eq!(members.next_field().unwrap().1.number(), Some("18446744073709551615"));
+        assert!(members.next_field().unwrap().1.fields().unwrap().next_field().is_none());
+        assert!(members.next_field().unwrap().1.elements().unwrap().next_element().is_none());
+        let null = members.next_field().unwrap().1;
+        assert!(members.next_field().is_none());
         assert!(null.is_null() && null.string().unwrap().is_empty() && null.number() == Some("0"));
-        let seven = elements.element().unwrap();
+        let seven = elements.next_element().unwrap();
         assert!(seven.number() == Some("7") && seven.string().is_none() && seven.bool().is_none());
-        assert!(elements.element().is_none());
+        assert!(elements.next_element().is_none());
     }
 
     #[test]
     fn mangled_json_is_refused_or_can_be_read_completely() {
-        fn read(value: Value<'_>) {
+        fn read_recursively(value: Value<'_>) {
             drop((value.string(), value.bool(), value.number()));
             if let Some(mut parts) = value.elements() {
-                std::iter::from_fn(|| parts.element()).for_each(read);
+                std::iter::from_fn(|| parts.next_element()).for_each(read_recursively);
             }
             if let Some(mut parts) = value.fields() {
-                std::iter::from_fn(|| parts.entry()).for_each(|(_, value)| read(value));
+                std::iter::from_fn(|| parts.next_field()).for_each(|(_, value)| read_recursively(value));
             }
         }
         let sample = r#"{"a\n": [1, -2.5e+3, true, null, {}], "ä": {"b": "\ud83d\ude00\u00e4\\\""}}"#;
-        crate::mangled::fuzz(&[sample.into()], |bytes| drop(parse(bytes).map(read)));
+        crate::mangled::fuzz(&[sample.into()], |bytes| drop(parse(bytes).map(read_recursively)));
     }
 }

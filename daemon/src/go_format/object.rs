@@ -1,6 +1,6 @@
 //! Reads structs from JSON objects, and describes them for the OpenAPI document.
 //!
-//! [`Object::fields`] is the only list of the fields of an object. The parser, its errors and the schema follow from it.
+//! [`Object::visit_fields`] is the only list of the fields of an object. The parser, its errors and the schema follow from it.
 
 mod values;
 
@@ -14,18 +14,18 @@ use std::borrow::Cow;
 /// A struct that is read from a JSON object.
 pub(crate) trait Object<'j>: Default {
     /// Go's name for the struct, in errors about its fields. Some have none.
-    const NAME: &'static str = "";
+    const GO_NAME: &'static str = "";
     /// Whether fields that are not in the list are ignored. Otherwise, they are errors.
     const IGNORES_UNKNOWN: bool = false;
 
     /// Passes every field to `list`.
-    fn fields(&mut self, list: &mut FieldList<'j>);
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'j>);
 }
 
 /// A type that a field can have.
 pub(crate) trait JsonType<'j>: Sized {
     /// Whether `null` replaces the default of a field, as it does for lists in Go. Otherwise, `null` is the same as no field.
-    const NULL_REPLACES: bool = false;
+    const NULL_REPLACES_DEFAULT: bool = false;
 
     fn read(value: Value<'j>, context: FieldContext) -> Result<Self, JsonError>;
     fn schema() -> Schema;
@@ -37,16 +37,16 @@ pub(crate) enum NameMatching {
     /// In any case, as in Go.
     AnyCase,
     /// Also with underscores: clients write definitions with `TLSSkipVerify` or `tls_skip_verify`.
-    Definition,
+    RequestDefinition,
     /// The same. Definitions in files may have more fields than those in requests.
-    File,
+    FileDefinition,
 }
 
 impl NameMatching {
     pub(crate) fn are_same(self, known: &str, given: &[u8]) -> bool {
         match self {
             NameMatching::AnyCase => known.as_bytes().eq_ignore_ascii_case(given),
-            NameMatching::Definition | NameMatching::File => {
+            NameMatching::RequestDefinition | NameMatching::FileDefinition => {
                 let plain = given.iter().filter(|byte| **byte != b'_').map(u8::to_ascii_lowercase);
                 plain.eq(known.bytes().map(|byte| byte.to_ascii_lowercase()))
             }
@@ -57,44 +57,45 @@ impl NameMatching {
 /// The field to which a value belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FieldContext {
-    object: &'static str,
+    go_struct_name: &'static str,
     /// Empty for the whole body.
     pub(crate) name: &'static str,
-    names: NameMatching,
+    name_matching: NameMatching,
 }
 
 impl FieldContext {
     /// The context of a whole body.
-    pub(crate) const fn body(names: NameMatching) -> FieldContext {
-        FieldContext { object: "", name: "", names }
+    pub(crate) const fn for_whole_body(name_matching: NameMatching) -> FieldContext {
+        FieldContext { go_struct_name: "", name: "", name_matching }
     }
 
     /// Returns the error for a value that is not a `T`.
-    pub(crate) fn mismatch<'j, T: JsonType<'j>>(self, value: Value<'_>) -> JsonError {
+    pub(crate) fn type_mismatch<'j, T: JsonType<'j>>(self, value: Value<'_>) -> JsonError {
         let wanted = go_type(&T::schema());
         let mut found = value.kind().name().to_owned();
         if value.kind() == Kind::Number && wanted.contains("int") {
             found = format!("number {}", String::from_utf8_lossy(value.text()));
         }
-        JsonError::new(value, JsonErrorKind::Type { context: self, found, wanted })
+        JsonError::new(value, JsonErrorKind::TypeMismatch { context: self, found, wanted })
     }
 
     /// Reads a whole number.
     fn number<'j, T: JsonType<'j>>(self, value: Value<'_>) -> Result<i128, JsonError> {
         let text = value.number().unwrap_or_default();
         // In definitions, Consul reads `80.0` as a whole number.
-        let whole = if self.names == NameMatching::AnyCase { text } else { text.strip_suffix(".0").unwrap_or(text) };
-        whole.parse().map_err(|_| self.mismatch::<T>(value))
+        let whole =
+            if self.name_matching == NameMatching::AnyCase { text } else { text.strip_suffix(".0").unwrap_or(text) };
+        whole.parse().map_err(|_| self.type_mismatch::<T>(value))
     }
 }
 
 /// The reason why a value cannot be read, in Go's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
+#[error("{kind}")]
 pub struct JsonError {
     /// The address of the value in memory, from which its offset in the document follows.
-    address: usize,
-    why: JsonErrorKind,
+    value_memory_address: usize,
+    kind: JsonErrorKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -103,19 +104,19 @@ enum JsonErrorKind {
     #[error("{0}")]
     Syntax(String),
     #[error("json: unknown field {}", quoted(.name.as_bytes()))]
-    Unknown { object: &'static str, name: String },
+    UnknownField { object: &'static str, name: String },
     #[error("json: cannot unmarshal {found} into Go {} of type {wanted}", go_field_name(.context))]
-    Type { context: FieldContext, found: String, wanted: String },
+    TypeMismatch { context: FieldContext, found: String, wanted: String },
     /// The value is well-formed but invalid.
     #[error("{0}")]
-    Invalid(String),
+    InvalidValue(String),
 }
 
 fn go_field_name(context: &FieldContext) -> String {
     if context.name.is_empty() {
         "value".to_owned()
     } else {
-        format!("struct field {}.{}", context.object, context.name)
+        format!("struct field {}.{}", context.go_struct_name, context.name)
     }
 }
 
@@ -147,41 +148,41 @@ fn describe_type(go_type: &str) -> &str {
 }
 
 impl JsonError {
-    fn new(value: Value<'_>, why: JsonErrorKind) -> JsonError {
-        JsonError { address: value.text().as_ptr().addr(), why }
+    fn new(value: Value<'_>, kind: JsonErrorKind) -> JsonError {
+        JsonError { value_memory_address: value.text().as_ptr().addr(), kind }
     }
 
     /// Returns the error for a value that is well-formed but invalid.
     pub(crate) fn invalid(value: Value<'_>, text: impl Into<String>) -> JsonError {
-        JsonError::new(value, JsonErrorKind::Invalid(text.into()))
+        JsonError::new(value, JsonErrorKind::InvalidValue(text.into()))
     }
 
     /// Returns where the value stands in the document that was read.
     pub(crate) fn offset(&self, document: &[u8]) -> usize {
-        self.address.saturating_sub(document.as_ptr().addr())
+        self.value_memory_address.saturating_sub(document.as_ptr().addr())
     }
 
     /// Returns whether the object with this name has a field that it does not know.
     pub(crate) fn is_unknown_field_of(&self, name: &str) -> bool {
-        matches!(self.why, JsonErrorKind::Unknown { object, .. } if object == name)
+        matches!(self.kind, JsonErrorKind::UnknownField { object, .. } if object == name)
     }
 
     /// Returns the message for clients that register services and checks.
     pub fn client_message(&self) -> String {
-        match &self.why {
-            JsonErrorKind::Invalid(text) => text.clone(),
-            JsonErrorKind::Syntax(_) | JsonErrorKind::Unknown { .. } | JsonErrorKind::Type { .. } => {
+        match &self.kind {
+            JsonErrorKind::InvalidValue(text) => text.clone(),
+            JsonErrorKind::Syntax(_) | JsonErrorKind::UnknownField { .. } | JsonErrorKind::TypeMismatch { .. } => {
                 format!("Request decode failed: {self}")
             }
         }
     }
 
     /// Returns the message for people who edit a file.
-    pub(crate) fn plain_message(&self) -> String {
-        match &self.why {
-            JsonErrorKind::Syntax(text) | JsonErrorKind::Invalid(text) => text.clone(),
-            JsonErrorKind::Unknown { name, .. } => format!("unknown field `{name}`"),
-            JsonErrorKind::Type { context, found, wanted } => {
+    pub(crate) fn human_readable_message(&self) -> String {
+        match &self.kind {
+            JsonErrorKind::Syntax(text) | JsonErrorKind::InvalidValue(text) => text.clone(),
+            JsonErrorKind::UnknownField { name, .. } => format!("unknown field `{name}`"),
+            JsonErrorKind::TypeMismatch { context, found, wanted } => {
                 let name =
                     if context.name.is_empty() { "the document".to_owned() } else { format!("`{}`", context.name) };
                 format!("{name} is {}, and takes {}", describe_type(found), describe_type(wanted))
@@ -192,51 +193,57 @@ impl JsonError {
 
 /// Receives the fields of an [`Object`], either to read one of them or to describe them all.
 #[derive(Debug)]
-pub(crate) struct FieldList<'j> {
+pub(crate) struct FieldVisitor<'j> {
     context: FieldContext,
     /// A field of the body. `None`: the fields are described.
-    given: Option<(Cow<'j, [u8]>, Value<'j>)>,
+    input_field: Option<(Cow<'j, [u8]>, Value<'j>)>,
     /// The result of reading it. `None`: no field of the object has its name.
-    read: Option<Result<(), JsonError>>,
-    properties: Vec<(&'static str, Schema)>,
-    required: Vec<&'static str>,
+    read_result: Option<Result<(), JsonError>>,
+    schema_properties: Vec<(&'static str, Schema)>,
+    required_names: Vec<&'static str>,
 }
 
-impl<'j> FieldList<'j> {
-    fn new(context: FieldContext, given: Option<(Cow<'j, [u8]>, Value<'j>)>) -> FieldList<'j> {
-        FieldList { context, given, read: None, properties: Vec::new(), required: Vec::new() }
+impl<'j> FieldVisitor<'j> {
+    fn new(context: FieldContext, input_field: Option<(Cow<'j, [u8]>, Value<'j>)>) -> FieldVisitor<'j> {
+        FieldVisitor {
+            context,
+            input_field,
+            read_result: None,
+            schema_properties: Vec::new(),
+            required_names: Vec::new(),
+        }
     }
 
     /// A field: its name, the place for its value, and a description.
     pub(crate) fn field<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T, about: &str) {
-        self.field_as::<T, T>(name, to, T::read, about);
+        self.field_with_reader::<T, T>(name, to, T::read, about);
     }
 
     /// A field that is described as a `D`, and read by `read`.
-    pub(crate) fn field_as<D: JsonType<'j>, T>(
+    pub(crate) fn field_with_reader<D: JsonType<'j>, T>(
         &mut self,
         name: &'static str,
         to: &mut T,
         read: impl FnOnce(Value<'j>, FieldContext) -> Result<T, JsonError>,
         about: &str,
     ) {
-        let Some((given, value)) = &self.given else {
+        let Some((given, value)) = &self.input_field else {
             let mut schema = D::schema();
             if !about.is_empty() {
                 schema["description"] = about.into();
             }
-            self.properties.push((name, schema));
+            self.schema_properties.push((name, schema));
             return;
         };
-        if self.read.is_none() && self.context.names.are_same(name, given) {
-            let is_absent = value.is_null() && !D::NULL_REPLACES;
+        if self.read_result.is_none() && self.context.name_matching.are_same(name, given) {
+            let is_absent = value.is_null() && !D::NULL_REPLACES_DEFAULT;
             let context = FieldContext { name, ..self.context };
-            self.read = Some(if is_absent { Ok(()) } else { read(*value, context).map(|value| *to = value) });
+            self.read_result = Some(if is_absent { Ok(()) } else { read(*value, context).map(|value| *to = value) });
         }
     }
 
     /// A text that is one of `choices`. The caller checks this, because each route has its own error.
-    pub(crate) fn one_of<T: JsonType<'j>>(
+    pub(crate) fn unchecked_enum_field<T: JsonType<'j>>(
         &mut self,
         name: &'static str,
         to: &mut T,
@@ -244,60 +251,73 @@ impl<'j> FieldList<'j> {
         about: &str,
     ) {
         self.field(name, to, about);
-        self.choices(choices);
+        self.add_enum_to_schema(choices);
     }
 
     /// One of several words, each with its value.
-    pub(crate) fn choice<T: Copy>(&mut self, name: &'static str, to: &mut T, words: &[(&'static str, T)], about: &str) {
+    pub(crate) fn enum_field<T: Copy>(
+        &mut self,
+        name: &'static str,
+        to: &mut T,
+        words: &[(&'static str, T)],
+        about: &str,
+    ) {
         let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
         let read = |value: Value<'j>, context| {
             let text = String::read(value, context)?;
             let found = words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value);
             found.ok_or_else(|| JsonError::invalid(value, format!("`{name}` is {text:?}; use {}", known.join(" or "))))
         };
-        self.field_as::<String, T>(name, to, read, about);
-        self.choices(&known);
+        self.field_with_reader::<String, T>(name, to, read, about);
+        self.add_enum_to_schema(&known);
     }
 
     /// Adds the values of the last field to its schema.
-    fn choices(&mut self, words: &[&str]) {
-        if let Some((_, schema)) = self.properties.last_mut() {
+    fn add_enum_to_schema(&mut self, words: &[&str]) {
+        if let Some((_, schema)) = self.schema_properties.last_mut() {
             schema["enum"] = words.into();
         }
     }
 
     /// Another name for a field, which only files may use.
-    pub(crate) fn in_files<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T) {
-        if self.context.names == NameMatching::File {
+    pub(crate) fn file_only_alias<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T) {
+        if self.context.name_matching == NameMatching::FileDefinition {
             self.field(name, to, "");
         }
     }
 
     /// Fields without an effect. Clients send them because Consul has them, or because they were in a response.
-    pub(crate) fn ignored<T: JsonType<'j> + Default>(&mut self, names: &[&'static str]) {
+    pub(crate) fn ignored_fields<T: JsonType<'j> + Default>(&mut self, names: &[&'static str]) {
         names.iter().for_each(|name| self.field(name, &mut T::default(), "Has no effect."));
     }
 
     /// Fields of newer releases or of Consul Enterprise. Only values that mean nothing are accepted.
-    pub(crate) fn unsupported(&mut self, names: &[&'static str]) {
-        names.iter().for_each(|name| self.field_as::<(), ()>(name, &mut (), refuse, "Not supported; leave it out."));
+    pub(crate) fn unsupported_fields(&mut self, names: &[&'static str]) {
+        names.iter().for_each(|name| {
+            self.field_with_reader::<(), ()>(name, &mut (), refuse_unless_zero_value, "Not supported; leave it out.")
+        });
     }
 
     /// The fields that select a part of Consul Enterprise. There is only one of each.
-    pub(crate) fn scope(&mut self) {
+    pub(crate) fn enterprise_scope_fields(&mut self) {
         for name in ["Namespace", "Partition"] {
-            self.field_as::<String, _>(name, &mut String::new(), only_default, "There is only `default`.");
+            self.field_with_reader::<String, _>(
+                name,
+                &mut String::new(),
+                read_default_scope_name,
+                "There is only `default`.",
+            );
         }
     }
 
-    /// Fields that a request must have. Only [`read_native`] checks this, because each route of Consul has its own error.
+    /// Fields that a request must have. Only [`parse_konsul_body`] checks this, because each route of Consul has its own error.
     pub(crate) fn require(&mut self, names: &[&'static str]) {
-        self.required.extend(names);
+        self.required_names.extend(names);
     }
 }
 
 /// Reads the name of a namespace or partition.
-pub(crate) fn only_default(value: Value<'_>, context: FieldContext) -> Result<String, JsonError> {
+pub(crate) fn read_default_scope_name(value: Value<'_>, context: FieldContext) -> Result<String, JsonError> {
     let part = String::read(value, context)?;
     if matches!(part.as_str(), "" | "default") {
         return Ok(part);
@@ -307,7 +327,7 @@ pub(crate) fn only_default(value: Value<'_>, context: FieldContext) -> Result<St
 }
 
 /// Refuses every value but those that mean nothing: the zero values, the defaults, and objects of such values.
-fn refuse(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
+fn refuse_unless_zero_value(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
     let refused = || JsonError::invalid(value, format!("{} is not supported; leave it out", context.name));
     let is_nothing = serde_json::from_slice(value.text()).is_ok_and(|value| is_zero_value(&value));
     is_nothing.then_some(()).ok_or_else(refused)
@@ -325,18 +345,18 @@ fn is_zero_value(value: &serde_json::Value) -> bool {
 }
 
 /// Reads the body of a request as Go does.
-pub(crate) fn read<'j, T: JsonType<'j>>(text: &'j [u8]) -> Result<T, JsonError> {
-    read_as(text, NameMatching::AnyCase)
+pub(crate) fn parse_body<'j, T: JsonType<'j>>(text: &'j [u8]) -> Result<T, JsonError> {
+    parse_with_matching(text, NameMatching::AnyCase)
 }
 
-pub(crate) fn read_as<'j, T: JsonType<'j>>(text: &'j [u8], names: NameMatching) -> Result<T, JsonError> {
-    T::read(parsed(text)?, FieldContext::body(names))
+pub(crate) fn parse_with_matching<'j, T: JsonType<'j>>(text: &'j [u8], names: NameMatching) -> Result<T, JsonError> {
+    T::read(parse_value(text)?, FieldContext::for_whole_body(names))
 }
 
 /// Reads the body of a request of Konsul's own API. An empty body has no fields. The error is for people.
-pub(crate) fn read_native<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String> {
+pub(crate) fn parse_konsul_body<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String> {
     let text: &[u8] = if text.trim_ascii().is_empty() { b"{}" } else { text };
-    let object = read(text).map_err(|wrong: JsonError| wrong.plain_message())?;
+    let object = parse_body(text).map_err(|wrong: JsonError| wrong.human_readable_message())?;
     let given: Map<String, Schema> = serde_json::from_slice(text).unwrap_or_default();
     let schema = T::schema();
     let mut required = schema["required"].as_array().into_iter().flatten().filter_map(Schema::as_str);
@@ -348,23 +368,24 @@ pub(crate) fn read_native<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String
     }
 }
 
-fn parsed(text: &[u8]) -> Result<Value<'_>, JsonError> {
-    parse(text).map_err(|why| JsonError { address: text.as_ptr().addr(), why: JsonErrorKind::Syntax(why) })
+fn parse_value(text: &[u8]) -> Result<Value<'_>, JsonError> {
+    parse(text)
+        .map_err(|why| JsonError { value_memory_address: text.as_ptr().addr(), kind: JsonErrorKind::Syntax(why) })
 }
 
 impl<'j, T: Object<'j>> JsonType<'j> for T {
     fn read(value: Value<'j>, context: FieldContext) -> Result<T, JsonError> {
-        let mut members = value.fields().ok_or_else(|| context.mismatch::<T>(value))?;
+        let mut members = value.fields().ok_or_else(|| context.type_mismatch::<T>(value))?;
         let mut object = T::default();
-        let context = FieldContext { object: T::NAME, ..context };
-        while let Some((name, value)) = members.entry() {
-            let mut list = FieldList::new(context, Some((name, value)));
-            object.fields(&mut list);
-            match (list.read, list.given) {
+        let context = FieldContext { go_struct_name: T::GO_NAME, ..context };
+        while let Some((name, value)) = members.next_field() {
+            let mut list = FieldVisitor::new(context, Some((name, value)));
+            object.visit_fields(&mut list);
+            match (list.read_result, list.input_field) {
                 (Some(read), _) => read?,
                 (None, Some((name, _))) if !T::IGNORES_UNKNOWN && !value.is_null() => {
                     let name = String::from_utf8_lossy(&name).into_owned();
-                    return Err(JsonError::new(value, JsonErrorKind::Unknown { object: T::NAME, name }));
+                    return Err(JsonError::new(value, JsonErrorKind::UnknownField { object: T::GO_NAME, name }));
                 }
                 (None, _) => {}
             }
@@ -373,13 +394,14 @@ impl<'j, T: Object<'j>> JsonType<'j> for T {
     }
 
     fn schema() -> Schema {
-        let mut list = FieldList::new(FieldContext::body(NameMatching::AnyCase), None);
-        T::default().fields(&mut list);
-        let properties: Map<_, _> = list.properties.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
+        let mut list = FieldVisitor::new(FieldContext::for_whole_body(NameMatching::AnyCase), None);
+        T::default().visit_fields(&mut list);
+        let properties: Map<_, _> =
+            list.schema_properties.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
         let mut schema =
             json!({ "type": "object", "properties": properties, "additionalProperties": T::IGNORES_UNKNOWN });
-        if !list.required.is_empty() {
-            schema["required"] = list.required.into();
+        if !list.required_names.is_empty() {
+            schema["required"] = list.required_names.into();
         }
         schema
     }
@@ -396,7 +418,7 @@ mod tests {
         port: u16,
         tags: Option<Vec<String>>,
         meta: BTreeMap<String, String>,
-        every: Nanos,
+        interval: Nanos,
         checks: Vec<Check>,
     }
 
@@ -407,29 +429,29 @@ mod tests {
     }
 
     impl Object<'_> for Service {
-        const NAME: &'static str = "Service";
+        const GO_NAME: &'static str = "Service";
 
-        fn fields(&mut self, list: &mut FieldList<'_>) {
+        fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
             list.field("Name", &mut self.name, "Its name.");
             list.field("Port", &mut self.port, "Its port.");
             list.field("Tags", &mut self.tags, "Labels.");
             list.field("Meta", &mut self.meta, "Pairs.");
-            list.field("CheckEvery", &mut self.every, "A pause.");
+            list.field("CheckEvery", &mut self.interval, "A pause.");
             list.field("Checks", &mut self.checks, "Checks.");
-            list.ignored::<u64>(&["CreateIndex"]);
-            list.unsupported(&["Proxy"]);
-            list.scope();
+            list.ignored_fields::<u64>(&["CreateIndex"]);
+            list.unsupported_fields(&["Proxy"]);
+            list.enterprise_scope_fields();
             list.require(&["Name"]);
         }
     }
 
     impl Object<'_> for Check {
-        const NAME: &'static str = "Check";
+        const GO_NAME: &'static str = "Check";
         const IGNORES_UNKNOWN: bool = true;
 
-        fn fields(&mut self, list: &mut FieldList<'_>) {
-            list.one_of("ID", &mut self.id, &["a", "b"], "Its id.");
-            list.in_files("CheckID", &mut self.id);
+        fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+            list.unchecked_enum_field("ID", &mut self.id, &["a", "b"], "Its id.");
+            list.file_only_alias("CheckID", &mut self.id);
             list.field("Flags", &mut self.flags, "A number.");
         }
     }
@@ -444,20 +466,23 @@ mod tests {
             port: 80,
             tags: None,
             meta: BTreeMap::from([("a".to_owned(), "1".to_owned())]),
-            every: Nanos(90_000_000_000),
+            interval: Nanos(90_000_000_000),
             checks: vec![Check { id: "a".to_owned(), flags: 0 }, Check::default()],
         };
-        assert_eq!(read::<Service>(text), Ok(expected));
+        assert_eq!(parse_body::<Service>(text), Ok(expected));
     }
 
     #[test]
     fn definitions_allow_underscores_and_files_allow_more_fields() {
         let definition = br#"{"check_every":5000000000,"port":80.0,"checks":{"id":"a"}}"#;
-        let service: Service = read_as(definition, NameMatching::Definition).unwrap();
-        assert_eq!((service.every, service.port, service.checks.len()), (Nanos(5_000_000_000), 80, 1));
-        assert!(read::<Service>(definition).is_err());
-        let id = |names| read_as::<Check>(br#"{"check_id":"b"}"#, names).unwrap().id;
-        assert_eq!((id(NameMatching::Definition).as_str(), id(NameMatching::File).as_str()), ("", "b"));
+        let service: Service = parse_with_matching(definition, NameMatching::RequestDefinition).unwrap();
+        assert_eq!((service.interval, service.port, service.checks.len()), (Nanos(5_000_000_000), 80, 1));
+        assert!(parse_body::<Service>(definition).is_err());
+        let id = |names| parse_with_matching::<Check>(br#"{"check_id":"b"}"#, names).unwrap().id;
+        assert_eq!(
+            (id(NameMatching::RequestDefinition).as_str(), id(NameMatching::FileDefinition).as_str()),
+            ("", "b")
+        );
     }
 
     #[test]
@@ -494,11 +519,11 @@ mod tests {
             ),
         ];
         for (text, go, words) in table {
-            let wrong = read::<Service>(text.as_bytes()).unwrap_err();
-            assert_eq!((wrong.to_string().as_str(), wrong.plain_message().as_str()), (go, words), "{text}");
+            let wrong = parse_body::<Service>(text.as_bytes()).unwrap_err();
+            assert_eq!((wrong.to_string().as_str(), wrong.human_readable_message().as_str()), (go, words), "{text}");
         }
         let text = br#"{"Name":"a", "Port":"b"}"#;
-        assert_eq!(read::<Service>(text).unwrap_err().offset(text), 20);
+        assert_eq!(parse_body::<Service>(text).unwrap_err().offset(text), 20);
     }
 
     #[test]

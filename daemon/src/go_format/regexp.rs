@@ -8,11 +8,11 @@ use regex_syntax::ast::{RepetitionKind, RepetitionRange};
 use std::convert::Infallible;
 
 /// The longest expression. No row of the state holds a longer one.
-const TEXT_BYTES_MAX: usize = konsul_state::ROW_BYTES_MAX;
+const PATTERN_BYTES_MAX: usize = konsul_state::ROW_BYTES_MAX;
 /// The most large classes, such as `\pL`. The size limit of the library applies only after it has built all classes.
 const LARGE_CLASSES_MAX: usize = 512;
 /// With `(?i)`, a large class counts this many times, because the library visits each of its characters.
-const FOLDING_COST: usize = 32;
+const CASE_FOLDING_COST_FACTOR: usize = 32;
 
 /// The reason why an expression is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,12 +36,12 @@ impl RegexpError {
 pub(crate) struct Pattern {
     pub(crate) regex: Regex,
     /// The number of its parts, with counted repetitions written out. A match may visit each of them for each byte.
-    pub(crate) parts: u64,
+    pub(crate) match_steps_per_byte: u64,
 }
 
 /// The parser limits the depth of this recursion.
-fn parts(tree: &Ast) -> u64 {
-    let sum = |trees: &[Ast]| trees.iter().map(parts).fold(0, u64::saturating_add);
+fn count_expanded_nodes(tree: &Ast) -> u64 {
+    let sum = |trees: &[Ast]| trees.iter().map(count_expanded_nodes).fold(0, u64::saturating_add);
     let inside = match tree {
         Ast::Repetition(repetition) => {
             let times = match repetition.op.kind {
@@ -52,9 +52,9 @@ fn parts(tree: &Ast) -> u64 {
                 ) => times.max(1),
                 RepetitionKind::ZeroOrOne | RepetitionKind::ZeroOrMore | RepetitionKind::OneOrMore => 1,
             };
-            parts(&repetition.ast).saturating_mul(times.into())
+            count_expanded_nodes(&repetition.ast).saturating_mul(times.into())
         }
-        Ast::Group(group) => parts(&group.ast),
+        Ast::Group(group) => count_expanded_nodes(&group.ast),
         Ast::Alternation(alternation) => sum(&alternation.asts),
         Ast::Concat(concat) => sum(&concat.asts),
         _leaf => 0,
@@ -65,36 +65,37 @@ fn parts(tree: &Ast) -> u64 {
 /// Compiles the expressions of one request, which share the limit of large classes.
 #[derive(Debug)]
 pub(crate) struct Compiler {
-    bytes_max: usize,
-    classes_left: usize,
+    compiled_bytes_max: usize,
+    large_classes_left: usize,
 }
 
 impl Compiler {
-    /// `bytes_max` limits the compiled size of each expression.
-    pub(crate) fn new(bytes_max: usize) -> Compiler {
-        Compiler { bytes_max, classes_left: LARGE_CLASSES_MAX }
+    /// `compiled_bytes_max` limits the compiled size of each expression.
+    pub(crate) fn new(compiled_bytes_max: usize) -> Compiler {
+        Compiler { compiled_bytes_max, large_classes_left: LARGE_CLASSES_MAX }
     }
 
     /// Compiles an expression for short texts.
     pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, RegexpError> {
-        self.pattern(text).map(|pattern| pattern.regex)
+        self.compile_with_cost(text).map(|pattern| pattern.regex)
     }
 
-    pub(crate) fn pattern(&mut self, text: &str) -> Result<Pattern, RegexpError> {
-        if text.len() > TEXT_BYTES_MAX {
+    pub(crate) fn compile_with_cost(&mut self, text: &str) -> Result<Pattern, RegexpError> {
+        if text.len() > PATTERN_BYTES_MAX {
             return Err(RegexpError::TooLarge);
         }
         let tree = ast::parse::Parser::new().parse(text).map_err(|error| RegexpError::invalid(&error))?;
         let Ok(survey) = ast::visit(&tree, PatternAnalysis::default());
-        self.classes_left = self.classes_left.checked_sub(survey.cost()).ok_or(RegexpError::TooLarge)?;
-        let mut builder = RegexBuilder::new(&survey.rewritten(text));
+        self.large_classes_left =
+            self.large_classes_left.checked_sub(survey.large_class_cost()).ok_or(RegexpError::TooLarge)?;
+        let mut builder = RegexBuilder::new(&survey.apply_replacements(text));
         // The second limit is that of the cache for searches.
-        builder.size_limit(self.bytes_max).dfa_size_limit(2 * self.bytes_max);
+        builder.size_limit(self.compiled_bytes_max).dfa_size_limit(2 * self.compiled_bytes_max);
         let regex = builder.build().map_err(|error| match error {
             regex::Error::CompiledTooBig(_) => RegexpError::TooLarge,
             other => RegexpError::invalid(&other),
         })?;
-        Ok(Pattern { regex, parts: parts(&tree) })
+        Ok(Pattern { regex, match_steps_per_byte: count_expanded_nodes(&tree) })
     }
 }
 
@@ -109,11 +110,11 @@ struct PatternAnalysis {
 }
 
 impl PatternAnalysis {
-    fn cost(&self) -> usize {
-        self.large_classes * if self.ignores_case { FOLDING_COST } else { 1 }
+    fn large_class_cost(&self) -> usize {
+        self.large_classes * if self.ignores_case { CASE_FOLDING_COST_FACTOR } else { 1 }
     }
 
-    fn rewritten(&self, text: &str) -> String {
+    fn apply_replacements(&self, text: &str) -> String {
         let mut out = String::new();
         let mut copied = 0;
         for (span, replacement) in &self.replacements {
@@ -220,7 +221,7 @@ mod tests {
             format!("(?i){}", r"[a\W]".repeat(17)),
             format!("(?i){}[^b]{}", "[a".repeat(17), "]".repeat(17)),
             format!("[{}]", r"\pL".repeat(LARGE_CLASSES_MAX + 1)),
-            format!("[{}]", "a".repeat(TEXT_BYTES_MAX)),
+            format!("[{}]", "a".repeat(PATTERN_BYTES_MAX)),
         ] {
             assert_eq!(compiled(&text).unwrap_err(), RegexpError::TooLarge, "{text:.40}");
         }
@@ -231,6 +232,6 @@ mod tests {
     fn the_expressions_of_one_request_share_the_limit() {
         let mut compiler = Compiler::new(256 << 10);
         let accepted = (0..64).take_while(|_| compiler.compile("(?i)[а-я]").is_ok()).count();
-        assert_eq!(accepted, LARGE_CLASSES_MAX / FOLDING_COST);
+        assert_eq!(accepted, LARGE_CLASSES_MAX / CASE_FOLDING_COST_FACTOR);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct ClusterInfo {
     /// The index of the newest change that took permissions from clients.
     pub(crate) revocation_index: HeaderValue,
     /// Identifies the permissions of clients without a token.
-    pub(crate) dns_permissions: HeaderValue,
+    pub(crate) dns_permissions_id: HeaderValue,
     /// The name of the datacenter.
     pub(crate) datacenter: HeaderValue,
 }
@@ -65,7 +65,7 @@ mod tests {
             ca_pin: value.clone(),
             servers: value.clone(),
             revocation_index: value.clone(),
-            dns_permissions: value.clone(),
+            dns_permissions_id: value.clone(),
             datacenter: value,
         };
         assert_eq!(last.get(|| Ok::<_, ()>(contacts.clone())), Ok(contacts.clone()));

@@ -2,7 +2,7 @@
 //! and deletions of many keys at once.
 
 use crate::cluster::audit::{Audit, Event, Outcome, event};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::query::quoted;
 use crate::raft::{Peer, TransferError};
 use konsul_api::audit::DeletedPrefixes;
@@ -13,84 +13,97 @@ use std::time::Duration;
 
 /// Smaller deletions are everyday work of programs, and would push all other events out of the audit. So it has only the first one of each
 /// client and prefix in a day.
-const BULK_DELETE_KEYS: u64 = 100;
+const BULK_DELETE_KEYS_MIN: u64 = 100;
 /// Up to this number, keys are counted before they are deleted.
 const COUNTED_KEYS_MAX: usize = 1_000;
 
 /// An operation that a client has started. It may continue after the client has disconnected, and the audit records it in any case.
-pub(crate) struct Attempt {
+pub(crate) struct AuditedOperation {
     audit: Audit,
     /// The event to record, or `None` if the audit has it already.
-    event: Option<Event>,
+    unrecorded_event: Option<Event>,
 }
 
-impl Attempt {
-    pub(crate) fn begin(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) -> Attempt {
-        let (who, from) = (context.audit_name(request), request.client.to_string());
+impl AuditedOperation {
+    pub(crate) fn begin(
+        context: &MemberContext,
+        request: &ApiRequest<'_>,
+        kind: &'static str,
+        target: String,
+    ) -> AuditedOperation {
+        let (actor, client_address) = (context.audit_name(request), request.client.to_string());
         let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
-        Attempt { audit: context.cluster.audit.clone(), event: Some(Event { event, who, from, what, outcome }) }
+        AuditedOperation {
+            audit: context.cluster.audit.clone(),
+            unrecorded_event: Some(Event { kind, actor, client_address, target, outcome }),
+        }
     }
 
     /// Replaces the description of the operation, now that its details are known.
     pub(crate) fn set_description(&mut self, what: String) {
-        self.event.iter_mut().for_each(|event| event.what.clone_from(&what));
+        self.unrecorded_event.iter_mut().for_each(|event| event.target.clone_from(&what));
     }
 
-    pub(crate) fn end<T, E: Display>(mut self, done: &Result<T, E>) {
+    pub(crate) fn record_result<T, E: Display>(mut self, done: &Result<T, E>) {
         let outcome = match done {
             Ok(_) => Outcome::Done,
             Err(error) => Outcome::Refused(error.to_string()),
         };
-        if let Some(event) = self.event.take() {
-            self.audit.record_attempt(Event { outcome, ..event });
+        if let Some(event) = self.unrecorded_event.take() {
+            self.audit.record_failed_attempt(Event { outcome, ..event });
         }
     }
 
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
-    fn end_routine(mut self, topic: String) {
-        if let Some(event) = self.event.take() {
-            self.audit.record_routine(Event { outcome: Outcome::Done, ..event }, topic);
+    fn record_routine_success(mut self, topic: String) {
+        if let Some(event) = self.unrecorded_event.take() {
+            self.audit.record_once_per_day(Event { outcome: Outcome::Done, ..event }, topic);
         }
     }
 
     /// Drops the event, because nothing happened.
     pub(crate) fn discard(mut self) {
-        self.event = None;
+        self.unrecorded_event = None;
     }
 }
 
-impl Drop for Attempt {
+impl Drop for AuditedOperation {
     fn drop(&mut self) {
-        self.event.take().into_iter().for_each(|event| self.audit.record_attempt(event));
+        self.unrecorded_event.take().into_iter().for_each(|event| self.audit.record_failed_attempt(event));
     }
 }
 
 /// Logs an operation without a row in the audit: because the state machine writes it, or because it would fill the audit.
-pub(crate) fn log_only(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) {
-    let (who, from) = (context.audit_name(request), request.client.to_string());
-    context.cluster.audit.log_only(&Event { event, who, from, what, outcome: Outcome::Done });
+pub(crate) fn log_without_audit_row(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    kind: &'static str,
+    target: String,
+) {
+    let (actor, client_address) = (context.audit_name(request), request.client.to_string());
+    context.cluster.audit.log_only(&Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 
 /// Moves leadership to the named field, or to the best follower.
-pub(crate) async fn transfer(
-    context: &Context,
+pub(crate) async fn transfer_leadership(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     to: Option<&str>,
 ) -> Result<(Peer, Peer, Duration), TransferError> {
     let what = to.map_or_else(|| "to any voter".to_owned(), |to| format!("to {to}"));
-    let mut attempt = Attempt::begin(context, request, event::LEADER_TRANSFER, what);
+    let mut attempt = AuditedOperation::begin(context, request, event::LEADER_TRANSFER, what);
     let moved = context.cluster.consensus.membership().transfer_leadership(to).await;
     if let Ok((from, to, _)) = &moved {
         attempt.set_description(format!("from {} to {}", from.info.name, to.info.name));
     }
-    attempt.end(&moved);
+    attempt.record_result(&moved);
     moved
 }
 
 /// Runs an operation that deletes everything under these prefixes, and records the client. `is_done` tells from the result whether it had an
 /// effect.
 pub(crate) async fn audit_deletion<T, E: Display>(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     prefixes: &[&[u8]],
     proposed: impl Future<Output = Result<T, E>>,
@@ -110,16 +123,17 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     // The number of all keys is cheap to read. It shows how many keys of a large tree are gone, also after a failure in the middle.
     let keys = || context.cluster.consensus.state().view().and_then(|view| view.key_count()).unwrap_or(0);
     let before = keys();
-    let mut attempt = Attempt::begin(context, request, event::KV_DELETE, describe(prefixes, None));
+    let mut attempt =
+        AuditedOperation::begin(context, request, event::KV_DELETE_PREFIX, describe_deletion(prefixes, None));
     let proposed = proposed.await;
     watches.until_acked_applied().await;
     let difference = before.saturating_sub(keys());
     let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
-    attempt.set_description(describe(prefixes, Some(gone)));
-    if gone >= BULK_DELETE_KEYS || (gone > 0 && prefixes.contains(&b"".as_slice())) {
-        attempt.end(&proposed);
+    attempt.set_description(describe_deletion(prefixes, Some(gone)));
+    if gone >= BULK_DELETE_KEYS_MIN || (gone > 0 && prefixes.contains(&b"".as_slice())) {
+        attempt.record_result(&proposed);
     } else if gone > 0 && proposed.is_ok() {
-        attempt.end_routine(top_prefix(prefixes));
+        attempt.record_routine_success(top_level_prefix(prefixes));
     } else {
         attempt.discard();
     }
@@ -127,7 +141,7 @@ pub(crate) async fn audit_deletion<T, E: Display>(
 }
 
 /// Counts the keys under these prefixes, each up to [`COUNTED_KEYS_MAX`].
-fn count_keys(context: &Context, prefixes: &[&[u8]]) -> Result<u64, StateError> {
+fn count_keys(context: &MemberContext, prefixes: &[&[u8]]) -> Result<u64, StateError> {
     let view = context.cluster.consensus.state().view()?;
     let counts = prefixes.iter().map(|prefix| view.kv_count(prefix, COUNTED_KEYS_MAX));
     let found = counts.sum::<Result<usize, StateError>>()?;
@@ -135,7 +149,7 @@ fn count_keys(context: &Context, prefixes: &[&[u8]]) -> Result<u64, StateError> 
 }
 
 /// Returns the top-level prefix of the first prefix.
-fn top_prefix(prefixes: &[&[u8]]) -> String {
+fn top_level_prefix(prefixes: &[&[u8]]) -> String {
     let top = prefixes.first().and_then(|prefix| prefix.split(|byte| *byte == b'/').next());
     quoted(top.unwrap_or_default())
 }
@@ -149,7 +163,7 @@ pub(crate) fn deleted_trees<'c>(writes: impl IntoIterator<Item = &'c KvWrite<'c>
     writes.into_iter().filter_map(tree).collect()
 }
 
-fn describe(prefixes: &[&[u8]], gone: Option<u64>) -> String {
+fn describe_deletion(prefixes: &[&[u8]], gone: Option<u64>) -> String {
     let keys = DeletedPrefixes::new(prefixes).encode();
     gone.map_or_else(|| keys.clone(), |gone| format!("{keys}: about {gone}"))
 }
@@ -182,7 +196,7 @@ mod tests {
     fn a_deletion_names_its_prefixes_and_how_much_is_gone() {
         let (a, b) = (KvWrite::DeleteTree { prefix: b"a/" }, KvWrite::DeleteTree { prefix: b"b/" });
         let (one, all) = (KvWrite::Delete { key: b"c" }, KvWrite::DeleteTree { prefix: b"" });
-        let reported = |writes: &[KvWrite<'_>]| describe(&deleted_trees(writes), Some(100));
+        let reported = |writes: &[KvWrite<'_>]| describe_deletion(&deleted_trees(writes), Some(100));
         assert_eq!(reported(&[a]), r#"the keys under "a/": about 100"#);
         assert_eq!(reported(&[a, one, b]), r#"the keys under "a/", "b/": about 100"#);
         assert_eq!(reported(&[a, all]), "all keys: about 100");

@@ -1,7 +1,7 @@
 //! Changes of the services and checks of a host, as clients request them.
 
 use crate::checks::{CheckDefinition, Document, ServiceDefinition, status_word};
-use crate::go_format::object::{self, FieldList, Object};
+use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
 use crate::http::protocol::query::QueryString;
@@ -12,7 +12,7 @@ use std::fmt;
 
 /// A change that can be made more than once without another effect. It has no `Debug`, because a check may contain secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum RequestedChange {
     RegisterService {
         service: ServiceDefinition,
         /// Whether the checks are removed that the definition does not contain.
@@ -29,18 +29,20 @@ pub(crate) enum Change {
     },
 }
 
-impl Change {
+impl RequestedChange {
     /// Returns the checks that it registers.
     pub(crate) fn checks(&self) -> &[CheckDefinition] {
         match self {
-            Change::RegisterService { service, .. } => &service.checks,
-            Change::RegisterCheck(check) => std::slice::from_ref(check),
-            Change::DeregisterService(_) | Change::DeregisterCheck(_) | Change::Report { .. } => &[],
+            RequestedChange::RegisterService { service, .. } => &service.checks,
+            RequestedChange::RegisterCheck(check) => std::slice::from_ref(check),
+            RequestedChange::DeregisterService(_)
+            | RequestedChange::DeregisterCheck(_)
+            | RequestedChange::Report { .. } => &[],
         }
     }
 
     /// Reads the changes that a request describes. Only a file contains several.
-    pub(crate) fn from_request(uri: &Uri, body: &[u8]) -> Result<Vec<Change>, ApiError> {
+    pub(crate) fn from_request(uri: &Uri, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
         let path = path::unescape(uri.path().as_bytes(), false).ok_or(ApiError::BadPath)?;
         let path = String::from_utf8_lossy(&path);
         let query = QueryString::parse(uri.query())?;
@@ -49,30 +51,30 @@ impl Change {
         let [noun, verb, id] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let report = |status| {
             let (check_id, output) = (id.to_owned(), query.text("note"));
-            Change::Report { check_id, status, output }
+            RequestedChange::Report { check_id, status, output }
         };
         let change = match (noun, verb) {
             ("service", "register") if !query.text("format").is_empty() => {
-                return parse_file(&query.text("format"), body);
+                return parse_definitions_file(&query.text("format"), body);
             }
-            ("service", "register") => Change::RegisterService {
+            ("service", "register") => RequestedChange::RegisterService {
                 service: ServiceDefinition::parse(body).map_err(wrong)?,
                 // As in Consul, the parameter is set if it has no value or is `true`.
                 replaces_checks: query
                     .first("replace-existing-checks")
                     .is_some_and(|value| matches!(value, b"" | b"true")),
             },
-            ("service", "deregister") => Change::DeregisterService(id.to_owned()),
-            ("check", "register") => Change::RegisterCheck(CheckDefinition::parse(body).map_err(wrong)?),
-            ("check", "deregister") => Change::DeregisterCheck(id.to_owned()),
+            ("service", "deregister") => RequestedChange::DeregisterService(id.to_owned()),
+            ("check", "register") => RequestedChange::RegisterCheck(CheckDefinition::parse(body).map_err(wrong)?),
+            ("check", "deregister") => RequestedChange::DeregisterCheck(id.to_owned()),
             ("check", "pass") => report(CheckStatus::Passing),
             ("check", "warn") => report(CheckStatus::Warning),
             ("check", "fail") => report(CheckStatus::Critical),
             ("check", "update") => {
-                let Report { status, output } = object::read(body)?;
+                let CheckUpdateBody { status, output } = object::parse_body(body)?;
                 let known = CheckStatus::from_api_name(&status);
                 let status = known.ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
-                Change::Report { check_id: id.to_owned(), status, output }
+                RequestedChange::Report { check_id: id.to_owned(), status, output }
             }
             _other => return Err(ApiError::UnknownPath),
         };
@@ -81,14 +83,14 @@ impl Change {
 }
 
 /// Describes the change for the log, without secrets.
-impl fmt::Display for Change {
+impl fmt::Display for RequestedChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Change::RegisterService { service, .. } => write!(f, "register the service {}", service.id),
-            Change::DeregisterService(id) => write!(f, "deregister the service {id}"),
-            Change::RegisterCheck(check) => write!(f, "register the check {}", check.id),
-            Change::DeregisterCheck(id) => write!(f, "deregister the check {id}"),
-            Change::Report { check_id, status, .. } => {
+            RequestedChange::RegisterService { service, .. } => write!(f, "register the service {}", service.id),
+            RequestedChange::DeregisterService(id) => write!(f, "deregister the service {id}"),
+            RequestedChange::RegisterCheck(check) => write!(f, "register the check {}", check.id),
+            RequestedChange::DeregisterCheck(id) => write!(f, "deregister the check {id}"),
+            RequestedChange::Report { check_id, status, .. } => {
                 write!(f, "report that the check {check_id} is {}", status.api_name())
             }
         }
@@ -96,29 +98,30 @@ impl fmt::Display for Change {
 }
 
 /// Reads the services and checks in a file with definitions.
-fn parse_file(format: &str, body: &[u8]) -> Result<Vec<Change>, ApiError> {
+fn parse_definitions_file(format: &str, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
     let text = konsul_api::text::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let unknown = || ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl"));
     let document = Document::parse(format, &text).ok_or_else(unknown)?;
     let Document { services, checks } =
         document.map_err(|error| ApiError::bad_request(format!("line {}: {error}", error.line)))?;
-    let services = services.into_iter().map(|service| Change::RegisterService { service, replaces_checks: false });
-    Ok(services.chain(checks.into_iter().map(Change::RegisterCheck)).collect())
+    let services =
+        services.into_iter().map(|service| RequestedChange::RegisterService { service, replaces_checks: false });
+    Ok(services.chain(checks.into_iter().map(RequestedChange::RegisterCheck)).collect())
 }
 
 /// The body of a report.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct CheckUpdateBody {
     status: String,
     output: String,
 }
 
-impl Object<'_> for Report {
-    const NAME: &'static str = "checkUpdate";
+impl Object<'_> for CheckUpdateBody {
+    const GO_NAME: &'static str = "checkUpdate";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
-        list.one_of("Status", &mut self.status, &statuses, "The new status of the check.");
+        list.unchecked_enum_field("Status", &mut self.status, &statuses, "The new status of the check.");
         list.field("Output", &mut self.output, "The reason, for people.");
         list.require(&["Status"]);
     }

@@ -1,18 +1,18 @@
 //! The configuration of the HTTP API, and the parts of the node that it uses.
 
-use crate::acl::Access;
+use crate::acl::AclResolver;
 use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::datacenter::Datacenter;
-use crate::cluster::entry_requests::EntryHandle;
+use crate::cluster::entry_requests::InitOrJoinHandle;
 use crate::cluster::identity::CertificateStatus;
 use crate::cluster::liveness::AgentLiveness;
 use crate::dns::AgentDns;
 use crate::http::limits::{HttpLimits, LiveLimits};
 use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
-use crate::metrics::{Metrics, Refused};
+use crate::metrics::{Metrics, RefusalCounters};
 use crate::raft::{Consensus, Consistency};
 use crate::text_file;
 use crate::tls::ClientTlsConfig;
@@ -39,7 +39,7 @@ pub struct HttpConfig {
     pub admin_socket: Option<PathBuf>,
     /// The URL at which clients of other nodes reach this node.
     pub advertise: String,
-    /// The name of the datacenter at the start. Requests use [`Host::datacenter`], because an agent may learn another one.
+    /// The name of the datacenter at the start. Requests use [`HostContext::datacenter`], because an agent may learn another one.
     pub datacenter: String,
     /// How a node that is not the leader handles writes.
     pub non_leader_writes: NonLeaderWrites,
@@ -116,7 +116,7 @@ pub struct ListenSocket {
 
 /// This host, whether or not it belongs to a cluster.
 #[derive(Clone)]
-pub struct Host {
+pub struct HostContext {
     /// The metrics that count requests.
     pub metrics: Metrics,
     /// Section `http` of the configuration, as it was at the start.
@@ -140,20 +140,20 @@ pub struct Host {
 
 /// A host that is in no cluster yet, or that was restarted and is not a member again yet.
 pub struct WaitingNode {
-    pub host: Host,
+    pub host: HostContext,
     /// Accepts the requests `init` and `join`.
-    pub entry_handle: EntryHandle,
+    pub entry_handle: InitOrJoinHandle,
     /// How long a request that only a member can answer waits on a node that is about to become a member again. `None`: the node is in
     /// no cluster.
-    pub hold_timeout: Option<Duration>,
+    pub membership_wait_max: Option<Duration>,
 }
 
 /// The cluster of a member.
-pub struct Cluster {
+pub struct ClusterHandles {
     /// The replicated state.
     pub consensus: Consensus,
     /// Access control.
-    pub access: Access,
+    pub acl: AclResolver,
     /// The audit, which records events.
     pub audit: Audit,
     /// Issues signed tokens to programs.
@@ -167,34 +167,34 @@ pub struct Cluster {
     /// The shortest TTL of a new session.
     pub session_ttl_min: Duration,
     /// Changes of the services and checks of this host that wait for a leader.
-    pub pending: PendingChanges,
+    pub pending_changes: PendingChanges,
     /// Accepts the request to join another cluster.
-    pub entry_handle: EntryHandle,
+    pub entry_handle: InitOrJoinHandle,
 }
 
 /// A host that belongs to a cluster without being a member.
-pub struct AgentParts {
-    pub host: Host,
+pub struct AgentResources {
+    pub host: HostContext,
     /// The services and checks of this host.
-    pub agent: HostChecks,
+    pub host_checks: HostChecks,
     /// The catalog of that agent.
     pub catalog: Arc<dyn Catalog>,
     /// The servers. Requests of clients wait for one as long as this handle says.
     pub upstream: Upstream,
     /// Changes that wait for a server.
-    pub pending: PendingChanges,
+    pub pending_changes: PendingChanges,
     /// Set while a client lets this host leave the cluster, and afterwards.
     pub is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub entry_handle: EntryHandle,
+    pub entry_handle: InitOrJoinHandle,
     /// Owns the tasks that send long responses.
     pub tasks: TaskTracker,
 }
 
-impl Host {
+impl HostContext {
     /// Returns the counters of refused requests.
-    pub(crate) fn refusal_metrics(&self) -> &Refused {
-        &self.metrics.http.refused
+    pub(crate) fn refusal_metrics(&self) -> &RefusalCounters {
+        &self.metrics.http.refusals
     }
 
     /// Returns the sockets for administrators of this host.
@@ -212,7 +212,7 @@ impl WaitingNode {
                 .to_owned();
         }
         let doing = doing.description;
-        match self.hold_timeout {
+        match self.membership_wait_max {
             Some(_) => format!("this node is not a member again yet: {doing}; retry later, or use another node"),
             None => format!("this node is not in a cluster yet: {doing}"),
         }

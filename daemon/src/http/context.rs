@@ -2,25 +2,25 @@
 
 use crate::acl::Caller;
 use crate::checks::{Catalog, HostChecks};
-use crate::cluster::attempts::Attempts;
-use crate::cluster::entry_requests::EntryHandle;
+use crate::cluster::attempts::FailureRateLimiter;
+use crate::cluster::entry_requests::InitOrJoinHandle;
 use crate::http::agent_contacts::ClusterInfoCache;
-use crate::http::config::{AgentParts, Cluster, Host, NonLeaderWrites, WaitingNode};
+use crate::http::config::{AgentResources, ClusterHandles, HostContext, NonLeaderWrites, WaitingNode};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::json;
 use crate::http::protocol::query::{QueryString, ReadOptions};
-use crate::http::protocol::upload::Limit;
+use crate::http::protocol::upload::BodyLimit;
 use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::pending::PendingChanges;
 use crate::http::proxy::permission_cache::{PermissionCache, report_refusals};
 use crate::http::proxy::relay::{NoResponse, Relay};
 use crate::http::read::blocking::BlockingQueries;
-use crate::http::read::large::{LargeResponses, Workers};
-use crate::http::read::reader::Reader;
-use crate::http::waiter::Waiter;
+use crate::http::read::large::{LargeResponseSender, Workers};
+use crate::http::read::reader::LargeReader;
+use crate::http::waiter::WaiterGuard;
 use crate::raft::{Consistency, LeaderContact, ReadPermit};
 use crate::upstream::Upstream;
 use bytes::Bytes;
@@ -37,15 +37,15 @@ use tokio_util::task::TaskTracker;
 /// The state of the node that answers a request.
 #[derive(Clone, Copy)]
 pub(crate) enum NodeState<'c> {
-    Waiting(&'c WaitingNode, &'c SetOnce<Context>),
-    Member(&'c Context),
+    NotYetMember(&'c WaitingNode, &'c SetOnce<MemberContext>),
+    Member(&'c MemberContext),
     Agent(&'c AgentNode),
 }
 
 impl<'c> NodeState<'c> {
-    pub(crate) fn host(&self) -> &'c Host {
+    pub(crate) fn host(&self) -> &'c HostContext {
         match self {
-            NodeState::Waiting(waiting, _) => &waiting.host,
+            NodeState::NotYetMember(waiting, _) => &waiting.host,
             NodeState::Member(context) => &context.host,
             NodeState::Agent(agent) => &agent.host,
         }
@@ -54,23 +54,26 @@ impl<'c> NodeState<'c> {
 
 impl WaitingNode {
     /// Returns this node as a member. Waits for that if it is expected soon.
-    pub(crate) async fn member<'c>(&self, context: &'c SetOnce<Context>) -> Option<&'c Context> {
-        let _counted = Waiter::count(&self.host.metrics.http.held);
-        timeout(self.hold_timeout.unwrap_or_default(), context.wait()).await.ok()
+    pub(crate) async fn wait_for_membership<'c>(
+        &self,
+        context: &'c SetOnce<MemberContext>,
+    ) -> Option<&'c MemberContext> {
+        let _counted = WaiterGuard::register(&self.host.metrics.http.held_until_member);
+        timeout(self.membership_wait_max.unwrap_or_default(), context.wait()).await.ok()
     }
 }
 
 /// The parts of a member that handlers use.
-pub(crate) struct Context {
-    pub(crate) host: Host,
+pub(crate) struct MemberContext {
+    pub(crate) host: HostContext,
     /// The services and checks of this host.
-    pub(crate) agent: HostChecks,
-    pub(crate) cluster: Cluster,
+    pub(crate) host_checks: HostChecks,
+    pub(crate) cluster: ClusterHandles,
     /// Performs reads that are too large for the threads that serve requests.
-    pub(crate) reader: Reader,
-    pub(crate) blocking: BlockingQueries,
+    pub(crate) large_reader: LargeReader,
+    pub(crate) blocking_queries: BlockingQueries,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
-    pub(crate) logins: Mutex<Attempts<[u8; 32]>>,
+    pub(crate) logins_by_token_hash: Mutex<FailureRateLimiter<[u8; 32]>>,
     /// The agents that use this node.
     pub(crate) cluster_info: ClusterInfoCache,
     /// Owns tasks that outlive their request.
@@ -84,17 +87,17 @@ pub(crate) type SharedResponse = Result<Option<Response<Bytes>>, NoResponse>;
 
 /// An agent. It answers requests about itself, and forwards all others.
 pub(crate) struct AgentNode {
-    pub(crate) host: Host,
+    pub(crate) host: HostContext,
     /// The services and checks of this host.
-    pub(crate) agent: HostChecks,
+    pub(crate) host_checks: HostChecks,
     pub(crate) catalog: Arc<dyn Catalog>,
     pub(crate) upstream: Upstream,
     /// Changes that wait for a server.
-    pub(crate) pending: PendingChanges,
+    pub(crate) pending_changes: PendingChanges,
     /// Set while a client lets this host leave the cluster, and afterwards.
     pub(crate) is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub(crate) entry_handle: EntryHandle,
+    pub(crate) entry_handle: InitOrJoinHandle,
     /// The permissions of clients, as servers have returned them.
     pub(crate) permissions: PermissionCache,
     /// Sends the requests of clients to a server.
@@ -108,21 +111,22 @@ pub(crate) struct AgentNode {
 }
 
 impl AgentNode {
-    pub(crate) fn new(parts: AgentParts, stop: CancellationToken) -> AgentNode {
-        let AgentParts { host, agent, catalog, upstream, pending, is_leaving, entry_handle, tasks } = parts;
+    pub(crate) fn new(parts: AgentResources, stop: CancellationToken) -> AgentNode {
+        let AgentResources { host, host_checks, catalog, upstream, pending_changes, is_leaving, entry_handle, tasks } =
+            parts;
         let relay = Relay::new(upstream.clone(), host.limits.clone(), tasks.clone());
         let cleaning = relay.cache.clone().evict_unused(upstream.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(cleaning));
         let (permissions, workers) = (PermissionCache::default(), Workers::start());
-        let reporting = report_refusals(permissions.refusals.clone(), upstream.clone(), host.clock);
+        let reporting = report_refusals(permissions.unreported_refusals.clone(), upstream.clone(), host.clock);
         tasks.spawn(stop.clone().run_until_cancelled_owned(reporting));
         let coalescer = Coalescer::new(tasks, stop.clone());
         AgentNode {
             host,
-            agent,
+            host_checks,
             catalog,
             upstream,
-            pending,
+            pending_changes,
             is_leaving,
             entry_handle,
             permissions,
@@ -164,51 +168,67 @@ impl ApiRequest<'_> {
         Ok(String::from_utf8_lossy(self.path_param(missing)?).into_owned())
     }
 
-    pub(crate) fn pretty(&self) -> bool {
+    pub(crate) fn wants_pretty(&self) -> bool {
         self.query.has("pretty")
     }
 
     /// Returns 200 with this compact JSON, or indents it if the client asked for that. The pipeline counts it in the memory for responses.
-    pub(crate) fn json(&self, compact: Vec<u8>) -> Response<Body> {
-        headers::ok(value::JSON, Body::from(if self.pretty() { json::pretty(&compact) } else { compact }))
+    pub(crate) fn respond_encoded_json(&self, compact: Vec<u8>) -> Response<Body> {
+        headers::ok_response(
+            value::MIME_JSON,
+            Body::from(if self.wants_pretty() { json::pretty_print(&compact) } else { compact }),
+        )
     }
 
     /// Returns 200 with this value as JSON.
     pub(crate) fn respond_json(&self, response: &impl serde::Serialize) -> Response<Body> {
-        self.json(serde_json::to_vec(response).expect("wire types have string keys only and no failing serializer"))
+        self.respond_encoded_json(
+            serde_json::to_vec(response).expect("wire types have string keys only and no failing serializer"),
+        )
     }
 
     /// Returns 200 with JSON that may be long. `write` runs on the threads for large responses.
-    pub(crate) async fn large_json(
+    pub(crate) async fn respond_large_json(
         &self,
         workers: &Workers,
         write: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> ApiResult {
-        let is_pretty = self.pretty();
-        let write = move || write().map(|compact| if is_pretty { json::pretty(&compact) } else { compact });
-        let written = workers.run(&mut workers.begin_job(), write).await.ok_or_else(ApiError::stopping)?;
-        Ok(headers::ok(value::JSON, Body::from(written?)))
+        let is_pretty = self.wants_pretty();
+        let write = move || write().map(|compact| if is_pretty { json::pretty_print(&compact) } else { compact });
+        let written = workers.run_step(&mut workers.begin_job(), write).await.ok_or_else(ApiError::stopping)?;
+        Ok(headers::ok_response(value::MIME_JSON, Body::from(written?)))
     }
 }
 
-impl Context {
+impl MemberContext {
     pub(crate) fn new(
-        host: Host,
-        agent: HostChecks,
-        cluster: Cluster,
+        host: HostContext,
+        host_checks: HostChecks,
+        cluster: ClusterHandles,
         tasks: TaskTracker,
         stop: CancellationToken,
-    ) -> Context {
+    ) -> MemberContext {
         let cut_off = host.refusal_metrics().slow_reader.clone();
-        let reader = Reader {
+        let large_reader = LargeReader {
             consensus: cluster.consensus.clone(),
             limits: host.limits.clone(),
-            large_responses: LargeResponses::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
+            large_responses: LargeResponseSender::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
             cached: Arc::default(),
         };
-        let blocking = BlockingQueries::new(reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
-        let (logins, cluster_info) = Default::default();
-        Context { host, agent, cluster, reader, blocking, logins, cluster_info, tasks, stop }
+        let blocking_queries =
+            BlockingQueries::new(large_reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
+        let (logins_by_token_hash, cluster_info) = Default::default();
+        MemberContext {
+            host,
+            host_checks,
+            cluster,
+            large_reader,
+            blocking_queries,
+            logins_by_token_hash,
+            cluster_info,
+            tasks,
+            stop,
+        }
     }
 
     pub(crate) fn leader_contact(&self) -> LeaderContact {
@@ -222,7 +242,7 @@ impl Context {
         list: impl FnOnce() -> Result<Vec<T>, ApiError> + Send + 'static,
     ) -> ApiResult {
         let write = move || list().map(|list| serde_json::to_vec(&list).expect("wire types have string keys only"));
-        request.large_json(&self.reader.large_responses.workers, write).await
+        request.respond_large_json(&self.large_reader.large_responses.workers, write).await
     }
 
     /// Returns permission to read with the consistency that the request asks for.
@@ -258,7 +278,7 @@ impl Context {
         };
         let info = leader.info;
         // A client that uses TLS may send a secret token, so it is not redirected to an address without TLS.
-        let is_safe = !matches!(request.client, Client::Encrypted(..)) || info.http_url.starts_with("https://");
+        let is_safe = !matches!(request.client, Client::Tls(..)) || info.http_url.starts_with("https://");
         if how == NonLeaderWrites::Redirect && !is_safe {
             return Ok(None);
         }
@@ -270,23 +290,23 @@ impl Context {
                 let location = format!("{}{path}", info.http_url.trim_end_matches('/'));
                 let mut response = headers::response(status::REDIRECT_TO_LEADER, Body::EMPTY);
                 response.headers_mut().insert(LOCATION, headers::text_value(&location));
-                headers::leader(response.headers_mut(), &info.name, &info.http_url);
+                headers::add_leader(response.headers_mut(), &info.name, &info.http_url);
                 Ok(Some(response))
             }
         }
     }
 
-    pub(crate) fn value_limit(&self) -> Limit {
-        Limit {
+    pub(crate) fn value_limit(&self) -> BodyLimit {
+        BodyLimit {
             bytes_max: self.host.limits.current().value_bytes_max,
-            advice: "Raise `http.value_bytes_max` to accept it.",
+            error_advice: "Raise `http.value_bytes_max` to accept it.",
         }
     }
 
-    pub(crate) fn txn_limit(&self) -> Limit {
-        Limit {
+    pub(crate) fn txn_limit(&self) -> BodyLimit {
+        BodyLimit {
             bytes_max: self.host.limits.current().txn_bytes_max,
-            advice: "Raise `http.txn_bytes_max` to accept it.",
+            error_advice: "Raise `http.txn_bytes_max` to accept it.",
         }
     }
 }

@@ -9,37 +9,37 @@ use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::name;
 use crate::http::protocol::query::ReadOptions;
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::proxy::coalesce::Subscription;
-use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::proxy::coalesce::ResponseReceiver;
+use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, NoResponse, Relay};
 use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
 use crate::http::route::{ErrorFormat, Method, ReadParams, Route};
-use crate::http::waiter::Waiter;
+use crate::http::waiter::WaiterGuard;
 use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
-use crate::upstream::{self, Reach};
+use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
 use konsul_api::time::millis;
 use std::time::{Duration, Instant};
 
 /// The size up to which this host receives a whole body before it sends the request.
-const BUFFERED_BODY: Limit = Limit { bytes_max: 64 << 10, advice: "" };
+const BUFFERED_BODY_LIMIT: BodyLimit = BodyLimit { bytes_max: 64 << 10, error_advice: "" };
 /// While this host stops, a blocking query waits this long for the current data.
-const LAST_READ_TIMEOUT: Duration = Duration::from_millis(600);
+const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(600);
 /// The routes whose responses can be kept current.
 const REFRESHABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/kv/", "/v1/session/"];
 
 /// Returns the response of a server, or an equal one.
 pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let began = Instant::now();
-    let failed = |why| error(why, route.method, began.elapsed());
-    let reach = agent.upstream.reach();
-    let read = Read::from_request(agent, route, request, reach);
+    let failed = |why| no_response_error(why, route.method, began.elapsed());
+    let reach = agent.upstream.connectivity();
+    let read = BlockingOrCachedRead::from_request(agent, route, request, reach);
     let known = read.as_ref().and_then(|read| match reach {
-        Reach::Leader => read.cached_if_fresh(agent),
-        Reach::NoLeader => None,
-        Reach::Starting | Reach::NoServer => read.cached_if_newer(agent),
+        Connectivity::ServerWithLeader => read.cached_if_fresh(agent),
+        Connectivity::NoLeader => None,
+        Connectivity::Starting | Connectivity::NoServer => read.cached_if_newer(agent),
     });
     if let Some(known) = known {
         return Ok(known);
@@ -47,13 +47,13 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     // Programs wait, because the servers may only be restarted. Operators get the reason at once.
     let is_of_operator =
         route.method == Method::Get && route.error_format == ErrorFormat::Json && !request.query.has("index");
-    if is_of_operator && reach != Reach::Leader && agent.upstream.unconnected().is_some() {
+    if is_of_operator && reach != Connectivity::ServerWithLeader && agent.upstream.servers_if_unreachable().is_some() {
         return Err(failed(NoResponse::NoServer));
     }
     let Some(read) = read else {
         // Another server may have to get the request. A client that sends slowly takes no slot meanwhile.
-        let body = if body.is_short(BUFFERED_BODY) {
-            Upload::from_bytes(upload::read(body, BUFFERED_BODY).await?)
+        let body = if body.is_known_to_fit(BUFFERED_BODY_LIMIT) {
+            Upload::from_bytes(upload::read(body, BUFFERED_BODY_LIMIT).await?)
         } else {
             body
         };
@@ -61,15 +61,15 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
         return agent.relay.send(request, BUFFERED_BYTES_MAX, None).await.map_err(failed);
     };
     let answered = match read.wait_mode {
-        WaitMode::Shared | WaitMode::Alone => blocking_query(agent, &read).await,
-        WaitMode::No => {
-            let request = if reach == Reach::NoLeader {
+        WaitMode::BlockingCoalesced | WaitMode::BlockingAlone => blocking_query(agent, &read).await,
+        WaitMode::NonBlocking => {
+            let request = if reach == Connectivity::NoLeader {
                 read.forwarded.request()
             } else {
                 upstream_request(route.method, request, body)
             };
             let response = agent.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
-            if reach != Reach::NoLeader && is_refreshable(route, read.request) {
+            if reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
                 read.start_refresh(agent);
             }
             response
@@ -78,8 +78,8 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     match answered {
         Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(agent).unwrap_or(error)),
         Ok(response) => Ok(response),
-        Err(full @ NoResponse::Full(_)) => Err(failed(full)),
-        Err(why) => read.cached(agent).ok_or_else(|| failed(why)),
+        Err(full @ NoResponse::TooManyInFlight(_)) => Err(failed(full)),
+        Err(why) => read.cached_response(agent).ok_or_else(|| failed(why)),
     }
 }
 
@@ -97,112 +97,135 @@ fn upstream_request(method: Method, request: &ApiRequest<'_>, body: Upload) -> R
     forwarded
 }
 
-fn error(why: NoResponse, method: Method, waited: Duration) -> ApiError {
+fn no_response_error(why: NoResponse, method: Method, waited: Duration) -> ApiError {
     match (why, method) {
-        (NoResponse::Full(max), _) => {
+        (NoResponse::TooManyInFlight(max), _) => {
             ApiError::no_cluster(format!("{max} requests of this kind are already waiting for a server; retry later"))
         }
-        (NoResponse::Lost, Method::Put | Method::Post | Method::Delete) => {
+        (NoResponse::ConnectionLost, Method::Put | Method::Post | Method::Delete) => {
             ApiError::Propose(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) })
         }
-        (NoResponse::Lost, Method::Get) | (NoResponse::NoServer, _) => no_leader(waited),
+        (NoResponse::ConnectionLost, Method::Get) | (NoResponse::NoServer, _) => no_leader_error(waited),
     }
 }
 
 /// Adds the reason to the error of a missing leader if this host reaches no server, because its network may be at fault.
 pub(crate) fn with_outage_reason(agent: &AgentNode, error: ApiError) -> ApiError {
-    match agent.upstream.unconnected().filter(|_| error.lacks_leader()) {
+    match agent.upstream.servers_if_unreachable().filter(|_| error.lacks_leader()) {
         Some(mut servers) => {
             servers.sort();
-            ApiError::NoServer { why: format!("this host reaches none of its servers ({})", servers.join(", ")) }
+            ApiError::NoServerReachable {
+                why: format!("this host reaches none of its servers ({})", servers.join(", ")),
+            }
         }
         None => error,
     }
 }
 
 /// Returns the error of a member without a leader: as there, another attempt is safe.
-pub(crate) fn no_leader(waited: Duration) -> ApiError {
+pub(crate) fn no_leader_error(waited: Duration) -> ApiError {
     ApiError::Read(ReadError::NoLeader { waited_ms: millis(waited) })
 }
 
 /// Whether a read waits for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WaitMode {
-    No,
-    Alone,
+    NonBlocking,
+    BlockingAlone,
     /// Equal reads can share the response.
-    Shared,
+    BlockingCoalesced,
 }
 
 /// A read that waits, or whose response is cached.
-struct Read<'r> {
+struct BlockingOrCachedRead<'r> {
     request: &'r ApiRequest<'r>,
     options: ReadOptions,
     forwarded: ForwardedRead,
     wait_mode: WaitMode,
     /// Identifies the cached response. `None`: the client accepts none.
-    cache_key: Option<Digest>,
+    cache_key: Option<ReadDigest>,
     /// The limit of the header `Cache-Control`.
-    age_max: Option<Duration>,
+    cache_age_max: Option<Duration>,
 }
 
-impl<'r> Read<'r> {
+impl<'r> BlockingOrCachedRead<'r> {
     /// Returns `None` for a request that does not wait, and whose response is not cached.
-    fn from_request(agent: &AgentNode, route: &Route, request: &'r ApiRequest<'r>, reach: Reach) -> Option<Read<'r>> {
-        if route.method != Method::Get || route.reads != ReadParams::Blocking {
+    fn from_request(
+        agent: &AgentNode,
+        route: &Route,
+        request: &'r ApiRequest<'r>,
+        reach: Connectivity,
+    ) -> Option<BlockingOrCachedRead<'r>> {
+        if route.method != Method::Get || route.read_params != ReadParams::Blocking {
             return None;
         }
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
-        let wait_mode = match consistency(agent, request, options, Duration::ZERO) {
-            _ if options.seen_index.is_none() => WaitMode::No,
-            Consistency::Strong => WaitMode::Alone,
-            Consistency::Leader | Consistency::Stale => WaitMode::Shared,
+        let wait_mode = match effective_consistency(agent, request, options, Duration::ZERO) {
+            _ if options.seen_index.is_none() => WaitMode::NonBlocking,
+            Consistency::Strong => WaitMode::BlockingAlone,
+            Consistency::Leader | Consistency::Stale => WaitMode::BlockingCoalesced,
         };
-        let is_kept = consistency(agent, request, options, Duration::ZERO) == Consistency::Stale;
-        if wait_mode == WaitMode::No && !is_kept {
+        let is_kept = effective_consistency(agent, request, options, Duration::ZERO) == Consistency::Stale;
+        if wait_mode == WaitMode::NonBlocking && !is_kept {
             return None;
         }
-        let forwarded = ForwardedRead::of(request.uri, request.headers);
+        let forwarded = ForwardedRead::from_request(request.uri, request.headers);
         let cache_key = is_kept.then(|| forwarded.non_blocking().digest());
         // The server does not know that `?cached` or the default of this host accept stale data.
-        let stale = if is_kept && reach == Reach::NoLeader { forwarded.stale() } else { None };
+        let stale = if is_kept && reach == Connectivity::NoLeader { forwarded.with_stale_param() } else { None };
         // As in Consul, the header does not apply to routes whose responses an agent can keep current.
-        let age_max = options.age_max.filter(|_| !is_refreshable_route(route));
-        Some(Read { request, options, forwarded: stale.unwrap_or(forwarded), wait_mode, cache_key, age_max })
+        let cache_age_max = options.age_max.filter(|_| !is_refreshable_route(route));
+        Some(BlockingOrCachedRead {
+            request,
+            options,
+            forwarded: stale.unwrap_or(forwarded),
+            wait_mode,
+            cache_key,
+            cache_age_max,
+        })
     }
 
     /// Returns the last response of a server, if the client accepts its age.
-    fn cached(&self, agent: &AgentNode) -> Option<Response<Body>> {
-        self.check_age(agent, agent.relay.cache.find(&self.cache_key?, agent.upstream.revoked(), Instant::now())?)
+    fn cached_response(&self, agent: &AgentNode) -> Option<Response<Body>> {
+        self.response_if_age_accepted(
+            agent,
+            agent.relay.cache.find(&self.cache_key?, agent.upstream.revocation_index(), Instant::now())?,
+        )
     }
 
     /// Returns the same, unless the client knows this response. If it waits for a change, it would ask again at once.
     fn cached_if_newer(&self, agent: &AgentNode) -> Option<Response<Body>> {
         let seen = self.options.seen_index.map(HeaderValue::from);
-        self.cached(agent).filter(|cached| seen.is_none() || cached.headers().get(name::INDEX) != seen.as_ref())
+        self.cached_response(agent)
+            .filter(|cached| seen.is_none() || cached.headers().get(name::INDEX) != seen.as_ref())
     }
 
     /// Returns the response that this host keeps current, if the client accepts its age.
     fn cached_if_fresh(&self, agent: &AgentNode) -> Option<Response<Body>> {
-        let read = self.cache_key.filter(|_| self.wait_mode == WaitMode::No)?;
+        let read = self.cache_key.filter(|_| self.wait_mode == WaitMode::NonBlocking)?;
         let upstream = &agent.upstream;
-        self.check_age(
+        self.response_if_age_accepted(
             agent,
-            agent.relay.cache.find_fresh(&read, upstream.revoked(), upstream.silence(), Instant::now())?,
+            agent.relay.cache.find_fresh(
+                &read,
+                upstream.revocation_index(),
+                upstream.leader_contact_age(),
+                Instant::now(),
+            )?,
         )
     }
 
-    fn check_age(&self, agent: &AgentNode, cached: CacheHit) -> Option<Response<Body>> {
-        let accepts_stale = consistency(agent, self.request, self.options, cached.age) == Consistency::Stale;
-        (accepts_stale && self.age_max.is_none_or(|max| cached.age <= max)).then(|| cached.into_response())
+    fn response_if_age_accepted(&self, agent: &AgentNode, cached: CacheHit) -> Option<Response<Body>> {
+        let accepts_stale = effective_consistency(agent, self.request, self.options, cached.age) == Consistency::Stale;
+        (accepts_stale && self.cache_age_max.is_none_or(|max| cached.age <= max)).then(|| cached.into_response())
     }
 
     /// Begins to keep the response current if clients repeat this read.
     fn start_refresh(&self, agent: &AgentNode) {
         let refresher = self.cache_key.and_then(|read| agent.relay.cache.start_refresh(read, Instant::now()));
         if let Some(refresher) = refresher {
-            let following = agent.relay.clone().refresh(self.forwarded.non_blocking(), refresher);
+            let following = agent.relay.clone().keep_response_current(self.forwarded.non_blocking(), refresher);
             agent.relay.tasks.spawn(agent.stop.clone().run_until_cancelled_owned(following));
         }
     }
@@ -219,41 +242,46 @@ fn is_refreshable_route(route: &Route) -> bool {
 }
 
 /// Returns the consistency that a client asks for, if the data of this host has this age.
-fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> Consistency {
+fn effective_consistency(
+    agent: &AgentNode,
+    request: &ApiRequest<'_>,
+    options: ReadOptions,
+    age: Duration,
+) -> Consistency {
     let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
     options.consistency(default, || LeaderContact::with_staleness(false, age))
 }
 
 /// Sends a read for several clients. A long response is not shared.
-async fn send_for_group(
+async fn send_coalesced_read(
     relay: Relay,
     read: ForwardedRead,
-    cache_key: Option<Digest>,
+    cache_key: Option<ReadDigest>,
     limits: LiveLimits,
 ) -> SharedResponse {
-    let response = body::copy(&relay.read_current(&read, cache_key).await?);
+    let response = body::clone_unless_streamed(&relay.read_without_blocking(&read, cache_key).await?);
     // Counted once, regardless of the number of clients.
     Ok(response.map(|response| response.map(|body| limits.force_reserve(body))))
 }
 
 /// Returns the response to a blocking query. When this host stops, that is the current data.
-async fn blocking_query(agent: &AgentNode, read: &Read<'_>) -> Result<Response<Body>, NoResponse> {
-    let _counted = Waiter::count(&agent.host.metrics.http.blocking_queries);
+async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, NoResponse> {
+    let _counted = WaiterGuard::register(&agent.host.metrics.http.blocking_queries);
     let answered = async {
-        let response = if read.wait_mode == WaitMode::Shared {
+        let response = if read.wait_mode == WaitMode::BlockingCoalesced {
             coalesced_query(agent, read).await
         } else {
-            let watching = Box::pin(agent.relay.clone().watch(read.forwarded.clone(), read.cache_key));
+            let watching = Box::pin(agent.relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key));
             agent.stop.run_until_cancelled(watching).await
         };
         match response {
             Some(response) => response,
-            None => agent.relay.read_current(&read.forwarded, read.cache_key).await,
+            None => agent.relay.read_without_blocking(&read.forwarded, read.cache_key).await,
         }
     };
     let overdue = async {
         agent.stop.cancelled().await;
-        tokio::time::sleep(LAST_READ_TIMEOUT).await;
+        tokio::time::sleep(SHUTDOWN_READ_TIMEOUT).await;
     };
     tokio::select! {
         biased;
@@ -263,16 +291,19 @@ async fn blocking_query(agent: &AgentNode, read: &Read<'_>) -> Result<Response<B
 }
 
 /// Returns the response that clients with equal queries share. Returns `None` if it is too long for that, or if this host stops.
-async fn coalesced_query(agent: &AgentNode, read: &Read<'_>) -> Option<Result<Response<Body>, NoResponse>> {
+async fn coalesced_query(
+    agent: &AgentNode,
+    read: &BlockingOrCachedRead<'_>,
+) -> Option<Result<Response<Body>, NoResponse>> {
     let relay = &agent.relay;
     let place = agent.coalescer.subscribe(
         read.forwarded.digest(),
-        relay.clone().watch(read.forwarded.clone(), read.cache_key),
-        send_for_group(relay.clone(), read.forwarded.clone(), read.cache_key, agent.host.limits.clone()),
+        relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key),
+        send_coalesced_read(relay.clone(), read.forwarded.clone(), read.cache_key, agent.host.limits.clone()),
     );
     match place {
-        Subscription::First(response) => response.await.ok(),
-        Subscription::InGroup(mut response) => {
+        ResponseReceiver::FirstClient(response) => response.await.ok(),
+        ResponseReceiver::InGroup(mut response) => {
             let response = response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
             response.and_then(Result::transpose).map(|response| response.map(|whole| whole.map(Body::Full)))
         }

@@ -30,11 +30,14 @@ mod validity;
 mod waiter;
 
 pub use config::{
-    AgentParts, Cluster, DefaultTokenError, Host, HttpConfig, HttpsConfig, ListenSocket, NonLeaderWrites, WaitingNode,
+    AgentResources, ClusterHandles, DefaultTokenError, HostContext, HttpConfig, HttpsConfig, ListenSocket,
+    NonLeaderWrites, WaitingNode,
 };
 pub use limits::{HttpLimits, LiveLimits};
 pub use protocol::client::PortKind;
 pub use proxy::pending::PendingChanges;
-pub use route::{Acl, ErrorFormat, Method, Param, Pattern, ReadParams, RequestBody, Route, Writes};
+pub use route::{
+    ErrorFormat, Method, Param, PathPattern, ReadParams, RequestBody, RequiredPermission, Route, WritesState,
+};
 pub use router::ROUTES;
-pub use server::{AdminSocketError, Joined, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};
+pub use server::{AdminSocketError, BecomeMember, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};

@@ -4,13 +4,13 @@
 //! that state. If permissions were revoked since then, the state machine refuses the change, and it is checked again. This also applies
 //! while access control is off, because this node may not know yet that it was switched on.
 
-use crate::acl::{Access, Caller, Guard, Principal};
-use crate::http::config::{DEFAULT_ADMIN_SOCKET, Host};
-use crate::http::context::{ApiRequest, Context, NodeState};
+use crate::acl::{AclResolver, Caller, Guard, Principal};
+use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
+use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::QueryString;
-use crate::http::route::{Acl, Handler, Method, Route, Writes};
+use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
 use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
@@ -25,33 +25,33 @@ use uuid::Uuid;
 
 /// The secret of the token that applies to clients without a token. Some clients send it.
 const ANONYMOUS_SECRET: &[u8] = b"anonymous";
-const TOKEN: &str = "x-consul-token";
-const BEARER: &[u8] = b"bearer ";
+const TOKEN_HEADER: &str = "x-consul-token";
+const BEARER_PREFIX: &[u8] = b"bearer ";
 
 /// How often a change is checked again because other clients lost permissions at the same time.
-const TRIES_MAX: u32 = 20;
+const AUTHORIZE_ATTEMPTS_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revoked the permissions.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const REVOCATION_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the identity of the client.
-pub(crate) fn principal(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Principal {
-    if matches!(client, Client::Local(_)) {
+pub(crate) fn identify_client(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Principal {
+    if matches!(client, Client::AdminSocket(_)) {
         return Principal::Administrator;
     }
-    token(query, headers).map_or(Principal::Anonymous, |token| Principal::Bearer(hash(token)))
+    non_anonymous_token(query, headers).map_or(Principal::Anonymous, |token| Principal::Bearer(hash_secret(token)))
 }
 
 /// Returns the token that a client sends. The first one counts, in the order parameter, header, bearer token, even if it is invalid.
-pub(crate) fn token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
+pub(crate) fn non_anonymous_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
     sent_token(query, headers).filter(|token| *token != ANONYMOUS_SECRET)
 }
 
 fn sent_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
-    let header = || headers.get(TOKEN).map(|value| value.as_bytes());
+    let header = || headers.get(TOKEN_HEADER).map(|value| value.as_bytes());
     let bearer = || {
         let value = headers.get(AUTHORIZATION)?.as_bytes();
-        let (scheme, token) = value.split_at_checked(BEARER.len())?;
-        scheme.eq_ignore_ascii_case(BEARER).then(|| token.trim_ascii())
+        let (scheme, token) = value.split_at_checked(BEARER_PREFIX.len())?;
+        scheme.eq_ignore_ascii_case(BEARER_PREFIX).then(|| token.trim_ascii())
     };
     let given = |token: &&[u8]| !token.is_empty();
     query.first("token").filter(given).or_else(|| header().filter(given)).or_else(|| bearer().filter(given))
@@ -68,9 +68,9 @@ pub(crate) fn with_default_token(
     let token = node.host().default_token.load();
     let token = token.as_deref()?;
     let applies = match client {
-        Client::Remote(_) | Client::Encrypted(..) => true,
+        Client::PlainTcp(_) | Client::Tls(..) => true,
         // The admin socket of an agent has no permissions for the data of the cluster.
-        Client::Local(_) => matches!(node, NodeState::Agent(_)) && is_data_route(route),
+        Client::AdminSocket(_) => matches!(node, NodeState::Agent(_)) && is_data_route(route),
         Client::Agent(_) => false,
     };
     if !applies || sent_token(query, headers).is_some() {
@@ -78,96 +78,101 @@ pub(crate) fn with_default_token(
     }
     // On the heap, so that the futures of other requests stay small.
     let mut headers = Box::new(headers.clone());
-    headers.insert(TOKEN, token.clone());
+    headers.insert(TOKEN_HEADER, token.clone());
     Some(headers)
 }
 
 /// Returns whether a route concerns the data of the cluster. The others have to work for administrators even with an invalid default token.
 fn is_data_route(route: &Route) -> bool {
-    matches!(route.handler, Handler::Query(_) | Handler::Member(_))
-        && !matches!(route.acl, Acl::Public | Acl::AgentHost | Acl::Administrator)
-        && required_permission(route.acl).is_none()
+    matches!(route.handler, Handler::StateQuery(_) | Handler::OnMember(_))
+        && !matches!(
+            route.permission,
+            RequiredPermission::Public | RequiredPermission::AgentConnection | RequiredPermission::Administrator
+        )
+        && required_permission(route.permission).is_none()
 }
 
 /// Returns the hash by which the state identifies a secret.
-pub(crate) fn hash(secret: &[u8]) -> [u8; 32] {
+pub(crate) fn hash_secret(secret: &[u8]) -> [u8; 32] {
     Sha256::digest(secret).into()
 }
 
 /// Returns the permission that a route needs as a whole, or `None` if the permission depends on the request.
-pub(crate) fn required_permission(acl: Acl) -> Option<(Resource, Level)> {
+pub(crate) fn required_permission(acl: RequiredPermission) -> Option<(Resource, Level)> {
     let (resource, level) = match acl {
-        Acl::Read(resource) => (resource, Level::Read),
-        Acl::Write(resource) => (resource, Level::Write),
-        Acl::Management => (Resource::Acl, Level::Write),
-        Acl::Public
-        | Acl::AgentHost
-        | Acl::Administrator
-        | Acl::OwnToken
-        | Acl::PerOperation
-        | Acl::CatalogRead
-        | Acl::CatalogWrite => {
+        RequiredPermission::Read(resource) => (resource, Level::Read),
+        RequiredPermission::Write(resource) => (resource, Level::Write),
+        RequiredPermission::Management => (Resource::Acl, Level::Write),
+        RequiredPermission::Public
+        | RequiredPermission::AgentConnection
+        | RequiredPermission::Administrator
+        | RequiredPermission::OwnToken
+        | RequiredPermission::PerOperation
+        | RequiredPermission::CatalogRead
+        | RequiredPermission::CatalogWrite => {
             return None;
         }
     };
     matches!(resource, Resource::Acl | Resource::Agent | Resource::Operator).then_some((resource, level))
 }
 
-impl Context {
+impl MemberContext {
     /// Returns the permissions of the client, as far as this node knows them.
-    pub(crate) fn guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    pub(crate) fn acl_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         let view = self.cluster.consensus.state().view()?;
-        Ok(self.cluster.access.guard(request.caller, &view)?)
+        Ok(self.cluster.acl.guard_for(request.caller, &view)?)
     }
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
-    pub(crate) async fn fresh_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    pub(crate) async fn fresh_acl_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // An error may be due to a token that this node does not know yet.
-        if let Ok(guard) = self.guard(request)
+        if let Ok(guard) = self.acl_guard(request)
             && guard.allows_all()
         {
             return Ok(guard);
         }
         let view = self.view(Consistency::Leader).await?;
-        Ok(self.cluster.access.guard(request.caller, &view)?)
+        Ok(self.cluster.acl.guard_for(request.caller, &view)?)
     }
 
     /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
     /// switched on since.
-    async fn leader_guard(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    async fn acl_guard_via_leader(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
-        if route.writes == Writes::No && !self.leader_contact().is_leader_known {
-            return self.guard(request);
+        if route.writes_state == WritesState::No && !self.leader_contact().is_leader_known {
+            return self.acl_guard(request);
         }
-        if matches!(request.client, Client::Local(_)) {
-            return self.fresh_guard(request).await;
+        if matches!(request.client, Client::AdminSocket(_)) {
+            return self.fresh_acl_guard(request).await;
         }
         match self.cluster.consensus.permit(Consistency::Leader).await {
-            Ok(permit) => Ok(self.cluster.access.guard(request.caller, &self.cluster.consensus.view(&permit)?)?),
+            Ok(permit) => Ok(self.cluster.acl.guard_for(request.caller, &self.cluster.consensus.view(&permit)?)?),
             // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
             // a leader.
-            Err(error) => Some(self.guard(request)?).filter(Guard::allows_all).ok_or_else(|| error.into()),
+            Err(error) => Some(self.acl_guard(request)?).filter(Guard::allows_all).ok_or_else(|| error.into()),
         }
     }
 
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
-    /// Returns the index of the permissions that were checked, for [`Context::admit_response`].
-    pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
-        if route.acl == Acl::AgentHost && request.client.agent().is_none() {
+    /// Returns the index of the permissions that were checked, for [`MemberContext::reauthorize_response`].
+    pub(crate) async fn admit_to_route(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
+        if route.permission == RequiredPermission::AgentConnection && request.client.agent().is_none() {
             return Err(ApiError::forbidden("only an agent may send this request"));
         }
-        if route.acl == Acl::Administrator && matches!(request.client, Client::Remote(_) | Client::Encrypted(..)) {
-            return Err(only_for_administrators(&self.host, "do this", ""));
+        if route.permission == RequiredPermission::Administrator
+            && matches!(request.client, Client::PlainTcp(_) | Client::Tls(..))
+        {
+            return Err(admin_only_error(&self.host, "do this", ""));
         }
-        let Some((resource, level)) = required_permission(route.acl) else { return Ok(Index::ZERO) };
+        let Some((resource, level)) = required_permission(route.permission) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
         let is_enough = level == Level::Read && !self.leader_contact().is_leader_known;
         let guard = if is_enough {
-            self.guard(request)?
+            self.acl_guard(request)?
         } else if resource == Resource::Agent {
-            self.fresh_guard(request).await?
+            self.fresh_acl_guard(request).await?
         } else {
-            self.leader_guard(route, request).await?
+            self.acl_guard_via_leader(route, request).await?
         };
         self.authorize_route(route, request, &guard)?;
         Ok(guard.index())
@@ -176,25 +181,25 @@ impl Context {
     /// Refuses the response to a read if the client has no permission for the route any more. The handler read the data after the client was
     /// admitted. A restore may have switched access control on in between, and the response would show what it protects. The state of this
     /// node is at least as new as the data in the response. `admitted`: the index of the permissions that were checked before.
-    pub(crate) fn admit_response(
+    pub(crate) fn reauthorize_response(
         &self,
         route: &Route,
         request: &ApiRequest<'_>,
         admitted: Index,
     ) -> Result<(), ApiError> {
         // The client of a change needs its result, and changes are checked again when they are applied.
-        if route.method != Method::Get || required_permission(route.acl).is_none() {
+        if route.method != Method::Get || required_permission(route.permission).is_none() {
             return Ok(());
         }
-        let guard = self.guard(request)?;
+        let guard = self.acl_guard(request)?;
         if guard.index() == admitted { Ok(()) } else { self.authorize_route(route, request, &guard) }
     }
 
     /// Checks the permission for the route as a whole.
     fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &Guard) -> Result<(), ApiError> {
-        let Some((resource, level)) = required_permission(route.acl) else { return Ok(()) };
+        let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
         let name = if resource == Resource::Agent { request.node_name } else { "" };
-        if level == Level::Write && !matches!(request.client, Client::Local(_)) {
+        if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
             self.restrict_to_admins(request, guard, (resource, name))?;
         }
         // Join tokens and restores could also be used to gain permissions later.
@@ -218,15 +223,15 @@ impl Context {
             return Ok(());
         }
         if guard.allows_all() {
-            return Err(self.only_for_administrators(request, "do this", "; or switch access control on"));
+            return Err(self.admin_only_error(request, "do this", "; or switch access control on"));
         }
-        Ok(guard.enforce(resource, name.as_bytes(), Level::Write)?)
+        Ok(guard.require_in_any_mode(resource, name.as_bytes(), Level::Write)?)
     }
 
     /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.
-    pub(crate) fn only_for_administrators(&self, request: &ApiRequest<'_>, what: &str, or: &str) -> ApiError {
+    pub(crate) fn admin_only_error(&self, request: &ApiRequest<'_>, what: &str, or: &str) -> ApiError {
         if request.client.agent().is_none() {
-            return only_for_administrators(&self.host, what, or);
+            return admin_only_error(&self.host, what, or);
         }
         let how = format!("run it on a server, for example {}, with sudo", self.host.node_name);
         ApiError::forbidden(format!("Permission denied: only administrators of a server may {what}; {how}{or}"))
@@ -244,13 +249,13 @@ impl Context {
         }
         let view = self.view(Consistency::Leader).await?;
         // An unknown token is refused even if the request has no effect.
-        self.cluster.access.guard(request.caller, &view)?;
+        self.cluster.acl.guard_for(request.caller, &view)?;
         Ok(finds(&view)?)
     }
 
     /// Describes the client for the audit.
     pub(crate) fn audit_name(&self, request: &ApiRequest<'_>) -> String {
-        let accessor = self.guard(request).ok().and_then(|guard| guard.accessor());
+        let accessor = self.acl_guard(request).ok().and_then(|guard| guard.accessor());
         match accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)) {
             Some(accessor) => format!("token {}", Uuid::from_bytes(accessor)),
             None => request.client.audit_name(),
@@ -259,15 +264,15 @@ impl Context {
 
     /// Returns a proposer for the changes of this client.
     pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
-        let (consensus, access) = (self.cluster.consensus.clone(), self.cluster.access.clone());
+        let (consensus, acl) = (self.cluster.consensus.clone(), self.cluster.acl.clone());
         let origin = match request.client {
-            Client::Local(process) => Origin::User(process.uid),
-            Client::Agent(host) => Origin::Host(Arc::clone(&host.name)),
-            Client::Remote(_) | Client::Encrypted(..) => Origin::Host(request.node_name.into()),
+            Client::AdminSocket(process) => ClientOrigin::AdminSocketUser(process.uid),
+            Client::Agent(host) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
+            Client::PlainTcp(_) | Client::Tls(..) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
         ClientProposer {
             consensus,
-            access,
+            acl,
             caller: request.caller,
             checks_at_apply: false,
             origin,
@@ -278,7 +283,7 @@ impl Context {
 
 /// Returns the error for a client that does not use the admin socket, and explains how to use it. An address proves nothing: health checks
 /// and proxies also connect from 127.0.0.1.
-pub(crate) fn only_for_administrators(host: &Host, what: &str, or: &str) -> ApiError {
+pub(crate) fn admin_only_error(host: &HostContext, what: &str, or: &str) -> ApiError {
     let how = match host.admin_sockets().next().map(|socket| socket.address.as_str()) {
         Some(DEFAULT_ADMIN_SOCKET) => "run it there with sudo".to_owned(),
         Some(path) => format!("run it there as root or as the user of konsuld, with `--server unix://{path}`"),
@@ -291,22 +296,22 @@ pub(crate) fn only_for_administrators(host: &Host, what: &str, or: &str) -> ApiE
 #[derive(Clone)]
 pub(crate) struct ClientProposer {
     consensus: Consensus,
-    access: Access,
+    acl: AclResolver,
     caller: Caller,
     /// Whether the conditions of `allows` must also hold when the change is applied, even for administrators.
     checks_at_apply: bool,
-    origin: Origin,
+    origin: ClientOrigin,
     /// Whether the history keeps the old values of keys.
     keep_history: KeepHistory,
 }
 
 /// What is known of a client without a token.
 #[derive(Debug, Clone)]
-enum Origin {
+enum ClientOrigin {
     /// The user id of a process on the admin socket.
-    User(u32),
+    AdminSocketUser(u32),
     /// The host that received the request.
-    Host(Arc<str>),
+    ReceivingHost(Arc<str>),
 }
 
 /// The result of a check of permissions.
@@ -324,7 +329,7 @@ impl ClientProposer {
     }
 
     /// Describes the client for the history of keys; `None`: the cluster version has no history.
-    fn author(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
+    fn history_attribution(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
         let version = self.consensus.state().cluster_clock().cluster_version();
         // A command that needs the history names its author in any case, and is then refused because of the version.
         if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
@@ -333,8 +338,8 @@ impl ClientProposer {
         let author = match (accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)), &self.origin)
         {
             (Some(accessor), _) => Author::Token(accessor),
-            (None, Origin::User(id)) => Author::UnixUser(*id),
-            (None, Origin::Host(name)) => Author::AnonymousViaNode(name),
+            (None, ClientOrigin::AdminSocketUser(id)) => Author::UnixUser(*id),
+            (None, ClientOrigin::ReceivingHost(name)) => Author::AnonymousViaNode(name),
         };
         // Deletions must free space when it is short.
         let is_short =
@@ -348,8 +353,8 @@ impl ClientProposer {
     }
 
     /// Allows the change for any client, because the request contains its own proof.
-    pub(crate) fn for_any_client(self) -> ClientProposer {
-        ClientProposer { caller: Caller::of(Principal::Anonymous), ..self }
+    pub(crate) fn with_anonymous_caller(self) -> ClientProposer {
+        ClientProposer { caller: Caller::without_address(Principal::Anonymous), ..self }
     }
 
     /// Proposes a change. `allows` checks whether the client may make it in the given state.
@@ -377,21 +382,24 @@ impl ClientProposer {
             }
             _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
         };
-        for _ in 0..TRIES_MAX {
+        for _ in 0..AUTHORIZE_ATTEMPTS_MAX {
             if judged.is_err() {
                 // This node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
                 judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
             }
             let Authorization { revocation_index, accessor } = judged?;
-            let checked =
-                AclChecked { known_revocation: revocation_index, attribution: self.author(accessor), proposal };
+            let checked = AclChecked {
+                known_revocation: revocation_index,
+                attribution: self.history_attribution(accessor),
+                proposal,
+            };
             let Committed { index, outcome } = self.write(&checked, may_share).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
             let applied = self.consensus.watches().until_applied(index);
-            tokio::time::timeout(APPLY_TIMEOUT, applied).await.unwrap_or(());
+            tokio::time::timeout(REVOCATION_APPLY_TIMEOUT, applied).await.unwrap_or(());
             judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
         }
         let text = "the permissions of clients change repeatedly; nothing was changed, try again".to_owned();
@@ -404,7 +412,7 @@ impl ClientProposer {
         view: &View,
         allows: &impl Fn(&Guard, &View) -> Result<(), E>,
     ) -> Result<Authorization, E> {
-        let guard = self.access.guard(self.caller, view).map_err(ApiError::from)?;
+        let guard = self.acl.guard_for(self.caller, view).map_err(ApiError::from)?;
         if self.checks_at_apply || !guard.allows_all() {
             allows(&guard, view)?;
         }
@@ -424,12 +432,12 @@ impl ClientProposer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::protocol::client::Process;
+    use crate::http::protocol::client::ProcessCredentials;
 
     #[test]
     fn the_token_is_taken_from_parameter_then_header_then_bearer() {
-        let remote = Client::Remote(([10, 0, 0, 1], 1).into());
-        let bearer = |token: &[u8]| Principal::Bearer(hash(token));
+        let remote = Client::PlainTcp(([10, 0, 0, 1], 1).into());
+        let bearer = |token: &[u8]| Principal::Bearer(hash_secret(token));
         type Headers = &'static [(&'static str, &'static str)];
         let table: [(&str, Headers, Principal); 9] = [
             ("", &[], Principal::Anonymous),
@@ -444,11 +452,11 @@ mod tests {
         ];
         for (query, lines, expected) in table {
             let headers = lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            let found = principal(&remote, &QueryString::parse(Some(query)).unwrap(), &headers);
+            let found = identify_client(&remote, &QueryString::parse(Some(query)).unwrap(), &headers);
             assert_eq!(found, expected, "{query} {lines:?}");
         }
-        let local = Client::Local(Process { uid: 0, gid: 0, pid: None });
+        let local = Client::AdminSocket(ProcessCredentials { uid: 0, gid: 0, pid: None });
         let query = QueryString::parse(Some("token=a")).unwrap();
-        assert_eq!(principal(&local, &query, &HeaderMap::new()), Principal::Administrator);
+        assert_eq!(identify_client(&local, &query, &HeaderMap::new()), Principal::Administrator);
     }
 }

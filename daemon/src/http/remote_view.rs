@@ -3,16 +3,16 @@
 use crate::acl::Guard;
 use crate::go_format::object;
 use crate::http::context::{AgentNode, ApiRequest};
-use crate::http::forward::no_leader;
+use crate::http::forward::no_leader_error;
 use crate::http::local_view::members::{agent_member, agent_self, require_failed};
 use crate::http::local_view::permissions::PermissionChecker;
-use crate::http::permissions::{self, only_for_administrators, required_permission};
+use crate::http::permissions::{self, admin_only_error, required_permission};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::route::Route;
-use crate::http::routes::cluster::membership::{NODE_LIMIT, removed_agent};
-use crate::http::servers::{AgentContext, ApiFuture, HostChange, Servers, ServiceOrCheck};
+use crate::http::routes::cluster::membership::{NODE_BODY_LIMIT, removed_agent_response};
+use crate::http::servers::{AgentContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
@@ -40,45 +40,47 @@ const RELOAD_PATH: &str = "/v1/agent/reload";
 impl AgentNode {
     /// Returns the parts for handlers of requests about this host.
     pub(crate) fn agent_context(&self) -> AgentContext<'_> {
-        let AgentNode { host, agent, workers, stop, .. } = self;
-        AgentContext { host, agent, servers: self, workers, stop }
+        let AgentNode { host, host_checks, workers, stop, .. } = self;
+        AgentContext { host, host_checks, servers: self, workers, stop }
     }
 
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
     /// Without access control, only administrators of this host may control it, because nothing else distinguishes them from other clients.
-    pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
-        let Some((resource, level)) = required_permission(route.acl) else { return Ok(()) };
-        let guard = self.guard(request, Duration::ZERO).await?;
+    pub(crate) async fn admit_to_route(&self, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+        let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
+        let guard = self.acl_guard(request, Duration::ZERO).await?;
         let name = if resource == Resource::Agent { request.node_name } else { "" };
-        if level == Level::Write && !matches!(request.client, Client::Local(_)) {
+        if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
             if guard.allows_all() {
-                if route.template() == RELOAD_PATH && self.administration(request).await? == AdminAccess::Everyone {
+                if route.template() == RELOAD_PATH
+                    && self.administration_policy(request).await? == AdminAccess::Everyone
+                {
                     return Ok(());
                 }
-                return Err(only_for_administrators(&self.host, "do this", "; or switch access control on"));
+                return Err(admin_only_error(&self.host, "do this", "; or switch access control on"));
             }
-            return Ok(guard.enforce(resource, name.as_bytes(), level)?);
+            return Ok(guard.require_in_any_mode(resource, name.as_bytes(), level)?);
         }
         Ok(guard.require(resource, name.as_bytes(), level)?)
     }
 
-    async fn administration(&self, request: &ApiRequest<'_>) -> Result<AdminAccess, ApiError> {
+    async fn administration_policy(&self, request: &ApiRequest<'_>) -> Result<AdminAccess, ApiError> {
         let response = self.call_server(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
-        Ok(parsed::<ModeResponse>(&error_for_status(response)?)?.administration)
+        Ok(parse_json_response::<ModeResponse>(&error_for_status(response)?)?.administration)
     }
 
     /// Returns what the client may do. `age_max`: how old the response of a server may be.
-    async fn guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Guard, ApiError> {
-        if matches!(request.client, Client::Local(_)) {
+    async fn acl_guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Guard, ApiError> {
+        if matches!(request.client, Client::AdminSocket(_)) {
             return Ok(Guard::ALLOW_ALL);
         }
         let permissions = self.permissions_of(request, age_max).await?;
-        Ok(Guard::on_agent(&permissions, &self.permissions.refusals, self.host.clock))
+        Ok(Guard::for_agent_client(&permissions, &self.permissions.unreported_refusals, self.host.clock))
     }
 
     /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the permissions of the client
     /// nor its own rows soon, because no server answers.
-    pub(crate) async fn authorize_pending(
+    pub(crate) async fn authorize_pending_changes(
         &self,
         request: &ApiRequest<'_>,
         changes: &[HostChange<'_>],
@@ -90,18 +92,19 @@ impl AgentNode {
         }
     }
 
-    /// Refuses a client that lacks a permission for one of these changes. `age_max`: as for [`AgentNode::guard`].
+    /// Refuses a client that lacks a permission for one of these changes. `age_max`: as for [`AgentNode::acl_guard`].
     async fn check_permissions(
         &self,
         request: &ApiRequest<'_>,
         age_max: Duration,
         changes: &[HostChange<'_>],
     ) -> Result<(), ApiError> {
-        let guard = self.guard(request, age_max).await?;
+        let guard = self.acl_guard(request, age_max).await?;
         if guard.allows_all() {
             return Ok(());
         }
-        PermissionChecker { guard, rows: self.rows().await?, host: &self.host.node_name }.check(changes)
+        PermissionChecker { guard, host_registrations: self.own_catalog_rows().await?, host: &self.host.node_name }
+            .check(changes)
     }
 
     /// Returns the permissions of the token in the request. While no server answers, the last known ones count.
@@ -110,9 +113,9 @@ impl AgentNode {
         request: &ApiRequest<'_>,
         age_max: Duration,
     ) -> Result<Arc<AgentPermissions>, ApiError> {
-        let who = permissions::principal(request.client, &request.query, request.headers);
+        let who = permissions::identify_client(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
-        let revoked = self.upstream.revoked();
+        let revoked = self.upstream.revocation_index();
         let known = self.permissions.get(who, revoked, self.host.clock.wall().as_millis());
         if let Some((permissions, age)) = &known
             && (*age <= age_max || self.upstream.is_cut_off())
@@ -123,7 +126,7 @@ impl AgentNode {
         let response = self.call_server(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
         match response {
             Ok(response) if response.status() == StatusCode::OK => {
-                let permissions = Arc::new(parsed::<AgentPermissions>(&response)?);
+                let permissions = Arc::new(parse_json_response::<AgentPermissions>(&response)?);
                 self.permissions.insert(who, Arc::clone(&permissions), revoked);
                 Ok(permissions)
             }
@@ -132,8 +135,8 @@ impl AgentNode {
                 Err(ApiError::UnknownToken)
             }
             // A busy server has not judged the token, which may have been deleted since.
-            Ok(_) if !self.upstream.is_cut_off() => Err(no_leader(began.elapsed())),
-            Ok(_) | Err(_) => known.map(|(permissions, _)| permissions).ok_or_else(|| no_leader(began.elapsed())),
+            Ok(_) if !self.upstream.is_cut_off() => Err(no_leader_error(began.elapsed())),
+            Ok(_) | Err(_) => known.map(|(permissions, _)| permissions).ok_or_else(|| no_leader_error(began.elapsed())),
         }
     }
 
@@ -145,24 +148,24 @@ impl AgentNode {
         path: &str,
         body: Bytes,
     ) -> Result<Response<Bytes>, ApiError> {
-        let question = upstream::request(method, path, body);
+        let question = upstream::build_request(method, path, body);
         let mut question = question.map_err(|too_long| ApiError::bad_request(too_long.to_string()))?;
-        if let Some(token) = permissions::token(&request.query, request.headers) {
+        if let Some(token) = permissions::non_anonymous_token(&request.query, request.headers) {
             let token = HeaderValue::from_bytes(token).map_err(|_invalid| ApiError::UnknownToken)?;
             question.headers_mut().insert(TOKEN, token);
         }
         let began = Instant::now();
-        let response = self.upstream.with_wait(Duration::ZERO).call(question).await;
-        response.map_err(|_no_response| no_leader(began.elapsed()))
+        let response = self.upstream.with_wait(Duration::ZERO).send_internal(question).await;
+        response.map_err(|_no_response| no_leader_error(began.elapsed()))
     }
 
     /// Returns the rows of this host.
-    async fn rows(&self) -> Result<HostRows, ApiError> {
+    async fn own_catalog_rows(&self) -> Result<HostRows, ApiError> {
         Ok(self.catalog.host(&self.host.node_name).await?)
     }
 
-    async fn description(&self) -> Result<AgentSelf, ApiError> {
-        let rows = self.rows().await?;
+    async fn build_agent_self(&self) -> Result<AgentSelf, ApiError> {
+        let rows = self.own_catalog_rows().await?;
         let node = rows.node()?.map(|row| row.value).unwrap_or_default();
         let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
         let server = BTreeMap::from([("server".to_owned(), "false".to_owned())]);
@@ -172,26 +175,26 @@ impl AgentNode {
 
     /// Removes this host from the cluster. Its process stops when it learns of that.
     pub(crate) async fn leave(&self, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-        let text = upload::read(body, NODE_LIMIT).await?;
-        let MembershipRequest { node, .. } = object::read_native(&text)
+        let text = upload::read(body, NODE_BODY_LIMIT).await?;
+        let MembershipRequest { node, .. } = object::parse_konsul_body(&text)
             .map_err(|why| ApiError::bad_request(format!("membership request: {why}; send it without a node")))?;
         let name = &self.host.node_name;
         if node.is_some_and(|node| node != *name) {
             let text = format!("this request only removes {name}, the host that answers it; ask a server for others");
             return Err(ApiError::conflict(text));
         }
-        self.remove(request, None).await?;
-        Ok(request.respond_json(&removed_agent(name.clone())))
+        self.remove_host(request, None).await?;
+        Ok(request.respond_json(&removed_agent_response(name.clone())))
     }
 }
 
-impl Servers for AgentNode {
+impl ServerApi for AgentNode {
     fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
-        Box::pin(self.guard(request, PERMISSIONS_AGE_MAX))
+        Box::pin(self.acl_guard(request, PERMISSIONS_AGE_MAX))
     }
 
-    fn permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
-        Box::pin(self.guard(request, Duration::ZERO))
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+        Box::pin(self.acl_guard(request, Duration::ZERO))
     }
 
     fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool> {
@@ -203,11 +206,15 @@ impl Servers for AgentNode {
         request: &'a ApiRequest<'a>,
         changes: &'a [HostChange<'a>],
     ) -> ApiFuture<'a, ()> {
-        let is_report = changes.iter().all(|change| change.is_report());
+        let is_report = changes.iter().all(|change| change.is_status_report());
         Box::pin(self.check_permissions(request, if is_report { PERMISSIONS_AGE_MAX } else { Duration::ZERO }, changes))
     }
 
-    fn refuse_other_host<'a>(&'a self, request: &'a ApiRequest<'a>, sought: ServiceOrCheck<'a>) -> ApiFuture<'a, ()> {
+    fn refuse_if_on_other_host<'a>(
+        &'a self,
+        request: &'a ApiRequest<'a>,
+        sought: ServiceOrCheck<'a>,
+    ) -> ApiFuture<'a, ()> {
         Box::pin(async move {
             let (what, id) = sought.kind_and_id();
             // No service or check has such an id, and the path of the request has a maximum length.
@@ -220,18 +227,18 @@ impl Servers for AgentNode {
         })
     }
 
-    fn describe(&self) -> ApiFuture<'_, AgentSelf> {
-        Box::pin(self.description())
+    fn describe_self(&self) -> ApiFuture<'_, AgentSelf> {
+        Box::pin(self.build_agent_self())
     }
 
     fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Vec<AgentMember>> {
         Box::pin(async move {
             let response = self.call_server(request, Method::GET, "/v1/internal/agent/members", Bytes::new()).await?;
-            parsed(&error_for_status(response)?)
+            parse_json_response(&error_for_status(response)?)
         })
     }
 
-    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()> {
+    fn remove_host<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()> {
         Box::pin(async move {
             let (path, body) = match member {
                 Some(name) => {
@@ -260,22 +267,22 @@ fn error_for_status(response: Response<Bytes>) -> Result<Response<Bytes>, ApiErr
         return Ok(response);
     }
     // Routes about the cluster return errors as JSON, and all others as text.
-    let text = match parsed::<ErrorResponse>(&response) {
+    let text = match parse_json_response::<ErrorResponse>(&response) {
         Ok(ErrorResponse { error }) => error,
         Err(_) => String::from_utf8_lossy(response.body()).into_owned(),
     };
     Err(match response.status() {
         StatusCode::NOT_FOUND => ApiError::not_found(text),
         StatusCode::FORBIDDEN => {
-            let missing =
+            let missing_permission =
                 response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
-            ApiError::DeniedByServer { text, missing }
+            ApiError::DeniedByServer { text, missing_permission }
         }
         StatusCode::CONFLICT => ApiError::conflict(text),
-        _other => ApiError::refused(text),
+        _other => ApiError::refused_500(text),
     })
 }
 
-fn parsed<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, ApiError> {
+fn parse_json_response<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, ApiError> {
     serde_json::from_slice(response.body()).map_err(|error| ApiError::Unexpected { what: error.to_string() })
 }

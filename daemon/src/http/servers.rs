@@ -3,8 +3,8 @@
 
 use crate::acl::Guard;
 use crate::checks::HostChecks;
-use crate::http::change::Change;
-use crate::http::config::Host;
+use crate::http::change::RequestedChange;
+use crate::http::config::HostContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::large::Workers;
@@ -18,10 +18,10 @@ pub(crate) const PEER_ADDRESS_TAG: &str = "peer_addr";
 /// A host that belongs to a cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct AgentContext<'c> {
-    pub(crate) host: &'c Host,
+    pub(crate) host: &'c HostContext,
     /// The services and checks of this host.
-    pub(crate) agent: &'c HostChecks,
-    pub(crate) servers: &'c dyn Servers,
+    pub(crate) host_checks: &'c HostChecks,
+    pub(crate) servers: &'c dyn ServerApi,
     /// The threads that write large responses.
     pub(crate) workers: &'c Workers,
     /// Cancelled when the node stops.
@@ -33,12 +33,12 @@ pub(crate) type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 
 /// The requests of a host to the servers of its cluster. A member answers them itself (`local_view`), and an agent asks one
 /// (`remote_view`).
-pub(crate) trait Servers: Send + Sync {
+pub(crate) trait ServerApi: Send + Sync {
     /// Returns the permissions of the client, as far as this host knows them.
     fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
-    fn permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
 
     /// Returns whether the cluster checks the permissions of clients.
     fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool>;
@@ -48,17 +48,21 @@ pub(crate) trait Servers: Send + Sync {
     -> ApiFuture<'a, ()>;
 
     /// Returns an error that names the hosts which have this service or check, if there are any besides this host.
-    fn refuse_other_host<'a>(&'a self, request: &'a ApiRequest<'a>, target: ServiceOrCheck<'a>) -> ApiFuture<'a, ()>;
+    fn refuse_if_on_other_host<'a>(
+        &'a self,
+        request: &'a ApiRequest<'a>,
+        target: ServiceOrCheck<'a>,
+    ) -> ApiFuture<'a, ()>;
 
     /// Describes this host as Consul's agent describes itself.
-    fn describe(&self) -> ApiFuture<'_, AgentSelf>;
+    fn describe_self(&self) -> ApiFuture<'_, AgentSelf>;
 
     /// Returns every member of the cluster, and every agent. An agent only learns of those that the client may
     /// see.
     fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Vec<AgentMember>>;
 
     /// Removes the failed member or silent agent with this name from the cluster, or this host if `member` is `None`.
-    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()>;
+    fn remove_host<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()>;
 
     /// Updates the metrics of the cluster before they are read.
     fn update_metrics(&self);
@@ -69,7 +73,7 @@ pub(crate) trait Servers: Send + Sync {
 pub(crate) enum HostChange<'c> {
     /// Begins or ends the maintenance of the host.
     Maintenance,
-    Requested(&'c Change),
+    ServiceOrCheck(&'c RequestedChange),
 }
 
 impl HostChange<'_> {
@@ -77,14 +81,14 @@ impl HostChange<'_> {
     pub(crate) fn adds_rows(self) -> bool {
         match self {
             HostChange::Maintenance => true,
-            HostChange::Requested(change) => {
-                matches!(change, Change::RegisterService { .. } | Change::RegisterCheck(_))
+            HostChange::ServiceOrCheck(change) => {
+                matches!(change, RequestedChange::RegisterService { .. } | RequestedChange::RegisterCheck(_))
             }
         }
     }
 
-    pub(crate) fn is_report(self) -> bool {
-        matches!(self, HostChange::Requested(Change::Report { .. }))
+    pub(crate) fn is_status_report(self) -> bool {
+        matches!(self, HostChange::ServiceOrCheck(RequestedChange::Report { .. }))
     }
 }
 

@@ -7,27 +7,27 @@ use konsul_state::Index;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Validity {
+pub(crate) struct CacheValidity {
     /// The index of the state from which the response was read. The client may have lost permissions after it.
     pub(crate) state_index: Index,
     /// How long the client's token is still valid; `None`: it does not expire.
     pub(crate) token_ttl: Option<Duration>,
 }
 
-impl Validity {
+impl CacheValidity {
     /// Adds the headers to a response.
     pub(crate) fn write_headers(self, headers: &mut HeaderMap) {
         headers.insert(name::STATE_INDEX, HeaderValue::from(self.state_index.get()));
         if let Some(left) = self.token_ttl {
-            headers.insert(name::VALID_FOR, HeaderValue::from(millis(left)));
+            headers.insert(name::TOKEN_VALID_FOR_MS, HeaderValue::from(millis(left)));
         }
     }
 
     /// Reads the headers of a response. Returns `None` if the response must not be cached.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Validity> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<CacheValidity> {
         let number = |name: HeaderName| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         let state_index = Index::new(number(name::STATE_INDEX)?);
-        Some(Validity { state_index, token_ttl: number(name::VALID_FOR).map(Duration::from_millis) })
+        Some(CacheValidity { state_index, token_ttl: number(name::TOKEN_VALID_FOR_MS).map(Duration::from_millis) })
     }
 
     /// Returns whether the client may still have the response. `revoked`: the index of the newest change that took permissions from
@@ -46,10 +46,10 @@ mod tests {
         let second = Duration::from_secs(1);
         for token_ttl in [None, Some(3 * second)] {
             let mut headers = HeaderMap::new();
-            assert_eq!(Validity::from_headers(&headers), None);
-            Validity { state_index: Index::new(5), token_ttl }.write_headers(&mut headers);
-            let validity = Validity::from_headers(&headers).unwrap();
-            assert_eq!(validity, Validity { state_index: Index::new(5), token_ttl });
+            assert_eq!(CacheValidity::from_headers(&headers), None);
+            CacheValidity { state_index: Index::new(5), token_ttl }.write_headers(&mut headers);
+            let validity = CacheValidity::from_headers(&headers).unwrap();
+            assert_eq!(validity, CacheValidity { state_index: Index::new(5), token_ttl });
             assert!(validity.is_valid(Index::new(5), 2 * second) && !validity.is_valid(Index::new(6), 2 * second));
             assert_eq!(validity.is_valid(Index::new(5), 3 * second), token_ttl.is_none());
         }

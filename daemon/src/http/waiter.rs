@@ -3,16 +3,16 @@
 use crate::metrics::Gauge;
 
 /// A waiting task, which is counted until this value is dropped.
-pub(crate) struct Waiter<'g>(&'g Gauge);
+pub(crate) struct WaiterGuard<'g>(&'g Gauge);
 
-impl<'g> Waiter<'g> {
-    pub(crate) fn count(waiting: &'g Gauge) -> Waiter<'g> {
+impl<'g> WaiterGuard<'g> {
+    pub(crate) fn register(waiting: &'g Gauge) -> WaiterGuard<'g> {
         waiting.inc();
-        Waiter(waiting)
+        WaiterGuard(waiting)
     }
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }

@@ -4,24 +4,24 @@
 //! are still accepted.
 
 use super::keys::{Key, KeySet, NewKey, Stage};
-use super::records::{TENANTS, client_record, clients_in, damaged, keys_record};
-use super::signer::purpose;
+use super::records::{TENANTS_KEY, client_record_key, clients_in, damaged_record_error, key_set_record_key};
+use super::signer::sealing_purpose;
 use super::tenants::{Tenant, Tenants};
 use super::{Issuer, IssuerError};
 use crate::telemetry::chain;
 use konsul_state::{StateError, Store, VERSION_OF_SESSIONS, View};
 
-fn archived(view: &View) -> Result<Tenants, StateError> {
-    let record = view.cluster_record(TENANTS.as_bytes())?;
-    record.map_or_else(|| Ok(Tenants::default()), |(value, _)| Tenants::decode(value).map_err(damaged))
+fn read_archived_tenants(view: &View) -> Result<Tenants, StateError> {
+    let record = view.cluster_record(TENANTS_KEY.as_bytes())?;
+    record.map_or_else(|| Ok(Tenants::default()), |(value, _)| Tenants::decode(value).map_err(damaged_record_error))
 }
 
 impl Issuer {
     /// Returns the tenants of an archive that this cluster does not know. A tenant that was deleted here stays deleted.
     pub fn missing_tenants(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
-        let archived = archived(&archive.view()?)?;
+        let archived = read_archived_tenants(&archive.view()?)?;
         let known = self.inner.records.tenants()?;
-        Ok(archived.list.into_iter().filter(|tenant| known.with(tenant.clone()).is_ok()).collect())
+        Ok(archived.list.into_iter().filter(|tenant| known.with_tenant(tenant.clone()).is_ok()).collect())
     }
 
     /// Returns whether this cluster can have tenants: it can seal private keys, and its upgrade is finalized.
@@ -43,14 +43,14 @@ impl Issuer {
                 let view = archive.view()?;
                 (self.inner.records.keys_in(&view, name)?, clients_in(&view, name)?)
             };
-            let keys = self.resealed(name, &old, (archive, cluster_id)).await?;
-            self.inner.records.change(&keys_record(name), |_, _| Ok(keys.encode())).await?;
+            let keys = self.reseal_keys(name, &old, (archive, cluster_id)).await?;
+            self.inner.records.update_record(&key_set_record_key(name), |_, _| Ok(keys.encode())).await?;
             for (id, client) in &clients {
-                self.inner.records.change(&client_record(name, id), |_, _| Ok(client.encode())).await?;
+                self.inner.records.update_record(&client_record_key(name, id), |_, _| Ok(client.encode())).await?;
             }
             self.inner
                 .records
-                .change_tenants(|tenants| tenants.with(tenant.clone()).map_err(IssuerError::Conflict))
+                .change_tenants(|tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict))
                 .await?;
             tracing::info!(
                 tenant = name,
@@ -63,7 +63,7 @@ impl Issuer {
     }
 
     /// Returns the same keys, sealed with a data key of this cluster; or adds new keys if the old ones cannot be opened.
-    async fn resealed(
+    async fn reseal_keys(
         &self,
         tenant: &str,
         old: &KeySet,
@@ -72,14 +72,14 @@ impl Issuer {
         let vault = self.inner.signer.sealer()?;
         let mut keys = Vec::new();
         for key in old.keys() {
-            let purpose = purpose(tenant, &key.modulus);
+            let purpose = sealing_purpose(tenant, &key.modulus);
             let opened = match key.stage {
                 Stage::Retired => None,
                 Stage::Active | Stage::Next => {
-                    Some(vault.open_archived((&archive.view()?, cluster_id), &key.sealed, &purpose))
+                    Some(vault.open_archived((&archive.view()?, cluster_id), &key.sealed_private_key, &purpose))
                 }
             };
-            let sealed = match opened {
+            let sealed_private_key = match opened {
                 None => Vec::new(),
                 Some(Ok(secret)) => vault.seal(&secret, &purpose).await.map_err(IssuerError::Sealing)?,
                 Some(Err(error)) => {
@@ -89,13 +89,15 @@ impl Issuer {
                         why,
                         "the signing keys of the archive cannot be decrypted here; new ones are created"
                     );
-                    let fresh: [NewKey; 2] =
-                        [self.inner.signer.fresh_key(tenant).await?, self.inner.signer.fresh_key(tenant).await?];
-                    return Ok(old.replaced(fresh, self.now_ms()));
+                    let fresh: [NewKey; 2] = [
+                        self.inner.signer.generate_sealed_key(tenant).await?,
+                        self.inner.signer.generate_sealed_key(tenant).await?,
+                    ];
+                    return Ok(old.with_lost_keys_replaced(fresh, self.now_ms()));
                 }
             };
-            keys.push(Key { sealed, ..key.clone() });
+            keys.push(Key { sealed_private_key, ..key.clone() });
         }
-        Ok(KeySet::of(keys))
+        Ok(KeySet::from_sorted(keys))
     }
 }

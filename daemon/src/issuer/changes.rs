@@ -1,9 +1,11 @@
 //! Changes that operators make to tenants and their clients.
 
-use super::clients::{CLIENTS_MAX, Client, Secret};
-use super::records::{client_record, clients_in, damaged, keys_record, no_client, no_tenant};
+use super::clients::{CLIENTS_MAX, Client, HashedSecret};
+use super::records::{
+    client_record_key, clients_in, damaged_record_error, key_set_record_key, unknown_client_error, unknown_tenant_error,
+};
 use super::tenants::{TOKEN_TTL_DEFAULT, Tenant, Tenants};
-use super::{Issuer, IssuerError, Rotation};
+use super::{Issuer, IssuerError, RotationReason};
 use konsul_state::View;
 use std::time::Duration;
 
@@ -11,11 +13,11 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub struct NewTenant<'t> {
     pub name: &'t str,
-    pub issuer: &'t str,
+    pub issuer_url: &'t str,
     /// How long its tokens are valid; `None`: the default.
-    pub lifetime: Option<Duration>,
+    pub token_lifetime: Option<Duration>,
     /// Host names by which clients reach the API.
-    pub own_hosts: &'t [String],
+    pub api_host_names: &'t [String],
 }
 
 /// Changes to a client; `None` leaves a value as it is.
@@ -27,7 +29,7 @@ pub struct ClientChange {
 }
 
 impl ClientChange {
-    fn applied(self, to: Client) -> Client {
+    fn apply_to(self, to: Client) -> Client {
         Client {
             audiences: self.audiences.unwrap_or(to.audiences),
             scopes: self.scopes.unwrap_or(to.scopes),
@@ -41,24 +43,24 @@ impl Issuer {
     /// Adds a tenant and generates its keys.
     pub async fn create_tenant(&self, new: &NewTenant<'_>) -> Result<(), IssuerError> {
         self.inner.signer.sealer()?;
-        let (lifetime, now_ms) = (new.lifetime.unwrap_or(TOKEN_TTL_DEFAULT), self.now_ms());
-        let tenant =
-            Tenant::new(new.name, new.issuer, lifetime, now_ms, new.own_hosts).map_err(IssuerError::Invalid)?;
-        let with = |tenants: &Tenants| tenants.with(tenant.clone()).map_err(IssuerError::Conflict);
+        let (lifetime, now_ms) = (new.token_lifetime.unwrap_or(TOKEN_TTL_DEFAULT), self.now_ms());
+        let tenant = Tenant::new(new.name, new.issuer_url, lifetime, now_ms, new.api_host_names)
+            .map_err(IssuerError::InvalidRequest)?;
+        let with = |tenants: &Tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict);
         {
             let view = self.inner.records.consistent_view().await?;
             with(&*self.inner.records.tenants_in(&view)?)?;
         }
         // The keys are written before the tenant, so that no reader finds a tenant without keys.
-        self.rotate(new.name, Rotation::First).await?;
+        self.rotate(new.name, RotationReason::NewTenant).await?;
         self.inner.records.change_tenants(with).await
     }
 
     /// Sets how long tokens of this tenant are valid. It applies to new tokens.
-    pub async fn set_lifetime(&self, name: &str, lifetime: Duration) -> Result<(), IssuerError> {
+    pub async fn set_token_lifetime(&self, name: &str, lifetime: Duration) -> Result<(), IssuerError> {
         let with_life = |tenants: &Tenants| {
-            tenants.named(name).ok_or_else(|| no_tenant(name))?;
-            tenants.with_lifetime(name, lifetime).map_err(IssuerError::Invalid)
+            tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;
+            tenants.with_lifetime(name, lifetime).map_err(IssuerError::InvalidRequest)
         };
         self.inner.records.change_tenants(with_life).await
     }
@@ -66,8 +68,8 @@ impl Issuer {
     /// Deletes a tenant with its keys and clients. Its name cannot be used again.
     pub async fn delete_tenant(&self, name: &str) -> Result<(), IssuerError> {
         let without = |tenants: &Tenants| {
-            tenants.named(name).ok_or_else(|| no_tenant(name))?;
-            tenants.without(name).map_err(IssuerError::Conflict)
+            tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;
+            tenants.without_tenant(name).map_err(IssuerError::Conflict)
         };
         let clients = {
             let view = self.inner.records.consistent_view().await?;
@@ -75,9 +77,9 @@ impl Issuer {
             clients_in(&view, name)?
         };
         // The tenant itself is deleted last, so that an interrupted deletion can be repeated.
-        self.inner.records.change(&keys_record(name), |_, _| Ok(Vec::new())).await?;
+        self.inner.records.update_record(&key_set_record_key(name), |_, _| Ok(Vec::new())).await?;
         for (id, _) in clients {
-            self.inner.records.change(&client_record(name, &id), |_, _| Ok(Vec::new())).await?;
+            self.inner.records.update_record(&client_record_key(name, &id), |_, _| Ok(Vec::new())).await?;
         }
         self.inner.records.change_tenants(without).await
     }
@@ -92,11 +94,12 @@ impl Issuer {
     ) -> Result<(), IssuerError> {
         let created_ms = self.now_ms();
         let empty = Client { is_enabled: true, created_ms, ..Client::default() };
-        let client = what.clone().applied(empty).with_secret(Secret { hash: secret, created_ms });
-        let client = client.and_then(|client| client.check(id).map(|()| client)).map_err(IssuerError::Invalid)?;
+        let client = what.clone().apply_to(empty).with_secret(HashedSecret { hash: secret, created_ms });
+        let client =
+            client.and_then(|client| client.validate(id).map(|()| client)).map_err(IssuerError::InvalidRequest)?;
         let create = |view: &View, before: &[u8]| {
             self.inner.records.tenant_in(view, tenant)?;
-            let is_gone = before.is_empty() && view.cluster_record(client_record(tenant, id).as_bytes())?.is_some();
+            let is_gone = before.is_empty() && view.cluster_record(client_record_key(tenant, id).as_bytes())?.is_some();
             if is_gone || !before.is_empty() {
                 let was = if is_gone {
                     "had a client with this name, which verifiers may still trust"
@@ -111,7 +114,7 @@ impl Issuer {
             }
             Ok(client.encode())
         };
-        self.inner.records.change(&client_record(tenant, id), create).await
+        self.inner.records.update_record(&client_record_key(tenant, id), create).await
     }
 
     async fn change_client(
@@ -122,17 +125,19 @@ impl Issuer {
     ) -> Result<(), IssuerError> {
         let changed = |view: &View, before: &[u8]| {
             self.inner.records.tenant_in(view, tenant)?;
-            let client = Client::decode(before).map_err(damaged)?.ok_or_else(|| no_client(tenant, id))?;
+            let client = Client::decode(before)
+                .map_err(damaged_record_error)?
+                .ok_or_else(|| unknown_client_error(tenant, id))?;
             Ok(change(client)?.encode())
         };
-        self.inner.records.change(&client_record(tenant, id), changed).await
+        self.inner.records.update_record(&client_record_key(tenant, id), changed).await
     }
 
     /// Changes a client's audiences, its scopes, or whether it is enabled.
-    pub async fn set_client(&self, tenant: &str, id: &str, what: &ClientChange) -> Result<(), IssuerError> {
+    pub async fn set_client_options(&self, tenant: &str, id: &str, what: &ClientChange) -> Result<(), IssuerError> {
         let changed = |client| {
-            let client = what.clone().applied(client);
-            client.check(id).map_err(IssuerError::Invalid)?;
+            let client = what.clone().apply_to(client);
+            client.validate(id).map_err(IssuerError::InvalidRequest)?;
             Ok(client)
         };
         self.change_client(tenant, id, changed).await
@@ -140,19 +145,19 @@ impl Issuer {
 
     /// Adds a secret to a client; `hash` is the hash of the secret.
     pub async fn add_secret(&self, tenant: &str, id: &str, hash: [u8; 32]) -> Result<(), IssuerError> {
-        let secret = Secret { hash, created_ms: self.now_ms() };
+        let secret = HashedSecret { hash, created_ms: self.now_ms() };
         let with_secret = |client: Client| client.with_secret(secret.clone()).map_err(IssuerError::Conflict);
         self.change_client(tenant, id, with_secret).await
     }
 
     /// Deletes every secret but the newest one.
     pub async fn drop_old_secrets(&self, tenant: &str, id: &str) -> Result<(), IssuerError> {
-        self.change_client(tenant, id, |client| Ok(client.with_newest_secret())).await
+        self.change_client(tenant, id, |client| Ok(client.without_old_secrets())).await
     }
 
     /// Deletes a client. Its name cannot be used again.
     pub async fn delete_client(&self, tenant: &str, id: &str) -> Result<(), IssuerError> {
         drop(self.inner.records.client(tenant, id).await?);
-        self.inner.records.change(&client_record(tenant, id), |_, _| Ok(Vec::new())).await
+        self.inner.records.update_record(&client_record_key(tenant, id), |_, _| Ok(Vec::new())).await
     }
 }

@@ -3,19 +3,19 @@
 use super::tenants::check_name;
 use konsul_state::{DecodeError, decode_versioned, encode_versioned, fields};
 
-const VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 1;
 pub(super) const CLIENTS_MAX: usize = 10_000;
 /// The secret in use, and its successor during a rotation.
 const SECRETS_MAX: usize = 2;
 const AUDIENCES_MAX: usize = 32;
-const AUDIENCE_MAX: usize = 255;
+const AUDIENCE_BYTES_MAX: usize = 255;
 const SCOPES_MAX: usize = 100;
 /// Length of all scopes together: every token contains them, and servers limit the length of headers.
 const SCOPES_BYTES_MAX: usize = 2_048;
 
 /// A secret of a client, stored as its SHA-256 hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Secret {
+pub struct HashedSecret {
     pub(super) hash: [u8; 32],
     pub created_ms: u64,
 }
@@ -28,19 +28,19 @@ pub struct Client {
     /// Scopes that it may request. A request without scopes gets all of them.
     pub scopes: Vec<String>,
     /// Its secrets, oldest first.
-    pub secrets: Vec<Secret>,
+    pub secrets: Vec<HashedSecret>,
     pub is_enabled: bool,
     pub created_ms: u64,
 }
 
-fields!(Secret { hash, created_ms });
+fields!(HashedSecret { hash, created_ms });
 fields!(Client { audiences, scopes, secrets, is_enabled, created_ms });
 
 impl Client {
-    pub(super) fn check(&self, id: &str) -> Result<(), String> {
+    pub(super) fn validate(&self, id: &str) -> Result<(), String> {
         check_name("client", id)?;
         let is_audience = |text: &String| {
-            !text.is_empty() && text.len() <= AUDIENCE_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
+            !text.is_empty() && text.len() <= AUDIENCE_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if self.audiences.is_empty() || self.audiences.len() > AUDIENCES_MAX {
             return Err(format!(
@@ -48,7 +48,7 @@ impl Client {
             ));
         }
         if let Some(wrong) = self.audiences.iter().find(|text| !is_audience(text)) {
-            return Err(format!("{wrong:?} is not an audience: 1 to {AUDIENCE_MAX} characters without spaces"));
+            return Err(format!("{wrong:?} is not an audience: 1 to {AUDIENCE_BYTES_MAX} characters without spaces"));
         }
         // RFC 6749, section 3.3.
         let is_scope = |text: &String| {
@@ -67,7 +67,7 @@ impl Client {
     }
 
     /// Returns the client with this secret added, or an error if it already has the maximum.
-    pub(super) fn with_secret(&self, secret: Secret) -> Result<Client, String> {
+    pub(super) fn with_secret(&self, secret: HashedSecret) -> Result<Client, String> {
         if self.secrets.len() >= SECRETS_MAX {
             return Err(format!(
                 "the client already has {SECRETS_MAX} secrets; delete the older one with `konsulctl client secret \
@@ -80,13 +80,13 @@ impl Client {
     }
 
     /// Returns the client with its newest secret only.
-    pub(super) fn with_newest_secret(&self) -> Client {
+    pub(super) fn without_old_secrets(&self) -> Client {
         let newest = self.secrets.last().cloned();
         Client { secrets: newest.into_iter().collect(), ..self.clone() }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(RECORD_VERSION, self)
     }
 
     /// Decodes a client record; `None`: the client was deleted, and its name cannot be used again.
@@ -94,7 +94,7 @@ impl Client {
         if record.is_empty() {
             return Ok(None);
         }
-        decode_versioned(VERSION, "client record", record).map(Some)
+        decode_versioned(RECORD_VERSION, "client record", record).map(Some)
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
     fn a_client_has_an_audience_and_scopes_that_fit_into_a_header() {
         let with = |audiences: &[&str], scopes: &[&str]| {
             let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
-            Client { audiences: texts(audiences), scopes: texts(scopes), ..client() }.check("web")
+            Client { audiences: texts(audiences), scopes: texts(scopes), ..client() }.validate("web")
         };
         assert_eq!(with(&["orders", "https://api.example.net/v1"], &["read", "orders:write"]), Ok(()));
         for (audiences, scopes) in
@@ -121,22 +121,22 @@ mod tests {
         }
         let long = "s".repeat(SCOPES_BYTES_MAX);
         assert!(with(&["a"], &[&long]).is_err() && with(&["a"], &[&long[1..]]).is_ok());
-        assert!(client().check("Web").is_err());
+        assert!(client().validate("Web").is_err());
     }
 
     #[test]
     fn one_secret_stays_valid_during_a_rotation() {
-        let secret = |byte| Secret { hash: [byte; 32], created_ms: 7 };
+        let secret = |byte| HashedSecret { hash: [byte; 32], created_ms: 7 };
         let one = client().with_secret(secret(1)).unwrap();
         let two = one.with_secret(secret(2)).unwrap();
         assert!(two.with_secret(secret(3)).unwrap_err().contains("--delete-old"));
-        assert_eq!(two.with_newest_secret().secrets, [secret(2)]);
+        assert_eq!(two.without_old_secrets().secrets, [secret(2)]);
     }
 
     #[test]
     fn records_round_trip_and_version_1_stays_readable() {
         let full = Client { scopes: vec!["s".to_owned()], ..client() };
-        let full = full.with_secret(Secret { hash: [5; 32], created_ms: 8 }).unwrap();
+        let full = full.with_secret(HashedSecret { hash: [5; 32], created_ms: 8 }).unwrap();
         assert_eq!(Client::decode(&full.encode()), Ok(Some(full.clone())));
         let first = [b"\x01\x01\x06orders\x01\x01s\x01".as_slice(), &[5; 32], &[8, 1, 7]].concat();
         assert_eq!(Client::decode(&first), Ok(Some(full.clone())));

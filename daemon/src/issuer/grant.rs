@@ -5,7 +5,7 @@
 
 use super::clients::Client;
 use super::keys::Key;
-use super::message::{Grant, GrantError, Issued, MemberRequest, MemberResponse, call_leader};
+use super::message::{GrantError, IssuedToken, MemberRequest, MemberResponse, TokenRequest, call_leader};
 use super::signer::SigningError;
 use super::tenants::Tenant;
 use super::{Issuer, IssuerError};
@@ -49,41 +49,41 @@ enum Audience<'c> {
 
 /// The checked request: the tenant, its signing key, and the scopes and audiences that the client may have.
 #[derive(Debug)]
-struct CheckedGrant {
+struct CheckedTokenRequest {
     tenant: Tenant,
     key: Key,
     scopes: Vec<String>,
     audiences: Vec<String>,
 }
 
-fn allowed(client: Option<Client>, grant: &Grant) -> Result<(Vec<String>, Vec<String>), GrantError> {
-    let has_secret = |client: &Client| client.secrets.iter().any(|secret| secret.hash == grant.secret);
-    let client = client.filter(|client| client.is_enabled && has_secret(client)).ok_or(GrantError::Client)?;
+fn authorize_request(client: Option<Client>, grant: &TokenRequest) -> Result<(Vec<String>, Vec<String>), GrantError> {
+    let has_secret = |client: &Client| client.secrets.iter().any(|secret| secret.hash == grant.secret_hash);
+    let client = client.filter(|client| client.is_enabled && has_secret(client)).ok_or(GrantError::InvalidClient)?;
     let scopes = grant.scopes.clone().unwrap_or_else(|| client.scopes.clone());
     if let Some(scope) = scopes.iter().find(|scope| !client.scopes.contains(scope)) {
-        return Err(GrantError::Scope(scope.clone()));
+        return Err(GrantError::ScopeNotAllowed(scope.clone()));
     }
     if let Some(audience) = grant.audiences.iter().find(|audience| !client.audiences.contains(audience)) {
-        return Err(GrantError::Audience(audience.clone()));
+        return Err(GrantError::AudienceNotAllowed(audience.clone()));
     }
     let usual = || client.audiences.first().cloned().into_iter().collect();
     let audiences = if grant.audiences.is_empty() { usual() } else { grant.audiences.clone() };
     Ok((scopes, audiences))
 }
 
-fn unavailable(error: &(dyn std::error::Error + 'static)) -> GrantError {
+fn unavailable_error(error: &(dyn std::error::Error + 'static)) -> GrantError {
     GrantError::Unavailable(chain(error))
 }
 
 impl Issuer {
     /// Checks the client's secret and signs a token. After many wrong secrets, the responses to further ones are delayed. The right secret
     /// always works: programs that share an address, for example behind a proxy, do not suffer from one that has an old secret.
-    pub async fn issue(&self, from: Option<IpAddr>, grant: &Grant) -> Result<Issued, GrantError> {
+    pub async fn issue(&self, from: Option<IpAddr>, grant: &TokenRequest) -> Result<IssuedToken, GrantError> {
         let origin = (from, format!("{}/{}", grant.tenant, grant.client));
-        let attempts = || lock(&self.inner.attempts);
+        let attempts = || lock(&self.inner.failed_attempts);
         let now = self.inner.clock.now();
         let mut issued = self.issue_or_forward(grant).await;
-        if issued == Err(GrantError::Client) {
+        if issued == Err(GrantError::InvalidClient) {
             let may_try = attempts().may_try(&origin, now);
             if may_try {
                 let what = origin.1.clone();
@@ -91,36 +91,41 @@ impl Issuer {
                 self.record_refusal(from, what, is_slowed);
             } else {
                 tokio::time::sleep(THROTTLE_DELAY).await;
-                issued = Err(GrantError::TooMany);
+                issued = Err(GrantError::TooManyWrongSecrets);
             }
         }
         self.inner.metrics.token_requests(match &issued {
             Ok(_) => IssuerMetric::Issued,
-            Err(GrantError::Client) => IssuerMetric::Client,
-            Err(GrantError::Scope(_)) => IssuerMetric::Scope,
-            Err(GrantError::Audience(_)) => IssuerMetric::Audience,
-            Err(GrantError::TooMany) => IssuerMetric::TooMany,
-            Err(GrantError::Busy) => IssuerMetric::Busy,
+            Err(GrantError::InvalidClient) => IssuerMetric::Client,
+            Err(GrantError::ScopeNotAllowed(_)) => IssuerMetric::Scope,
+            Err(GrantError::AudienceNotAllowed(_)) => IssuerMetric::Audience,
+            Err(GrantError::TooManyWrongSecrets) => IssuerMetric::TooMany,
+            Err(GrantError::SignerBusy) => IssuerMetric::Busy,
             Err(GrantError::Unavailable(_)) => IssuerMetric::Unavailable,
         });
         issued
     }
 
     /// Writes a line to the log for each of the first refusals, and an audit event once answers are delayed.
-    fn record_refusal(&self, from: Option<IpAddr>, what: String, is_slowed: bool) {
-        let from = from.map(|from| from.to_string()).unwrap_or_default();
+    fn record_refusal(&self, client_address: Option<IpAddr>, target: String, is_slowed: bool) {
+        let client_address = client_address.map(|client_address| client_address.to_string()).unwrap_or_default();
         if is_slowed {
             let outcome = Outcome::Refused(
                 "many requests with a wrong secret for a client: further requests are delayed".to_owned(),
             );
-            let event = event::IDENTITY_REFUSED;
-            self.inner.audit.event(Event { event, who: String::new(), from, what, outcome });
+            let kind = event::IDENTITY_REFUSED;
+            self.inner.audit.record(Event { kind, actor: String::new(), client_address, target, outcome });
         } else {
-            self.inner.audit.login_failed(event::IDENTITY_REFUSED, &from, &what, &GrantError::Client.to_string());
+            self.inner.audit.login_failed(
+                event::IDENTITY_REFUSED,
+                &client_address,
+                &target,
+                &GrantError::InvalidClient.to_string(),
+            );
         }
     }
 
-    async fn issue_or_forward(&self, grant: &Grant) -> Result<Issued, GrantError> {
+    async fn issue_or_forward(&self, grant: &TokenRequest) -> Result<IssuedToken, GrantError> {
         match self.issue_locally(grant).await {
             Ok(issued) => issued,
             Err(IssuerError::Sealing(_)) if !self.inner.consensus.leader_contact().is_leader => {
@@ -128,41 +133,44 @@ impl Issuer {
                     Ok(MemberResponse::Issued(issued)) => Ok(issued),
                     Ok(MemberResponse::NotIssued(why)) => Err(why),
                     Ok(response) => Err(GrantError::Unavailable(response.into_error_text())),
-                    Err(error) => Err(unavailable(&error)),
+                    Err(error) => Err(unavailable_error(&error)),
                 }
             }
-            Err(error) => Err(unavailable(&error)),
+            Err(error) => Err(unavailable_error(&error)),
         }
     }
 
     /// Issues a token on this node. The outer error means that this node could not check the client, or cannot sign.
-    pub(super) async fn issue_locally(&self, grant: &Grant) -> Result<Result<Issued, GrantError>, IssuerError> {
-        let CheckedGrant { tenant, key, scopes, audiences } = {
+    pub(super) async fn issue_locally(
+        &self,
+        grant: &TokenRequest,
+    ) -> Result<Result<IssuedToken, GrantError>, IssuerError> {
+        let CheckedTokenRequest { tenant, key, scopes, audiences } = {
             let view = self.inner.records.consistent_view().await?;
             let tenant = match self.inner.records.tenant_in(&view, &grant.tenant) {
-                Err(IssuerError::Absent(_)) => return Ok(Err(GrantError::Client)),
+                Err(IssuerError::NotFound(_)) => return Ok(Err(GrantError::InvalidClient)),
                 found => found?,
             };
             let client = self.inner.records.client_in(&view, &tenant.name, &grant.client)?;
-            let (scopes, audiences) = match allowed(client, grant) {
+            let (scopes, audiences) = match authorize_request(client, grant) {
                 Ok(allowed) => allowed,
                 Err(why) => return Ok(Err(why)),
             };
             let keys = self.inner.records.keys_in(&view, &tenant.name)?;
             let Some(key) = keys.active().cloned() else {
-                return Ok(Err(unavailable(&SigningError::NoKey)));
+                return Ok(Err(unavailable_error(&SigningError::NoKey)));
             };
-            CheckedGrant { tenant, key, scopes, audiences }
+            CheckedTokenRequest { tenant, key, scopes, audiences }
         };
-        let signing = match self.inner.signer.open(&tenant.name, &key) {
+        let signing = match self.inner.signer.unseal_key(&tenant.name, &key) {
             Ok(signing) => signing,
-            Err(SigningError::Sealed(error)) => return Err(IssuerError::Sealing(error)),
-            Err(error) => return Ok(Err(unavailable(&error))),
+            Err(SigningError::Unseal(error)) => return Err(IssuerError::Sealing(error)),
+            Err(error) => return Ok(Err(unavailable_error(&error))),
         };
-        let (now_s, client, lifetime) = (self.now_ms() / 1000, grant.client.clone(), tenant.lifetime);
+        let (now_s, client, lifetime) = (self.now_ms() / 1000, grant.client.clone(), tenant.token_lifetime);
         let signed = self.inner.signer.threads.run(move || {
             let claims = Claims {
-                iss: &tenant.issuer,
+                iss: &tenant.issuer_url,
                 sub: &client,
                 client_id: &client,
                 aud: if let [one] = audiences.as_slice() { Audience::One(one) } else { Audience::Several(&audiences) },
@@ -172,16 +180,16 @@ impl Issuer {
                 scope: scopes.join(" "),
                 scp: &scopes,
             };
-            signing.sign(&key.id(), &claims).map(|token| Issued { token, lifetime, scopes: scopes.clone() })
+            signing.sign(&key.id(), &claims).map(|token| IssuedToken { token, lifetime, scopes: scopes.clone() })
         });
-        let signed = signed.await.ok_or(GrantError::Busy);
-        Ok(signed.and_then(|signed| signed.map_err(|error| unavailable(&error))))
+        let signed = signed.await.ok_or(GrantError::SignerBusy);
+        Ok(signed.and_then(|signed| signed.map_err(|error| unavailable_error(&error))))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::clients::Secret;
+    use super::super::clients::HashedSecret;
     use super::super::keys::{KeySet, NewKey};
     use super::super::pair;
     use super::*;
@@ -190,9 +198,15 @@ mod tests {
         all.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    fn grant(secret: u8, scopes: Option<&[&str]>, audiences: &[&str]) -> Grant {
+    fn grant(secret: u8, scopes: Option<&[&str]>, audiences: &[&str]) -> TokenRequest {
         let (tenant, client) = ("acme".to_owned(), "web".to_owned());
-        Grant { tenant, client, secret: [secret; 32], scopes: scopes.map(texts), audiences: texts(audiences) }
+        TokenRequest {
+            tenant,
+            client,
+            secret_hash: [secret; 32],
+            scopes: scopes.map(texts),
+            audiences: texts(audiences),
+        }
     }
 
     #[test]
@@ -200,31 +214,31 @@ mod tests {
         let client = Client {
             audiences: texts(&["orders", "stock"]),
             scopes: texts(&["read", "write"]),
-            secrets: [1, 2].map(|byte| Secret { hash: [byte; 32], created_ms: 0 }).to_vec(),
+            secrets: [1, 2].map(|byte| HashedSecret { hash: [byte; 32], created_ms: 0 }).to_vec(),
             is_enabled: true,
             created_ms: 0,
         };
-        let ask = |grant: &Grant| allowed(Some(client.clone()), grant);
+        let ask = |grant: &TokenRequest| authorize_request(Some(client.clone()), grant);
         assert_eq!(ask(&grant(1, None, &[])), Ok((texts(&["read", "write"]), texts(&["orders"]))));
         assert_eq!(ask(&grant(2, Some(&["read"]), &["stock"])), Ok((texts(&["read"]), texts(&["stock"]))));
-        assert_eq!(ask(&grant(2, Some(&["admin"]), &[])), Err(GrantError::Scope("admin".to_owned())));
-        assert_eq!(ask(&grant(2, None, &["other"])), Err(GrantError::Audience("other".to_owned())));
-        assert_eq!(ask(&grant(3, None, &[])), Err(GrantError::Client));
+        assert_eq!(ask(&grant(2, Some(&["admin"]), &[])), Err(GrantError::ScopeNotAllowed("admin".to_owned())));
+        assert_eq!(ask(&grant(2, None, &["other"])), Err(GrantError::AudienceNotAllowed("other".to_owned())));
+        assert_eq!(ask(&grant(3, None, &[])), Err(GrantError::InvalidClient));
         let disabled = Client { is_enabled: false, ..client.clone() };
-        assert_eq!(allowed(Some(disabled), &grant(1, None, &[])), Err(GrantError::Client));
-        assert_eq!(allowed(None, &grant(1, None, &[])), Err(GrantError::Client));
+        assert_eq!(authorize_request(Some(disabled), &grant(1, None, &[])), Err(GrantError::InvalidClient));
+        assert_eq!(authorize_request(None, &grant(1, None, &[])), Err(GrantError::InvalidClient));
     }
 
     #[test]
     fn signatures_of_a_generated_key_are_verified_by_its_public_key() {
         use crate::jwt::{self, PublicKeys, Requirements};
         let pair = pair::generate().unwrap();
-        let fresh = NewKey { public: pair.public, sealed: Vec::new() };
+        let fresh = NewKey { modulus_and_exponent: pair.modulus_and_exponent, sealed_private_key: Vec::new() };
         let keys = KeySet::new(1, [fresh.clone(), fresh], 0);
-        let signing = pair::open(&pair.secret).unwrap();
+        let signing = pair::parse_private_key(&pair.private_key).unwrap();
         let claims = serde_json::json!({ "iss": "https://i", "aud": "orders", "exp": 4_000_000_000_u64 });
         let token = signing.sign(&keys.active().unwrap().id(), &claims).unwrap();
-        let public = PublicKeys::of_jwks(keys.published().as_bytes()).unwrap();
+        let public = PublicKeys::from_jwks(keys.to_jwks().as_bytes()).unwrap();
         let expected = Requirements { audiences: texts(&["orders"]), ..Requirements::default() };
         assert_eq!(jwt::verify(&token, &public, &expected).unwrap()["iss"], "https://i");
     }

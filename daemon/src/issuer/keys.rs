@@ -10,7 +10,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 
-const VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 1;
 /// How long one key signs. The next key is published for as long before it signs.
 pub(super) const ROTATION_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a retired key stays published: longer than any token is valid.
@@ -33,25 +33,25 @@ pub enum Stage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Key {
     /// Sequence number, from 1.
-    pub number: u64,
+    pub sequence_number: u64,
     pub stage: Stage,
     /// When the key entered its stage.
-    pub since_ms: u64,
+    pub stage_since_ms: u64,
     /// Modulus, big-endian.
     pub modulus: Vec<u8>,
     pub exponent: Vec<u8>,
     /// The sealed private key; empty once the key is retired.
-    pub(super) sealed: Vec<u8>,
+    pub(super) sealed_private_key: Vec<u8>,
 }
 
 variants!(Stage { 1 => Active, 2 => Next, 3 => Retired });
-fields!(Key { number, stage, since_ms, modulus, exponent, sealed });
+fields!(Key { sequence_number, stage, stage_since_ms, modulus, exponent, sealed_private_key });
 
 /// A new key that is not part of a set yet: its public numbers and its sealed private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NewKey {
-    pub(super) public: (Vec<u8>, Vec<u8>),
-    pub(super) sealed: Vec<u8>,
+    pub(super) modulus_and_exponent: (Vec<u8>, Vec<u8>),
+    pub(super) sealed_private_key: Vec<u8>,
 }
 
 /// The keys of a tenant, in the order of their numbers.
@@ -81,11 +81,14 @@ impl Key {
 impl KeySet {
     /// Creates the keys of a new tenant, or of one whose keys were stolen: the first key signs at once.
     pub(super) fn new(first: u64, [active, next]: [NewKey; 2], now_ms: u64) -> KeySet {
-        KeySet(vec![key(first, Stage::Active, active, now_ms), key(first + 1, Stage::Next, next, now_ms)])
+        KeySet(vec![
+            key_in_stage(first, Stage::Active, active, now_ms),
+            key_in_stage(first + 1, Stage::Next, next, now_ms),
+        ])
     }
 
     /// Creates a set from keys that are in the order of their numbers.
-    pub(super) fn of(keys: Vec<Key>) -> KeySet {
+    pub(super) fn from_sorted(keys: Vec<Key>) -> KeySet {
         KeySet(keys)
     }
 
@@ -100,34 +103,34 @@ impl KeySet {
 
     /// Returns the number for a new key.
     pub(super) fn next_number(&self) -> u64 {
-        self.0.iter().map(|key| key.number).max().unwrap_or(0) + 1
+        self.0.iter().map(|key| key.sequence_number).max().unwrap_or(0) + 1
     }
 
     /// Returns the keys after a rotation: the next key signs from now on, and `fresh` becomes the next key.
     pub(super) fn rotated(&self, fresh: NewKey, now_ms: u64) -> KeySet {
         let number = self.next_number();
-        let mut keys: Vec<Key> = self.0.iter().map(|key| key.advanced(now_ms)).collect();
-        keys.push(key(number, Stage::Next, fresh, now_ms));
+        let mut keys: Vec<Key> = self.0.iter().map(|key| key.to_next_stage(now_ms)).collect();
+        keys.push(key_in_stage(number, Stage::Next, fresh, now_ms));
         KeySet(keys)
     }
 
     /// Returns the keys after both were replaced because no node can open the old ones. Tokens that the old keys signed are still accepted.
-    pub(super) fn replaced(&self, fresh: [NewKey; 2], now_ms: u64) -> KeySet {
-        let mut keys: Vec<Key> = self.0.iter().map(|key| key.retired(now_ms)).collect();
+    pub(super) fn with_lost_keys_replaced(&self, fresh: [NewKey; 2], now_ms: u64) -> KeySet {
+        let mut keys: Vec<Key> = self.0.iter().map(|key| key.to_retired(now_ms)).collect();
         keys.extend(KeySet::new(self.next_number(), fresh, now_ms).0);
         KeySet(keys)
     }
 
     /// Returns the keys without those whose tokens have all expired; `None`: no key is that old.
     pub(super) fn without_expired(&self, now_ms: u64) -> Option<KeySet> {
-        let is_kept = |key: &&Key| key.stage != Stage::Retired || key.age(now_ms) < RETIRED_RETENTION;
+        let is_kept = |key: &&Key| key.stage != Stage::Retired || key.time_in_stage(now_ms) < RETIRED_RETENTION;
         let kept: Vec<Key> = self.0.iter().filter(is_kept).cloned().collect();
         (kept.len() < self.0.len()).then_some(KeySet(kept))
     }
 
     /// Returns for how long the next rotation has been due.
-    pub(super) fn overdue(&self, now_ms: u64) -> Option<Duration> {
-        self.active()?.age(now_ms).checked_sub(ROTATION_INTERVAL)
+    pub(super) fn rotation_overdue_by(&self, now_ms: u64) -> Option<Duration> {
+        self.active()?.time_in_stage(now_ms).checked_sub(ROTATION_INTERVAL)
     }
 
     /// Returns how long the next key must still wait, because verifiers may have fetched the keys before it was published.
@@ -135,11 +138,11 @@ impl KeySet {
         // Before the first rotation, verifiers have no older set of keys.
         let is_first = self.0.iter().all(|key| key.stage != Stage::Retired);
         let next = self.0.iter().find(|key| key.stage == Stage::Next).filter(|_| !is_first)?;
-        PROPAGATION_DELAY.checked_sub(next.age(now_ms)).filter(|left| !left.is_zero())
+        PROPAGATION_DELAY.checked_sub(next.time_in_stage(now_ms)).filter(|left| !left.is_zero())
     }
 
     /// Returns the key set that verifiers fetch (JWKS).
-    pub fn published(&self) -> String {
+    pub fn to_jwks(&self) -> String {
         let jwk = |key: &Key| Jwk {
             kty: "RSA",
             purpose: "sig",
@@ -153,7 +156,7 @@ impl KeySet {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, &self.0)
+        encode_versioned(RECORD_VERSION, &self.0)
     }
 
     /// Decodes a key record. An empty record is that of a deleted tenant.
@@ -161,35 +164,35 @@ impl KeySet {
         if record.is_empty() {
             return Ok(KeySet::default());
         }
-        decode_versioned(VERSION, "record of signing keys", record).map(KeySet)
+        decode_versioned(RECORD_VERSION, "record of signing keys", record).map(KeySet)
     }
 }
 
 impl Key {
-    fn age(&self, now_ms: u64) -> Duration {
-        Duration::from_millis(now_ms.saturating_sub(self.since_ms))
+    fn time_in_stage(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms.saturating_sub(self.stage_since_ms))
     }
 
-    fn retired(&self, now_ms: u64) -> Key {
+    fn to_retired(&self, now_ms: u64) -> Key {
         match self.stage {
             Stage::Retired => self.clone(),
             Stage::Active | Stage::Next => {
-                Key { stage: Stage::Retired, since_ms: now_ms, sealed: Vec::new(), ..self.clone() }
+                Key { stage: Stage::Retired, stage_since_ms: now_ms, sealed_private_key: Vec::new(), ..self.clone() }
             }
         }
     }
 
-    fn advanced(&self, now_ms: u64) -> Key {
+    fn to_next_stage(&self, now_ms: u64) -> Key {
         match self.stage {
-            Stage::Next => Key { stage: Stage::Active, since_ms: now_ms, ..self.clone() },
-            Stage::Active | Stage::Retired => self.retired(now_ms),
+            Stage::Next => Key { stage: Stage::Active, stage_since_ms: now_ms, ..self.clone() },
+            Stage::Active | Stage::Retired => self.to_retired(now_ms),
         }
     }
 }
 
-fn key(number: u64, stage: Stage, fresh: NewKey, now_ms: u64) -> Key {
-    let NewKey { public: (modulus, exponent), sealed } = fresh;
-    Key { number, stage, since_ms: now_ms, modulus, exponent, sealed }
+fn key_in_stage(sequence_number: u64, stage: Stage, fresh: NewKey, now_ms: u64) -> Key {
+    let NewKey { modulus_and_exponent: (modulus, exponent), sealed_private_key } = fresh;
+    Key { sequence_number, stage, stage_since_ms: now_ms, modulus, exponent, sealed_private_key }
 }
 
 #[cfg(test)]
@@ -197,46 +200,50 @@ mod tests {
     use super::*;
     use crate::mangled::fuzz;
 
-    const DAY: u64 = 24 * 3600 * 1000;
+    const DAY_MS: u64 = 24 * 3600 * 1000;
 
-    fn fresh(byte: u8) -> NewKey {
-        NewKey { public: (vec![byte; 4], vec![1, 0, 1]), sealed: vec![byte, 9] }
+    fn new_key(byte: u8) -> NewKey {
+        NewKey { modulus_and_exponent: (vec![byte; 4], vec![1, 0, 1]), sealed_private_key: vec![byte, 9] }
     }
 
     fn stages(keys: &KeySet) -> Vec<(u64, Stage)> {
-        keys.keys().iter().map(|key| (key.number, key.stage)).collect()
+        keys.keys().iter().map(|key| (key.sequence_number, key.stage)).collect()
     }
 
     #[test]
     fn a_key_is_published_one_rotation_before_it_signs_and_a_day_after() {
-        let first = KeySet::new(1, [fresh(1), fresh(2)], DAY);
+        let first = KeySet::new(1, [new_key(1), new_key(2)], DAY_MS);
         assert_eq!(stages(&first), [(1, Stage::Active), (2, Stage::Next)]);
-        assert_eq!((first.overdue(30 * DAY), first.overdue(31 * DAY)), (None, Some(Duration::ZERO)));
-        let second = first.rotated(fresh(3), 31 * DAY);
+        assert_eq!(
+            (first.rotation_overdue_by(30 * DAY_MS), first.rotation_overdue_by(31 * DAY_MS)),
+            (None, Some(Duration::ZERO))
+        );
+        let second = first.rotated(new_key(3), 31 * DAY_MS);
         assert_eq!(stages(&second), [(1, Stage::Retired), (2, Stage::Active), (3, Stage::Next)]);
-        assert_eq!(second.keys()[0].sealed, b"", "what signs no more is not kept");
-        assert_eq!(second.overdue(60 * DAY), None);
-        assert_eq!((first.propagation_left(DAY), second.propagation_left(32 * DAY)), (None, None));
-        assert_eq!(second.propagation_left(31 * DAY + 600_000), Some(Duration::from_secs(3000)));
-        assert_eq!(second.without_expired(32 * DAY), None);
-        let third = second.without_expired(33 * DAY).unwrap();
+        assert_eq!(second.keys()[0].sealed_private_key, b"", "what signs no more is not kept");
+        assert_eq!(second.rotation_overdue_by(60 * DAY_MS), None);
+        assert_eq!((first.propagation_left(DAY_MS), second.propagation_left(32 * DAY_MS)), (None, None));
+        assert_eq!(second.propagation_left(31 * DAY_MS + 600_000), Some(Duration::from_secs(3000)));
+        assert_eq!(second.without_expired(32 * DAY_MS), None);
+        let third = second.without_expired(33 * DAY_MS).unwrap();
         assert_eq!(stages(&third), [(2, Stage::Active), (3, Stage::Next)]);
         // A clock that was set back makes no rotation due.
-        assert_eq!((second.overdue(0), second.without_expired(0)), (None, None));
+        assert_eq!((second.rotation_overdue_by(0), second.without_expired(0)), (None, None));
     }
 
     #[test]
     fn lost_keys_are_replaced_and_still_verify() {
-        let lost = KeySet::new(1, [fresh(1), fresh(2)], DAY).replaced([fresh(3), fresh(4)], 2 * DAY);
+        let lost = KeySet::new(1, [new_key(1), new_key(2)], DAY_MS)
+            .with_lost_keys_replaced([new_key(3), new_key(4)], 2 * DAY_MS);
         let expected = [(1, Stage::Retired), (2, Stage::Retired), (3, Stage::Active), (4, Stage::Next)];
         assert_eq!(stages(&lost), expected);
-        assert_eq!(lost.keys().iter().filter(|key| !key.sealed.is_empty()).count(), 2);
+        assert_eq!(lost.keys().iter().filter(|key| !key.sealed_private_key.is_empty()).count(), 2);
     }
 
     #[test]
     fn the_jwks_contains_only_public_keys() {
-        let set = KeySet::new(1, [fresh(1), fresh(2)], DAY);
-        let shown: serde_json::Value = serde_json::from_str(&set.published()).unwrap();
+        let set = KeySet::new(1, [new_key(1), new_key(2)], DAY_MS);
+        let shown: serde_json::Value = serde_json::from_str(&set.to_jwks()).unwrap();
         let first = &shown["keys"][0];
         assert_eq!((&first["n"], &first["e"], &first["use"]), (&"AQEBAQ".into(), &"AQAB".into(), &"sig".into()));
         assert_eq!(shown["keys"].as_array().unwrap().len(), 2);
@@ -247,18 +254,18 @@ mod tests {
     #[test]
     fn the_name_of_a_key_is_its_thumbprint() {
         let n = "0vx7agoebGcQSuuPiLJXZptN9nndrQmbXEps2aiAFbWhM78LhWx4cbbfAAtVT86zwu1RK7aPFFxuhDR1L6tSoc_BJECPebWKRXjBZCiFV4n3oknjhMstn64tZ_2W-5JsGY4Hc5n9yBXArwl93lqt7_RN5w6Cf0h4QyQ5v-65YGjQR0_FDW2QvzqY368QQMicAtaSqzs8KJZgnYb9c7d0zgdAZHzu6qMQvRL5hajrn1n91CbOpbISD08qNLyrdkt-bFTWhAI4vMQFh6WeZu0fM4lFd2NcRwr3XPksINHaQ-G_xBniIqbw0Ls1jF44-csFCur-kEgU8awapJzKnqDKgw";
-        let public = (URL_SAFE_NO_PAD.decode(n).unwrap(), vec![1, 0, 1]);
-        let key = key(1, Stage::Active, NewKey { public, sealed: Vec::new() }, 0);
+        let modulus_and_exponent = (URL_SAFE_NO_PAD.decode(n).unwrap(), vec![1, 0, 1]);
+        let key = key_in_stage(1, Stage::Active, NewKey { modulus_and_exponent, sealed_private_key: Vec::new() }, 0);
         assert_eq!(key.id(), "NzbLsXh8uDCcd-6MNwXF4W_7noWXFZAfHkxZsRGC9Xs");
     }
 
     #[test]
     fn records_round_trip_and_version_1_stays_readable() {
-        let set = KeySet::new(1, [fresh(1), fresh(2)], 7);
+        let set = KeySet::new(1, [new_key(1), new_key(2)], 7);
         assert_eq!(KeySet::decode(&set.encode()), Ok(set.clone()));
         assert_eq!(KeySet::decode(&[]), Ok(KeySet::default()));
         let first: &[u8] = &[1, 1, 1, 1, 7, 4, 1, 1, 1, 1, 3, 1, 0, 1, 2, 1, 9];
-        assert_eq!(KeySet::decode(first), Ok(KeySet(vec![key(1, Stage::Active, fresh(1), 7)])));
+        assert_eq!(KeySet::decode(first), Ok(KeySet(vec![key_in_stage(1, Stage::Active, new_key(1), 7)])));
         fuzz(&[set.encode()], |bytes| drop(KeySet::decode(bytes)));
     }
 }

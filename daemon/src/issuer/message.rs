@@ -7,17 +7,17 @@ use std::time::Duration;
 
 /// First byte of each request. It distinguishes these requests from those about certificates.
 pub const MESSAGE_TAG: u8 = b'i';
-const VERSION: u8 = 1;
+const MESSAGE_VERSION: u8 = 1;
 /// Covers the time in which the leader generates two keys, or waits for its turn to sign.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client's request for a token, with its proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Grant {
+pub struct TokenRequest {
     pub tenant: String,
     pub client: String,
     /// SHA-256 of the secret that the client presented.
-    pub secret: [u8; 32],
+    pub secret_hash: [u8; 32],
     /// The requested scopes; `None`: all that the client may have.
     pub scopes: Option<Vec<String>>,
     /// Programs that are to accept the token; if empty, the first audience of the client.
@@ -26,7 +26,7 @@ pub struct Grant {
 
 /// An issued token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedToken {
     pub token: String,
     pub lifetime: Duration,
     pub scopes: Vec<String>,
@@ -37,24 +37,24 @@ pub struct Issued {
 pub enum GrantError {
     /// An unknown client and a wrong secret give the same error, so that it does not reveal which clients exist.
     #[error("the client is not known, is disabled, or has another secret")]
-    Client,
+    InvalidClient,
     #[error("the client may not have the scope {0:?}")]
-    Scope(String),
+    ScopeNotAllowed(String),
     #[error("the client may not have tokens for {0:?}")]
-    Audience(String),
+    AudienceNotAllowed(String),
     #[error("too many requests with a wrong secret for this client; try again in a minute")]
-    TooMany,
+    TooManyWrongSecrets,
     #[error("too many tokens were requested at the same time; try again in a second")]
-    Busy,
+    SignerBusy,
     #[error("no token can be signed now: {0}")]
     Unavailable(String),
 }
 
 /// The reason for a change of keys, which decides what happens to the old ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rotation {
+pub enum RotationReason {
     /// The tenant is new.
-    First,
+    NewTenant,
     /// A regular rotation: the next key, which verifiers already know, starts to sign.
     Regular,
     /// The keys were stolen: tokens that they signed are rejected from now on.
@@ -65,32 +65,32 @@ pub enum Rotation {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MemberRequest {
-    Issue(Grant),
-    Rotate { tenant: String, how: Rotation },
-    Time,
+    Issue(TokenRequest),
+    Rotate { tenant: String, reason: RotationReason },
+    ReadClock,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MemberResponse {
-    Issued(Issued),
+    Issued(IssuedToken),
     NotIssued(GrantError),
-    Done,
+    Rotated,
     Time { now_ms: u64 },
-    Failed { why: String },
+    Failed { reason: String },
 }
 
-fields!(Grant { tenant, client, secret, scopes, audiences });
-variants!(Rotation { 1 => First, 2 => Regular, 3 => Compromised, 4 => Lost });
-variants!(MemberRequest { 1 => Issue(grant), 2 => Rotate { tenant, how }, 3 => Time });
+fields!(TokenRequest { tenant, client, secret_hash, scopes, audiences });
+variants!(RotationReason { 1 => NewTenant, 2 => Regular, 3 => Compromised, 4 => Lost });
+variants!(MemberRequest { 1 => Issue(grant), 2 => Rotate { tenant, reason }, 3 => ReadClock });
 variants!(MemberResponse {
     1 => Issued(issued),
-    2 => NotIssued(why),
-    3 => Done,
+    2 => NotIssued(reason),
+    3 => Rotated,
     4 => Time { now_ms },
-    5 => Failed { why },
+    5 => Failed { reason },
 });
 
-impl Encode for Issued {
+impl Encode for IssuedToken {
     fn put(&self, to: &mut Writer) {
         to.str(&self.token);
         to.u64(self.lifetime.as_secs());
@@ -98,9 +98,9 @@ impl Encode for Issued {
     }
 }
 
-impl Decode<'_> for Issued {
-    fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Issued, DecodeError> {
-        Ok(Issued {
+impl Decode<'_> for IssuedToken {
+    fn get(from: &mut Reader<'_>, _: &'static str) -> Result<IssuedToken, DecodeError> {
+        Ok(IssuedToken {
             token: Decode::get(from, "token")?,
             lifetime: Duration::from_secs(from.u64("life of a token")?),
             scopes: Decode::get(from, "scopes")?,
@@ -112,12 +112,12 @@ impl Decode<'_> for Issued {
 impl Encode for GrantError {
     fn put(&self, to: &mut Writer) {
         let (code, text) = match self {
-            GrantError::Client => (1, ""),
-            GrantError::Scope(scope) => (2, scope.as_str()),
-            GrantError::Audience(audience) => (3, audience.as_str()),
-            GrantError::Busy => (4, ""),
+            GrantError::InvalidClient => (1, ""),
+            GrantError::ScopeNotAllowed(scope) => (2, scope.as_str()),
+            GrantError::AudienceNotAllowed(audience) => (3, audience.as_str()),
+            GrantError::SignerBusy => (4, ""),
             GrantError::Unavailable(why) => (5, why.as_str()),
-            GrantError::TooMany => (6, ""),
+            GrantError::TooManyWrongSecrets => (6, ""),
         };
         to.u8(code);
         to.str(text);
@@ -129,12 +129,12 @@ impl Decode<'_> for GrantError {
         let code = from.u8(name)?;
         let text = String::get(from, name)?;
         Ok(match code {
-            1 => GrantError::Client,
-            2 => GrantError::Scope(text),
-            3 => GrantError::Audience(text),
-            4 => GrantError::Busy,
+            1 => GrantError::InvalidClient,
+            2 => GrantError::ScopeNotAllowed(text),
+            3 => GrantError::AudienceNotAllowed(text),
+            4 => GrantError::SignerBusy,
             5 => GrantError::Unavailable(text),
-            6 => GrantError::TooMany,
+            6 => GrantError::TooManyWrongSecrets,
             found => return Err(DecodeError::unknown(name, found, 6)),
         })
     }
@@ -144,7 +144,7 @@ impl MemberRequest {
     fn encode(&self) -> Vec<u8> {
         let mut out = Writer::new();
         out.u8(MESSAGE_TAG);
-        out.u8(VERSION);
+        out.u8(MESSAGE_VERSION);
         self.put(&mut out);
         out.into_vec()
     }
@@ -152,7 +152,7 @@ impl MemberRequest {
     pub(super) fn decode(bytes: &[u8]) -> Result<MemberRequest, DecodeError> {
         let mut from = Reader::new(bytes);
         from.expect_version("mark of a request about tokens", MESSAGE_TAG)?;
-        decode_versioned(VERSION, "request about tokens", from.rest())
+        decode_versioned(MESSAGE_VERSION, "request about tokens", from.rest())
     }
 }
 
@@ -160,37 +160,37 @@ impl MemberResponse {
     /// Returns the error text for a response of an unexpected kind.
     pub(super) fn into_error_text(self) -> String {
         match self {
-            MemberResponse::Failed { why } => why,
+            MemberResponse::Failed { reason } => reason,
             MemberResponse::Issued(_)
             | MemberResponse::NotIssued(_)
-            | MemberResponse::Done
+            | MemberResponse::Rotated
             | MemberResponse::Time { .. } => "it sent an unexpected response".to_owned(),
         }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(MESSAGE_VERSION, self)
     }
 
     fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.expect_version("version of a response about tokens", VERSION)?;
+        from.expect_version("version of a response about tokens", MESSAGE_VERSION)?;
         // Later versions may send more.
         MemberResponse::get(&mut from, "response about tokens")
     }
 }
 
-pub(super) async fn call(
+pub(super) async fn call_member(
     consensus: &Consensus,
     peer: &Peer,
     request: &MemberRequest,
 ) -> Result<MemberResponse, IssuerError> {
     let response = consensus.call_member(peer, &request.encode(), REQUEST_TIMEOUT).await?;
-    MemberResponse::decode(&response).map_err(|error| IssuerError::Refused(error.to_string()))
+    MemberResponse::decode(&response).map_err(|error| IssuerError::RefusedByMember(error.to_string()))
 }
 
 pub(super) async fn call_leader(consensus: &Consensus, request: &MemberRequest) -> Result<MemberResponse, IssuerError> {
-    call(consensus, &consensus.leader().ok_or(IssuerError::NoLeader)?, request).await
+    call_member(consensus, &consensus.leader().ok_or(IssuerError::NoLeader)?, request).await
 }
 
 #[cfg(test)]
@@ -199,33 +199,34 @@ mod tests {
     use crate::mangled::fuzz;
 
     fn requests() -> Vec<MemberRequest> {
-        let grant = |scopes| Grant {
+        let grant = |scopes| TokenRequest {
             tenant: "acme".to_owned(),
             client: "web".to_owned(),
-            secret: [7; 32],
+            secret_hash: [7; 32],
             scopes,
             audiences: vec!["orders".to_owned()],
         };
-        let hows = [Rotation::First, Rotation::Regular, Rotation::Compromised, Rotation::Lost];
-        let rotations = hows.map(|how| MemberRequest::Rotate { tenant: "acme".to_owned(), how });
+        let hows =
+            [RotationReason::NewTenant, RotationReason::Regular, RotationReason::Compromised, RotationReason::Lost];
+        let rotations = hows.map(|reason| MemberRequest::Rotate { tenant: "acme".to_owned(), reason });
         let issues = [None, Some(vec!["read".to_owned()])].map(|scopes| MemberRequest::Issue(grant(scopes)));
-        rotations.into_iter().chain(issues).chain([MemberRequest::Time]).collect()
+        rotations.into_iter().chain(issues).chain([MemberRequest::ReadClock]).collect()
     }
 
     fn responses() -> Vec<MemberResponse> {
         let text = || "why".to_owned();
-        let issued = Issued { token: "a.b.c".to_owned(), lifetime: Duration::from_secs(60), scopes: vec![text()] };
+        let issued = IssuedToken { token: "a.b.c".to_owned(), lifetime: Duration::from_secs(60), scopes: vec![text()] };
         let refusals = [
-            GrantError::Client,
-            GrantError::Scope(text()),
-            GrantError::Audience(text()),
-            GrantError::Busy,
-            GrantError::TooMany,
+            GrantError::InvalidClient,
+            GrantError::ScopeNotAllowed(text()),
+            GrantError::AudienceNotAllowed(text()),
+            GrantError::SignerBusy,
+            GrantError::TooManyWrongSecrets,
             GrantError::Unavailable(text()),
         ];
-        let others = [MemberResponse::Issued(issued), MemberResponse::Done, MemberResponse::Time { now_ms: 9 }];
+        let others = [MemberResponse::Issued(issued), MemberResponse::Rotated, MemberResponse::Time { now_ms: 9 }];
         let refusals = refusals.into_iter().map(MemberResponse::NotIssued);
-        refusals.chain(others).chain([MemberResponse::Failed { why: text() }]).collect()
+        refusals.chain(others).chain([MemberResponse::Failed { reason: text() }]).collect()
     }
 
     #[test]

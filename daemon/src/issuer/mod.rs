@@ -21,15 +21,15 @@ mod tenants;
 mod threads;
 
 pub use changes::{ClientChange, NewTenant};
-pub use clients::{Client, Secret};
+pub use clients::{Client, HashedSecret};
 pub use keys::{Key, KeySet, Stage};
-pub use message::{Grant, GrantError, Issued, MESSAGE_TAG, Rotation};
-pub use pair::PairError;
-pub use records::Records;
+pub use message::{GrantError, IssuedToken, MESSAGE_TAG, RotationReason, TokenRequest};
+pub use pair::KeyPairError;
+pub use records::TenantStore;
 pub use tenants::{Tenant, Tenants};
 
 use crate::clock::Clock;
-use crate::cluster::attempts::Attempts;
+use crate::cluster::attempts::FailureRateLimiter;
 use crate::cluster::audit::Audit;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
 use crate::metrics::IssuerMetrics;
@@ -44,28 +44,28 @@ use std::sync::{Arc, Mutex};
 pub enum IssuerError {
     /// The request itself is invalid.
     #[error("{0}")]
-    Invalid(String),
+    InvalidRequest(String),
     /// The request conflicts with the tenants or clients that exist.
     #[error("{0}")]
     Conflict(String),
     #[error("{0}")]
-    Absent(String),
+    NotFound(String),
     #[error("encrypt a signing key")]
     Sealing(#[source] ClusterCaError),
     #[error(transparent)]
-    KeyGeneration(#[from] PairError),
+    KeyGeneration(#[from] KeyPairError),
     #[error("read the state")]
     Read(#[from] ReadError),
     #[error("write the change")]
     Propose(#[from] ProposeError),
     #[error("other clients repeatedly changed the same object; try again")]
-    Raced,
+    ConcurrentChange,
     #[error("no leader is known; try again")]
     NoLeader,
     #[error(transparent)]
-    Call(#[from] MemberCallError),
+    MemberCall(#[from] MemberCallError),
     #[error("the leader refused: {0}")]
-    Refused(String),
+    RefusedByMember(String),
 }
 
 impl From<StateError> for IssuerError {
@@ -82,13 +82,13 @@ pub struct Issuer {
 
 struct Inner {
     consensus: Consensus,
-    records: Records,
+    records: TenantStore,
     signer: Signer,
     audit: Audit,
     clock: Clock,
     metrics: IssuerMetrics,
     /// Wrong secrets by address and client: a program with an old secret does not block other programs of its host.
-    attempts: Mutex<Attempts<(Option<IpAddr>, String)>>,
+    failed_attempts: Mutex<FailureRateLimiter<(Option<IpAddr>, String)>>,
 }
 
 impl Issuer {
@@ -100,13 +100,13 @@ impl Issuer {
         clock: Clock,
         metrics: IssuerMetrics,
     ) -> Issuer {
-        let (records, signer) = (Records::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
-        let attempts = Mutex::default();
-        Issuer { inner: Arc::new(Inner { consensus, records, signer, audit, clock, metrics, attempts }) }
+        let (records, signer) = (TenantStore::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
+        let failed_attempts = Mutex::default();
+        Issuer { inner: Arc::new(Inner { consensus, records, signer, audit, clock, metrics, failed_attempts }) }
     }
 
     /// Returns the records of tenants and clients.
-    pub fn records(&self) -> &Records {
+    pub fn records(&self) -> &TenantStore {
         &self.inner.records
     }
 

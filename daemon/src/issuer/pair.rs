@@ -8,29 +8,29 @@ use rsa::PrivateKey;
 use rsa::rand_core::{TryCryptoRng, TryRng};
 use rsa::traits::{PrivateKeyParts, PublicKeyParts};
 
-const BITS: usize = 2048;
+const RSA_KEY_BITS: usize = 2048;
 
 /// A new key pair.
-pub(super) struct Pair {
+pub(super) struct KeyPair {
     /// Modulus and exponent, big-endian.
-    pub(super) public: (Vec<u8>, Vec<u8>),
+    pub(super) modulus_and_exponent: (Vec<u8>, Vec<u8>),
     /// All numbers of the private key. Must never be stored unsealed.
-    pub(super) secret: Vec<u8>,
+    pub(super) private_key: Vec<u8>,
 }
 
 /// The reason why no key was generated.
 #[derive(Debug, thiserror::Error)]
-pub enum PairError {
+pub enum KeyPairError {
     #[error("generate a key: {0}")]
     Generate(rsa::Error),
     #[error("the generated key is incomplete; try again")]
-    Incomplete,
+    IncompleteKey,
 }
 
 /// Passes random numbers of ring to the crate `rsa`.
-struct Random(SystemRandom);
+struct RingRng(SystemRandom);
 
-impl TryRng for Random {
+impl TryRng for RingRng {
     type Error = std::io::Error;
 
     fn try_next_u32(&mut self) -> Result<u32, std::io::Error> {
@@ -50,39 +50,39 @@ impl TryRng for Random {
     }
 }
 
-impl TryCryptoRng for Random {}
+impl TryCryptoRng for RingRng {}
 
-fn trimmed(bytes: &[u8]) -> Vec<u8> {
+fn strip_leading_zeros(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
 /// Generates a key pair. This takes about a tenth of a second of one core.
-pub(super) fn generate() -> Result<Pair, PairError> {
-    let mut key = PrivateKey::new(&mut Random(SystemRandom::new()), BITS).map_err(PairError::Generate)?;
+pub(super) fn generate() -> Result<KeyPair, KeyPairError> {
+    let mut key = PrivateKey::new(&mut RingRng(SystemRandom::new()), RSA_KEY_BITS).map_err(KeyPairError::Generate)?;
     if let [p, q] = key.primes()
         && p.as_ref() < q.as_ref()
     {
         // ring expects the greater prime first.
         key = PrivateKey::from_p_q(q.as_ref().clone(), p.as_ref().clone(), key.e().clone())
-            .map_err(PairError::Generate)?;
+            .map_err(KeyPairError::Generate)?;
     }
     let ([p, q], Some(dp), Some(dq), Some(qinv)) = (key.primes(), key.dp(), key.dq(), key.crt_coefficient()) else {
-        return Err(PairError::Incomplete);
+        return Err(KeyPairError::IncompleteKey);
     };
     let numbers = [key.n().as_ref(), key.e(), key.d(), p.as_ref(), q.as_ref(), dp, dq, &qinv];
-    let numbers = numbers.map(|number| trimmed(&number.to_be_bytes()));
+    let numbers = numbers.map(|number| strip_leading_zeros(&number.to_be_bytes()));
     let mut secret = Writer::new();
     numbers.iter().for_each(|number| secret.bytes(number));
     let [modulus, exponent, ..] = numbers;
-    Ok(Pair { public: (modulus, exponent), secret: secret.into_vec() })
+    Ok(KeyPair { modulus_and_exponent: (modulus, exponent), private_key: secret.into_vec() })
 }
 
-/// Reads the private key from the bytes of [`Pair::secret`].
-pub(super) fn open(secret: &[u8]) -> Result<SigningKey, JwtError> {
-    let unreadable = |error: DecodeError| JwtError::PrivateKey(error.to_string());
+/// Reads the private key from the bytes of [`KeyPair::private_key`].
+pub(super) fn parse_private_key(secret: &[u8]) -> Result<SigningKey, JwtError> {
+    let unreadable = |error: DecodeError| JwtError::InvalidPrivateKey(error.to_string());
     let (mut from, mut numbers) = (Reader::new(secret), [&[][..]; 8]);
     for number in &mut numbers {
         *number = from.bytes("number of a key").map_err(unreadable)?;
     }
-    SigningKey::of(numbers)
+    SigningKey::from_rsa_components(numbers)
 }

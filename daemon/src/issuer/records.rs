@@ -10,19 +10,19 @@ use arc_swap::ArcSwap;
 use konsul_state::{DecodeError, StateError, VERSION_OF_SESSIONS, View, WriteClusterRecord};
 use std::sync::Arc;
 
-pub(super) const TENANTS: &str = "tenants";
+pub(super) const TENANTS_KEY: &str = "tenants";
 /// How often a change is tried, because other nodes may change the same record.
 const TRIES_MAX: usize = 8;
 
-pub(super) fn keys_record(tenant: &str) -> String {
+pub(super) fn key_set_record_key(tenant: &str) -> String {
     format!("tenant-keys/{tenant}")
 }
 
-pub(super) fn client_record(tenant: &str, client: &str) -> String {
+pub(super) fn client_record_key(tenant: &str, client: &str) -> String {
     format!("tenant-client/{tenant}/{client}")
 }
 
-pub(super) fn damaged(source: DecodeError) -> StateError {
+pub(super) fn damaged_record_error(source: DecodeError) -> StateError {
     StateError::DamagedRecord { table: "records", source }
 }
 
@@ -33,26 +33,26 @@ fn read(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
 
 /// Reads and writes the records of tenants and their clients. Cheap to clone.
 #[derive(Clone)]
-pub struct Records {
+pub struct TenantStore {
     consensus: Consensus,
     /// The tenants as they were last read, and the index at which that record was written.
     tenant_cache: Arc<ArcSwap<(u64, Arc<Tenants>)>>,
 }
 
-pub(super) fn no_tenant(name: &str) -> IssuerError {
-    IssuerError::Absent(format!("the tenant {name:?} does not exist; see `konsulctl tenant list`"))
+pub(super) fn unknown_tenant_error(name: &str) -> IssuerError {
+    IssuerError::NotFound(format!("the tenant {name:?} does not exist; see `konsulctl tenant list`"))
 }
 
-pub(super) fn no_client(tenant: &str, id: &str) -> IssuerError {
-    IssuerError::Absent(format!(
+pub(super) fn unknown_client_error(tenant: &str, id: &str) -> IssuerError {
+    IssuerError::NotFound(format!(
         "the tenant {tenant:?} has no client {id:?}; see `konsulctl client list --tenant {tenant}`"
     ))
 }
 
 /// Reads from this node's state, which may be behind.
-impl Records {
-    pub(super) fn new(consensus: Consensus) -> Records {
-        Records { consensus, tenant_cache: Arc::default() }
+impl TenantStore {
+    pub(super) fn new(consensus: Consensus) -> TenantStore {
+        TenantStore { consensus, tenant_cache: Arc::default() }
     }
 
     /// Returns all tenants.
@@ -61,18 +61,18 @@ impl Records {
     }
 
     pub(super) fn tenants_in(&self, view: &View) -> Result<Arc<Tenants>, StateError> {
-        let Some((value, index)) = view.cluster_record(TENANTS.as_bytes())? else { return Ok(Arc::default()) };
+        let Some((value, index)) = view.cluster_record(TENANTS_KEY.as_bytes())? else { return Ok(Arc::default()) };
         let known = self.tenant_cache.load();
         if known.0 == index.get() {
             return Ok(Arc::clone(&known.1));
         }
-        let read = Arc::new(Tenants::decode(value).map_err(damaged)?);
+        let read = Arc::new(Tenants::decode(value).map_err(damaged_record_error)?);
         self.tenant_cache.store(Arc::new((index.get(), Arc::clone(&read))));
         Ok(read)
     }
 
     pub(super) fn tenant_in(&self, view: &View, name: &str) -> Result<Tenant, IssuerError> {
-        self.tenants_in(view)?.named(name).cloned().ok_or_else(|| no_tenant(name))
+        self.tenants_in(view)?.find_by_name(name).cloned().ok_or_else(|| unknown_tenant_error(name))
     }
 
     /// Returns the keys of a tenant; an empty set if there is no such tenant.
@@ -81,46 +81,46 @@ impl Records {
     }
 
     pub(super) fn keys_in(&self, view: &View, tenant: &str) -> Result<KeySet, StateError> {
-        KeySet::decode(&read(view, &keys_record(tenant))?.0).map_err(damaged)
+        KeySet::decode(&read(view, &key_set_record_key(tenant))?.0).map_err(damaged_record_error)
     }
 
     pub(super) fn client_in(&self, view: &View, tenant: &str, id: &str) -> Result<Option<Client>, StateError> {
-        Client::decode(&read(view, &client_record(tenant, id))?.0).map_err(damaged)
+        Client::decode(&read(view, &client_record_key(tenant, id))?.0).map_err(damaged_record_error)
     }
 
     /// Returns the name and keys of the tenant whose description or key set is at this address, if this cluster has one.
-    pub fn own_keys(&self, url: &str) -> Result<Option<(String, PublicKeys)>, StateError> {
+    pub fn tenant_keys_at_url(&self, url: &str) -> Result<Option<(String, PublicKeys)>, StateError> {
         let url = url.trim_end_matches('/');
         let url = url.strip_suffix("/jwks.json").unwrap_or(url);
-        let Some(tenant) = self.tenants()?.list.iter().find(|tenant| tenant.issuer == url).cloned() else {
+        let Some(tenant) = self.tenants()?.list.iter().find(|tenant| tenant.issuer_url == url).cloned() else {
             return Ok(None);
         };
-        let keys = PublicKeys::of_jwks(self.keys(&tenant.name)?.published().as_bytes()).unwrap_or_default();
+        let keys = PublicKeys::from_jwks(self.keys(&tenant.name)?.to_jwks().as_bytes()).unwrap_or_default();
         Ok(Some((tenant.name, keys)))
     }
 
     /// Returns whether the client exists and is enabled.
-    pub fn is_enabled(&self, tenant: &str, client: &str) -> Result<bool, StateError> {
+    pub fn is_client_enabled(&self, tenant: &str, client: &str) -> Result<bool, StateError> {
         let view = self.consensus.state().view()?;
         Ok(self.client_in(&view, tenant, client)?.is_some_and(|client| client.is_enabled))
     }
 }
 
 /// Reads that see every acknowledged change.
-impl Records {
+impl TenantStore {
     pub(super) async fn consistent_view(&self) -> Result<View, IssuerError> {
         let permit = self.consensus.permit(Consistency::Leader).await?;
         Ok(self.consensus.view(&permit)?)
     }
 
     /// Returns a tenant and its keys.
-    pub async fn tenant(&self, name: &str) -> Result<(Tenant, KeySet), IssuerError> {
+    pub async fn tenant_with_keys(&self, name: &str) -> Result<(Tenant, KeySet), IssuerError> {
         let view = self.consistent_view().await?;
         Ok((self.tenant_in(&view, name)?, self.keys_in(&view, name)?))
     }
 
     /// Returns all tenants with their keys.
-    pub async fn all_tenants(&self) -> Result<Vec<(Tenant, KeySet)>, IssuerError> {
+    pub async fn tenants_with_keys(&self) -> Result<Vec<(Tenant, KeySet)>, IssuerError> {
         let view = self.consistent_view().await?;
         let tenants = self.tenants_in(&view)?;
         tenants.list.iter().map(|tenant| Ok((tenant.clone(), self.keys_in(&view, &tenant.name)?))).collect()
@@ -129,7 +129,7 @@ impl Records {
     pub async fn client(&self, tenant: &str, id: &str) -> Result<Client, IssuerError> {
         let view = self.consistent_view().await?;
         self.tenant_in(&view, tenant)?;
-        self.client_in(&view, tenant, id)?.ok_or_else(|| no_client(tenant, id))
+        self.client_in(&view, tenant, id)?.ok_or_else(|| unknown_client_error(tenant, id))
     }
 
     /// Returns the clients of a tenant, sorted by name.
@@ -141,11 +141,11 @@ impl Records {
 }
 
 pub(super) fn clients_in(view: &View, tenant: &str) -> Result<Vec<(String, Client)>, StateError> {
-    let prefix = client_record(tenant, "");
+    let prefix = client_record_key(tenant, "");
     let mut clients = Vec::new();
     for record in view.cluster_records_under(prefix.as_bytes())? {
         let (key, value, _) = record?;
-        if let Some(client) = Client::decode(value).map_err(damaged)? {
+        if let Some(client) = Client::decode(value).map_err(damaged_record_error)? {
             clients.push((String::from_utf8_lossy(&key[prefix.len()..]).into_owned(), client));
         }
     }
@@ -153,9 +153,9 @@ pub(super) fn clients_in(view: &View, tenant: &str) -> Result<Vec<(String, Clien
 }
 
 /// Changes of records.
-impl Records {
+impl TenantStore {
     /// Applies `change` to a record and writes the result. Tries again if another node changed the record meanwhile.
-    pub(super) async fn change(
+    pub(super) async fn update_record(
         &self,
         key: &str,
         change: impl Fn(&View, &[u8]) -> Result<Vec<u8>, IssuerError>,
@@ -178,13 +178,13 @@ impl Records {
                 return Ok(());
             }
         }
-        Err(IssuerError::Raced)
+        Err(IssuerError::ConcurrentChange)
     }
 
     pub(super) async fn change_tenants(
         &self,
         change: impl Fn(&Tenants) -> Result<Tenants, IssuerError>,
     ) -> Result<(), IssuerError> {
-        self.change(TENANTS, |view, _| Ok(change(&*self.tenants_in(view)?)?.encode())).await
+        self.update_record(TENANTS_KEY, |view, _| Ok(change(&*self.tenants_in(view)?)?.encode())).await
     }
 }

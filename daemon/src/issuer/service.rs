@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 impl Issuer {
     async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
-        let failed = |why: &str| MemberResponse::Failed { why: why.to_owned() };
+        let failed = |why: &str| MemberResponse::Failed { reason: why.to_owned() };
         if !from.is_id_certified {
             return failed(
                 "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
@@ -16,21 +16,21 @@ impl Issuer {
             );
         }
         match request {
-            MemberRequest::Time => MemberResponse::Time { now_ms: self.now_ms() },
-            _ if !self.leads().await => failed("this node is no longer the leader; try again"),
+            MemberRequest::ReadClock => MemberResponse::Time { now_ms: self.now_ms() },
+            _ if !self.confirms_leadership().await => failed("this node is no longer the leader; try again"),
             MemberRequest::Issue(grant) => match self.issue_locally(&grant).await {
                 Ok(Ok(issued)) => MemberResponse::Issued(issued),
                 Ok(Err(why)) => MemberResponse::NotIssued(why),
                 Err(error) => failed(&chain(&error)),
             },
-            MemberRequest::Rotate { tenant, how } => match self.rotate_locally(&tenant, how).await {
-                Ok(()) => MemberResponse::Done,
+            MemberRequest::Rotate { tenant, reason } => match self.rotate_locally(&tenant, reason).await {
+                Ok(()) => MemberResponse::Rotated,
                 Err(error) => failed(&chain(&error)),
             },
         }
     }
 
-    async fn leads(&self) -> bool {
+    async fn confirms_leadership(&self) -> bool {
         let consensus = &self.inner.consensus;
         consensus.leader_contact().is_leader && consensus.permit(Consistency::Leader).await.is_ok()
     }
@@ -40,7 +40,7 @@ impl MemberService for Issuer {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let response = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
-            Err(error) => MemberResponse::Failed { why: error.to_string() },
+            Err(error) => MemberResponse::Failed { reason: error.to_string() },
         };
         Bytes::from(response.encode())
     }

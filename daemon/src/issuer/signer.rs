@@ -1,7 +1,7 @@
 //! Private signing keys: members generate and seal them, and open them to sign.
 
 use super::keys::{Key, NewKey};
-use super::threads::Threads;
+use super::threads::SigningThreads;
 use super::{IssuerError, pair};
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::jwt::{JwtError, SigningKey};
@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 /// Number of private keys that are kept open. When it is reached, all are dropped; those in use are soon opened again.
-const OPENED_MAX: usize = 1_000;
+const UNSEALED_KEYS_MAX: usize = 1_000;
 
 /// The reason why no token can be signed.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub(super) enum SigningError {
     #[error("the tenant has no key that signs")]
     NoKey,
     #[error("decrypt the signing key")]
-    Sealed(#[from] ClusterCaError),
+    Unseal(#[from] ClusterCaError),
     #[error(transparent)]
     Jwt(#[from] JwtError),
 }
@@ -27,18 +27,18 @@ pub(super) struct Signer {
     /// Seals and opens private keys; `None`: this cluster cannot.
     sealer: Option<SecretSealer>,
     /// Open private keys, by key id.
-    opened: Mutex<HashMap<String, Arc<SigningKey>>>,
-    pub(super) threads: Threads,
+    unsealed_keys_by_id: Mutex<HashMap<String, Arc<SigningKey>>>,
+    pub(super) threads: SigningThreads,
 }
 
 /// Returns the purpose that a private key is sealed for: it binds the key to its tenant and modulus.
-pub(super) fn purpose(tenant: &str, modulus: &[u8]) -> Vec<u8> {
+pub(super) fn sealing_purpose(tenant: &str, modulus: &[u8]) -> Vec<u8> {
     [b"signing key ", tenant.as_bytes(), b" ", modulus].concat()
 }
 
 impl Signer {
     pub(super) fn new(sealer: Option<SecretSealer>) -> Signer {
-        Signer { sealer, opened: Mutex::default(), threads: Threads::new() }
+        Signer { sealer, unsealed_keys_by_id: Mutex::default(), threads: SigningThreads::new() }
     }
 
     pub(super) fn sealer(&self) -> Result<&SecretSealer, IssuerError> {
@@ -49,25 +49,28 @@ impl Signer {
         })
     }
 
-    pub(super) async fn fresh_key(&self, tenant: &str) -> Result<NewKey, IssuerError> {
+    pub(super) async fn generate_sealed_key(&self, tenant: &str) -> Result<NewKey, IssuerError> {
         let sealer = self.sealer()?;
         let pair = tokio::task::spawn_blocking(pair::generate).await.expect("it neither panics nor is it cancelled")?;
-        let sealed = sealer.seal(&pair.secret, &purpose(tenant, &pair.public.0)).await.map_err(IssuerError::Sealing)?;
-        Ok(NewKey { public: pair.public, sealed })
+        let sealed_private_key = sealer
+            .seal(&pair.private_key, &sealing_purpose(tenant, &pair.modulus_and_exponent.0))
+            .await
+            .map_err(IssuerError::Sealing)?;
+        Ok(NewKey { modulus_and_exponent: pair.modulus_and_exponent, sealed_private_key })
     }
 
     /// Returns the private key if this node can open it.
-    pub(super) fn open(&self, tenant: &str, key: &Key) -> Result<Arc<SigningKey>, SigningError> {
+    pub(super) fn unseal_key(&self, tenant: &str, key: &Key) -> Result<Arc<SigningKey>, SigningError> {
         let id = key.id();
-        let opened = || lock(&self.opened);
+        let opened = || lock(&self.unsealed_keys_by_id);
         if let Some(known) = opened().get(&id) {
             return Ok(Arc::clone(known));
         }
         let sealer = self.sealer.as_ref().ok_or(ClusterCaError::NoCa)?;
-        let secret = sealer.open(&key.sealed, &purpose(tenant, &key.modulus))?;
-        let fresh = Arc::new(pair::open(&secret)?);
+        let secret = sealer.open(&key.sealed_private_key, &sealing_purpose(tenant, &key.modulus))?;
+        let fresh = Arc::new(pair::parse_private_key(&secret)?);
         let mut opened = opened();
-        if opened.len() >= OPENED_MAX {
+        if opened.len() >= UNSEALED_KEYS_MAX {
             opened.clear();
         }
         opened.insert(id, Arc::clone(&fresh));

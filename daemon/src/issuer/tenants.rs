@@ -5,13 +5,13 @@ use konsul_state::{Decode, DecodeError, Encode, Reader, Writer, decode_versioned
 use std::net::IpAddr;
 use std::time::Duration;
 
-const VERSION: u8 = 1;
+const RECORD_VERSION: u8 = 1;
 /// Number of tenants. It keeps the record small enough, even with the longest names and addresses.
 pub(super) const TENANTS_MAX: usize = 500;
 /// Number of tenants that can be deleted, because their names are remembered.
-pub(super) const DELETED_MAX: usize = 1_000;
-const NAME_MAX: usize = 64;
-const ISSUER_MAX: usize = 255;
+pub(super) const DELETED_TENANTS_MAX: usize = 1_000;
+const NAME_BYTES_MAX: usize = 64;
+const ISSUER_URL_BYTES_MAX: usize = 255;
 pub(super) const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(15 * 60);
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -23,9 +23,9 @@ const PATH_PREFIX: &str = "/t/";
 pub struct Tenant {
     pub name: String,
     /// The address that tokens name as their issuer.
-    pub issuer: String,
+    pub issuer_url: String,
     /// How long its tokens are valid.
-    pub lifetime: Duration,
+    pub token_lifetime: Duration,
     pub created_ms: u64,
 }
 
@@ -34,7 +34,7 @@ pub struct Tenant {
 pub struct Tenants {
     pub list: Vec<Tenant>,
     /// Names of deleted tenants. They are not used again, because a verifier may still trust them.
-    pub(super) deleted: Vec<String>,
+    pub(super) deleted_names: Vec<String>,
 }
 
 impl Tenant {
@@ -42,18 +42,18 @@ impl Tenant {
     pub(super) fn new(
         name: &str,
         issuer: &str,
-        lifetime: Duration,
+        token_lifetime: Duration,
         created_ms: u64,
         own_hosts: &[String],
     ) -> Result<Tenant, String> {
         check_name("tenant", name)?;
         let issuer = issuer.trim_end_matches('/');
-        check_lifetime(lifetime)?;
-        let tenant = Tenant { name: name.to_owned(), issuer: issuer.to_owned(), lifetime, created_ms };
+        check_lifetime(token_lifetime)?;
+        let tenant = Tenant { name: name.to_owned(), issuer_url: issuer.to_owned(), token_lifetime, created_ms };
         let example = format!("it is https://HOST{PATH_PREFIX}{name}, or https://HOST for a host name of its own");
         let wrong = |why: &str| Err(format!("the issuer {issuer:?} {why}; {example}"));
         let Ok(uri) = issuer.parse::<Uri>() else { return wrong("is not an address") };
-        let Some(host) = uri.host().filter(|_| issuer.is_ascii() && issuer.len() <= ISSUER_MAX) else {
+        let Some(host) = uri.host().filter(|_| issuer.is_ascii() && issuer.len() <= ISSUER_URL_BYTES_MAX) else {
             return wrong("is not an address of at most 255 characters");
         };
         if host.bytes().any(|byte| byte.is_ascii_uppercase()) || issuer.contains(['@', '?', '#']) {
@@ -62,7 +62,7 @@ impl Tenant {
         if uri.scheme_str() != Some("https") && !(uri.scheme_str() == Some("http") && is_loopback(host)) {
             return wrong("does not begin with https://, which verifiers need");
         }
-        let is_own = tenant.domain().is_some();
+        let is_own = tenant.reserved_domain().is_some();
         if !is_own && uri.path() != format!("{PATH_PREFIX}{name}") {
             return wrong("has another path");
         }
@@ -76,14 +76,14 @@ impl Tenant {
     }
 
     /// Returns the host name that is reserved for this tenant, if it has one.
-    pub fn domain(&self) -> Option<&str> {
-        let (_, at) = self.issuer.split_once("://")?;
+    pub fn reserved_domain(&self) -> Option<&str> {
+        let (_, at) = self.issuer_url.split_once("://")?;
         (!at.contains('/')).then(|| host_of(at))
     }
 
     /// Returns the host name of the issuer's address.
-    pub fn host(&self) -> &str {
-        let at = self.issuer.split_once("://").map_or("", |(_, at)| at);
+    pub fn issuer_host(&self) -> &str {
+        let at = self.issuer_url.split_once("://").map_or("", |(_, at)| at);
         host_of(at.split('/').next().unwrap_or_default())
     }
 }
@@ -105,11 +105,11 @@ fn is_loopback(host: &str) -> bool {
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), String> {
     let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_' | '.');
     let is_word = name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
-    if is_word && name.len() <= NAME_MAX && name.chars().all(is_valid) {
+    if is_word && name.len() <= NAME_BYTES_MAX && name.chars().all(is_valid) {
         return Ok(());
     }
     Err(format!(
-        "{name:?} cannot be the name of a {what}: it has 1 to {NAME_MAX} characters of a-z, 0-9, -, _ and ., and begins with a \
+        "{name:?} cannot be the name of a {what}: it has 1 to {NAME_BYTES_MAX} characters of a-z, 0-9, -, _ and ., and begins with a \
          letter or digit"
     ))
 }
@@ -123,34 +123,35 @@ pub(super) fn check_lifetime(lifetime: Duration) -> Result<(), String> {
 
 impl Tenants {
     /// Returns the tenant with this name.
-    pub fn named(&self, name: &str) -> Option<&Tenant> {
+    pub fn find_by_name(&self, name: &str) -> Option<&Tenant> {
         self.list.iter().find(|tenant| tenant.name == name)
     }
 
     /// Returns the tenant that this host name is reserved for.
-    pub fn of_domain(&self, host: &str) -> Option<&Tenant> {
+    pub fn find_by_domain(&self, host: &str) -> Option<&Tenant> {
         let host = host_of(host);
         let host = host.strip_suffix('.').unwrap_or(host);
-        self.list.iter().find(|tenant| tenant.domain().is_some_and(|domain| domain.eq_ignore_ascii_case(host)))
+        self.list.iter().find(|tenant| tenant.reserved_domain().is_some_and(|domain| domain.eq_ignore_ascii_case(host)))
     }
 
-    pub(super) fn with(&self, tenant: Tenant) -> Result<Tenants, String> {
-        let Tenant { name, issuer, .. } = &tenant;
-        if self.named(name).is_some() {
+    pub(super) fn with_tenant(&self, tenant: Tenant) -> Result<Tenants, String> {
+        let Tenant { name, issuer_url, .. } = &tenant;
+        if self.find_by_name(name).is_some() {
             return Err(format!("the tenant {name:?} exists already"));
         }
-        if self.deleted.contains(name) {
+        if self.deleted_names.contains(name) {
             return Err(format!(
                 "a deleted tenant was called {name:?}, and verifiers may still trust this name; choose another one"
             ));
         }
-        if let Some(other) = self.list.iter().find(|other| other.issuer == *issuer) {
-            return Err(format!("the tenant {:?} already has the issuer {issuer:?}", other.name));
+        if let Some(other) = self.list.iter().find(|other| other.issuer_url == *issuer_url) {
+            return Err(format!("the tenant {:?} already has the issuer {issuer_url:?}", other.name));
         }
         if let Some(other) = self.list.iter().find(|other| {
-            tenant.domain().is_some_and(|domain| other.host() == domain) || other.domain() == Some(tenant.host())
+            tenant.reserved_domain().is_some_and(|domain| other.issuer_host() == domain)
+                || other.reserved_domain() == Some(tenant.issuer_host())
         }) {
-            return Err(format!("the tenant {:?} already uses the host name {:?}", other.name, tenant.host()));
+            return Err(format!("the tenant {:?} already uses the host name {:?}", other.name, tenant.issuer_host()));
         }
         if self.list.len() >= TENANTS_MAX {
             return Err(format!("there are already {TENANTS_MAX} tenants, which is the limit"));
@@ -164,38 +165,38 @@ impl Tenants {
     pub(super) fn with_lifetime(&self, name: &str, lifetime: Duration) -> Result<Tenants, String> {
         check_lifetime(lifetime)?;
         let mut all = self.clone();
-        all.list.iter_mut().filter(|tenant| tenant.name == name).for_each(|tenant| tenant.lifetime = lifetime);
+        all.list.iter_mut().filter(|tenant| tenant.name == name).for_each(|tenant| tenant.token_lifetime = lifetime);
         Ok(all)
     }
 
-    pub(super) fn without(&self, name: &str) -> Result<Tenants, String> {
-        if self.deleted.len() >= DELETED_MAX {
+    pub(super) fn without_tenant(&self, name: &str) -> Result<Tenants, String> {
+        if self.deleted_names.len() >= DELETED_TENANTS_MAX {
             return Err(format!(
-                "{DELETED_MAX} tenants were already deleted, which is the limit; disable the clients of the tenant instead"
+                "{DELETED_TENANTS_MAX} tenants were already deleted, which is the limit; disable the clients of the tenant instead"
             ));
         }
         let mut all = self.clone();
         all.list.retain(|tenant| tenant.name != name);
-        all.deleted.push(name.to_owned());
+        all.deleted_names.push(name.to_owned());
         Ok(all)
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(RECORD_VERSION, self)
     }
 
     pub(super) fn decode(record: &[u8]) -> Result<Tenants, DecodeError> {
-        decode_versioned(VERSION, "record of the tenants", record)
+        decode_versioned(RECORD_VERSION, "record of the tenants", record)
     }
 }
 
-fields!(Tenants { list, deleted });
+fields!(Tenants { list, deleted_names });
 
 impl Encode for Tenant {
     fn put(&self, to: &mut Writer) {
         to.str(&self.name);
-        to.str(&self.issuer);
-        to.u64(self.lifetime.as_secs());
+        to.str(&self.issuer_url);
+        to.u64(self.token_lifetime.as_secs());
         to.u64(self.created_ms);
     }
 }
@@ -204,8 +205,8 @@ impl Decode<'_> for Tenant {
     fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Tenant, DecodeError> {
         Ok(Tenant {
             name: Decode::get(from, "name of a tenant")?,
-            issuer: Decode::get(from, "issuer")?,
-            lifetime: Duration::from_secs(from.u64("life of a token")?),
+            issuer_url: Decode::get(from, "issuer")?,
+            token_lifetime: Duration::from_secs(from.u64("life of a token")?),
             created_ms: from.u64("time of a tenant")?,
         })
     }
@@ -226,9 +227,13 @@ mod tests {
         for issuer in
             ["https://id.example.net/t/acme", "https://id.example.net:8443/t/acme/", "http://127.0.0.1:85/t/acme"]
         {
-            assert_eq!(tenant("acme", issuer).map(|tenant| tenant.domain().map(str::to_owned)), Ok(None), "{issuer}");
+            assert_eq!(
+                tenant("acme", issuer).map(|tenant| tenant.reserved_domain().map(str::to_owned)),
+                Ok(None),
+                "{issuer}"
+            );
         }
-        assert_eq!(tenant("acme", "https://login.acme.com/").unwrap().domain(), Some("login.acme.com"));
+        assert_eq!(tenant("acme", "https://login.acme.com/").unwrap().reserved_domain(), Some("login.acme.com"));
         for (issuer, why) in [
             ("http://id.example.net/t/acme", "https://"),
             ("id.example.net/t/acme", "not an address"),
@@ -253,17 +258,17 @@ mod tests {
 
     #[test]
     fn the_addresses_of_tenants_are_unique_and_names_are_not_reused() {
-        let one = Tenants::default().with(tenant("a", "https://id.example.net/t/a").unwrap()).unwrap();
-        assert!(one.with(tenant("a", "https://id.example.net/t/a").unwrap()).is_err());
-        assert!(one.with(tenant("b", "https://id.example.net").unwrap()).unwrap_err().contains("host name"));
-        let two = one.with(tenant("b", "https://login.b.com").unwrap()).unwrap();
-        assert!(two.with(tenant("c", "https://login.b.com/t/c").unwrap()).unwrap_err().contains("host name"));
+        let one = Tenants::default().with_tenant(tenant("a", "https://id.example.net/t/a").unwrap()).unwrap();
+        assert!(one.with_tenant(tenant("a", "https://id.example.net/t/a").unwrap()).is_err());
+        assert!(one.with_tenant(tenant("b", "https://id.example.net").unwrap()).unwrap_err().contains("host name"));
+        let two = one.with_tenant(tenant("b", "https://login.b.com").unwrap()).unwrap();
+        assert!(two.with_tenant(tenant("c", "https://login.b.com/t/c").unwrap()).unwrap_err().contains("host name"));
         for host in ["login.b.com", "login.B.com:443", "login.b.com.:443"] {
-            assert_eq!(two.of_domain(host).map(|tenant| tenant.name.as_str()), Some("b"), "{host}");
+            assert_eq!(two.find_by_domain(host).map(|tenant| tenant.name.as_str()), Some("b"), "{host}");
         }
-        assert_eq!(two.of_domain("id.example.net"), None);
-        let without = two.without("b").unwrap();
-        assert!(without.with(tenant("b", "https://other.b.com").unwrap()).unwrap_err().contains("trust"));
+        assert_eq!(two.find_by_domain("id.example.net"), None);
+        let without = two.without_tenant("b").unwrap();
+        assert!(without.with_tenant(tenant("b", "https://other.b.com").unwrap()).unwrap_err().contains("trust"));
         assert_eq!(Tenants::decode(&without.encode()), Ok(without.clone()));
         fuzz(&[without.encode()], |bytes| drop(Tenants::decode(bytes)));
     }
@@ -273,11 +278,11 @@ mod tests {
         let name = |n: usize| format!("{n:0>64}");
         let list = (0..TENANTS_MAX).map(|n| Tenant {
             name: name(n),
-            issuer: "i".repeat(ISSUER_MAX),
-            lifetime: TOKEN_TTL_MAX,
+            issuer_url: "i".repeat(ISSUER_URL_BYTES_MAX),
+            token_lifetime: TOKEN_TTL_MAX,
             created_ms: 1 << 45,
         });
-        let all = Tenants { list: list.collect(), deleted: (0..DELETED_MAX).map(name).collect() };
+        let all = Tenants { list: list.collect(), deleted_names: (0..DELETED_TENANTS_MAX).map(name).collect() };
         assert!(all.encode().len() < RECORD_BYTES_MAX, "{}", all.encode().len());
     }
 }

@@ -10,17 +10,17 @@ use tokio::time::timeout;
 
 /// Signing does not get faster with more threads than this.
 const THREADS_MAX: usize = 4;
-const NICE: i32 = 10;
+const THREAD_NICENESS: i32 = 10;
 /// How long a request waits for its turn before it is refused.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the number of threads that sign at the same time.
-pub(super) struct Threads(Arc<Semaphore>);
+pub(super) struct SigningThreads(Arc<Semaphore>);
 
-impl Threads {
-    pub(super) fn new() -> Threads {
+impl SigningThreads {
+    pub(super) fn new() -> SigningThreads {
         let count = available_parallelism().map_or(1, NonZeroUsize::get).min(THREADS_MAX);
-        Threads(Arc::new(Semaphore::new(count)))
+        SigningThreads(Arc::new(Semaphore::new(count)))
     }
 
     /// Runs `work` on a thread of its own, which costs far less than a signature; `None`: its turn did not come in time, or the thread
@@ -29,7 +29,7 @@ impl Threads {
         let turn = timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await.ok()?.ok()?;
         let (tell, reported) = oneshot::channel();
         let started = Builder::new().name("sign".to_owned()).spawn(move || {
-            if let Err(error) = rustix::process::nice(NICE) {
+            if let Err(error) = rustix::process::nice(THREAD_NICENESS) {
                 tracing::debug!(%error, "signing has the same priority as other work");
             }
             // Fails if the client has disconnected.

@@ -13,7 +13,7 @@ use serde::Serialize;
 pub struct SigningKey(RsaKeyPair);
 
 #[derive(Serialize)]
-struct Head<'k> {
+struct JwtHeader<'k> {
     alg: &'static str,
     typ: &'static str,
     kid: &'k str,
@@ -21,23 +21,23 @@ struct Head<'k> {
 
 impl SigningKey {
     /// From its numbers, big-endian and without leading zeros: n, e, d, p, q, d mod p-1, d mod q-1, 1/q mod p. `p` is the greater one.
-    pub fn of([n, e, d, p, q, dp, dq, qinv]: [&[u8]; 8]) -> Result<SigningKey, JwtError> {
+    pub fn from_rsa_components([n, e, d, p, q, dp, dq, qinv]: [&[u8]; 8]) -> Result<SigningKey, JwtError> {
         let numbers =
             KeyPairComponents { public_key: PublicKeyComponents { n, e }, d, p, q, dP: dp, dQ: dq, qInv: qinv };
         let pair = RsaKeyPair::from_components(&numbers);
-        pair.map(SigningKey).map_err(|rejected| JwtError::PrivateKey(rejected.to_string()))
+        pair.map(SigningKey).map_err(|rejected| JwtError::InvalidPrivateKey(rejected.to_string()))
     }
 
     /// A signed token (RFC 9068) that names the key with which it is verified.
     pub fn sign(&self, key_id: &str, claims: &impl Serialize) -> Result<String, JwtError> {
         let part = |json: Result<Vec<u8>, serde_json::Error>| {
-            json.map(|json| URL_SAFE_NO_PAD.encode(json)).map_err(|error| JwtError::Claim(error.to_string()))
+            json.map(|json| URL_SAFE_NO_PAD.encode(json)).map_err(|error| JwtError::InvalidClaim(error.to_string()))
         };
-        let head = part(serde_json::to_vec(&Head { alg: "RS256", typ: "at+jwt", kid: key_id }))?;
+        let head = part(serde_json::to_vec(&JwtHeader { alg: "RS256", typ: "at+jwt", kid: key_id }))?;
         let message = format!("{head}.{}", part(serde_json::to_vec(claims))?);
         let mut signature = vec![0; self.0.public().modulus_len()];
         let signed = self.0.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature);
-        signed.map_err(|_| JwtError::PrivateKey("it cannot sign".to_owned()))?;
+        signed.map_err(|_| JwtError::InvalidPrivateKey("it cannot sign".to_owned()))?;
         Ok(format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 }

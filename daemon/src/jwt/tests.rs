@@ -35,7 +35,7 @@ fn expected() -> Requirements {
 }
 
 fn jwks(keys: &Value) -> PublicKeys {
-    PublicKeys::of_jwks(json!({ "keys": keys }).to_string().as_bytes()).unwrap()
+    PublicKeys::from_jwks(json!({ "keys": keys }).to_string().as_bytes()).unwrap()
 }
 
 /// An issuer with a new key.
@@ -81,7 +81,7 @@ fn tokens_signed_with_rsa_keys_are_accepted() {
     ];
     let [number, certificate, none] = odd;
     for keys in
-        [jwks(&json!([unknown, number, certificate, none, rsa])), PublicKeys::of_pem(&[PEM.to_owned()]).unwrap()]
+        [jwks(&json!([unknown, number, certificate, none, rsa])), PublicKeys::from_pem(&[PEM.to_owned()]).unwrap()]
     {
         for token in [RS256, PS256] {
             assert_eq!(verify(token, &keys, &expected()).unwrap()["sub"], "web");
@@ -89,9 +89,9 @@ fn tokens_signed_with_rsa_keys_are_accepted() {
             assert!(verify(&changed, &keys, &expected()).is_err());
         }
         let only_one = Requirements { algorithms: vec![Algorithm::RS256], ..expected() };
-        assert_eq!(verify(PS256, &keys, &only_one), Err(JwtError::Algorithm("PS256".to_owned())));
+        assert_eq!(verify(PS256, &keys, &only_one), Err(JwtError::AlgorithmNotAllowed("PS256".to_owned())));
     }
-    assert_eq!(PublicKeys::of_pem(&["x".to_owned()]).unwrap_err(), JwtError::Pem);
+    assert_eq!(PublicKeys::from_pem(&["x".to_owned()]).unwrap_err(), JwtError::InvalidPem);
     let for_encryption = json!({ "kty": "RSA", "kid": "r1", "use": "enc", "n": MODULUS, "e": "AQAB" });
     assert!(verify(RS256, &jwks(&json!([for_encryption])), &expected()).is_err(), "it proves no signature");
 }
@@ -110,21 +110,22 @@ fn the_error_names_the_mistake_in_a_token() {
     };
     assert!(verify(&issuer.token(&good), &keys, &expected()).is_ok());
     assert_eq!(with("exp", json!(now - 5)), JwtError::Expired);
-    assert_eq!(with("exp", Value::Null), JwtError::Claim("exp".to_owned()));
+    assert_eq!(with("exp", Value::Null), JwtError::InvalidClaim("exp".to_owned()));
     assert_eq!(with("nbf", json!(now + 300)), JwtError::NotYetValid);
-    assert_eq!(with("iss", json!("https://other")), JwtError::Issuer);
-    assert_eq!(with("iss", Value::Null), JwtError::Claim("iss".to_owned()));
-    assert_eq!(with("aud", json!("other")), JwtError::Audience);
-    assert_eq!(refused(&other.token(&good)), JwtError::Signature, "the key that it names is another one");
+    assert_eq!(with("iss", json!("https://other")), JwtError::WrongIssuer);
+    assert_eq!(with("iss", Value::Null), JwtError::InvalidClaim("iss".to_owned()));
+    assert_eq!(with("aud", json!("other")), JwtError::WrongAudience);
+    assert_eq!(refused(&other.token(&good)), JwtError::InvalidSignature, "the key that it names is another one");
     for (alg, found) in [("HS256", "HS256"), ("RS256", "")] {
         let token = issuer.sign(&json!({ "alg": alg }), &good);
-        let expected = if found.is_empty() { JwtError::Signature } else { JwtError::Algorithm(found.to_owned()) };
+        let expected =
+            if found.is_empty() { JwtError::InvalidSignature } else { JwtError::AlgorithmNotAllowed(found.to_owned()) };
         assert_eq!(refused(&token), expected, "{alg}");
     }
     assert_eq!(refused(&issuer.sign(&json!({ "alg": "none" }), &good)), JwtError::Malformed);
     assert_eq!(refused("abc"), JwtError::Malformed);
     let without_audience = Requirements { audiences: Vec::new(), ..expected() };
-    assert_eq!(verify(&issuer.token(&good), &keys, &without_audience), Err(JwtError::Audience));
+    assert_eq!(verify(&issuer.token(&good), &keys, &without_audience), Err(JwtError::WrongAudience));
     let patient = Requirements { leeway: Duration::from_secs(30), ..expected() };
     let late = issuer.token(&json!({ "iss": ISSUER, "aud": "konsul", "exp": now - 5 }));
     assert!(verify(&late, &keys, &patient).is_ok(), "clocks differ");

@@ -7,8 +7,8 @@
 //! waits in full again.
 
 use super::LeaderDeps;
-use super::members::{CatalogRows, Host, UNREACHABLE, Update, propose};
-use crate::checks::{Changes, subscribe_to_hosts};
+use super::members::{CatalogRows, DesiredHost, HostUpdate, UNREACHABLE_OUTPUT, propose};
+use crate::checks::{CatalogSubscription, subscribe_to_hosts};
 use crate::clock::Timestamp;
 use crate::cluster::audit::{Event, Outcome, event, split_origin};
 use crate::cluster::liveness::AgentLiveness;
@@ -38,24 +38,24 @@ const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
 
 /// Stands between the text about a silent host and the time at which it was heard last.
-const SINCE: &str = " since ";
+const LAST_HEARD_SEPARATOR: &str = " since ";
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let now = deps.clock.now();
-    let mut rounds = deps.agents.rounds();
-    let changes = subscribe_to_hosts(deps.consensus.watches());
+    let mut rounds = deps.agent_liveness.ticker();
+    let host_subscription = subscribe_to_hosts(deps.consensus.watches());
     let mut duty = AgentMonitor {
         deps,
         observed_since: now,
         last_round: now,
         outage_since: None,
-        changes,
+        host_subscription,
         cached_hosts: None,
         last_error: None,
     };
-    while stop.run_until_cancelled(duty.round()).await.is_some() {
-        stop.run_until_cancelled(rounds.next()).await;
+    while stop.run_until_cancelled(duty.run_round()).await.is_some() {
+        stop.run_until_cancelled(rounds.tick()).await;
     }
     let metrics = &duty.deps.metrics.cluster;
     metrics.agents.set(0);
@@ -70,7 +70,7 @@ struct AgentMonitor {
     /// The time since which many hosts are silent; `None`: they are not.
     outage_since: Option<Timestamp>,
     /// A subscription to changes of all hosts.
-    changes: Box<dyn Changes>,
+    host_subscription: Box<dyn CatalogSubscription>,
     /// The hosts with their names, if the catalog was up to date when it was last read. It is not read again before a host changes.
     cached_hosts: Option<Vec<(String, ObservedHost)>>,
     /// The error of the last round. A repeated error is not logged again.
@@ -79,7 +79,7 @@ struct AgentMonitor {
 
 /// The times that a plan depends on.
 #[derive(Debug, Clone, Copy)]
-struct Times {
+struct PlanTimes {
     now: Timestamp,
     observed_since: Timestamp,
     outage_since: Option<Timestamp>,
@@ -97,7 +97,7 @@ struct ObservedHost {
     is_autoscaled: bool,
 }
 
-impl Times {
+impl PlanTimes {
     /// Returns how long a host has been silent, as far as this leader knows.
     fn silence(&self, host: &ObservedHost) -> Duration {
         host.silence.unwrap_or(Duration::MAX).min(self.now.since(self.observed_since))
@@ -106,108 +106,110 @@ impl Times {
 
 /// The health of the hosts.
 #[derive(Debug, PartialEq, Eq)]
-struct Plan {
+struct HealthPlan {
     /// For each host; `None`: unchanged.
-    statuses: Vec<Option<CheckStatus>>,
+    new_statuses: Vec<Option<CheckStatus>>,
     /// For each host: whether it is removed.
-    removed: Vec<bool>,
+    removal_flags: Vec<bool>,
     /// The number of hosts that are silent and not critical yet.
-    silent: usize,
+    silent_count: usize,
     /// The number of hosts that are critical.
-    critical: usize,
+    critical_count: usize,
     outage_since: Option<Timestamp>,
 }
 
-impl Plan {
+impl HealthPlan {
     /// Returns whether the plan changes any of these hosts.
-    fn changes(&self, hosts: &[ObservedHost]) -> bool {
+    fn changes_any_host(&self, hosts: &[ObservedHost]) -> bool {
         let is_other = |(status, host): (&Option<CheckStatus>, &ObservedHost)| {
             status.is_some_and(|status| (status == CheckStatus::Critical) != host.is_critical)
         };
-        self.removed.contains(&true) || self.statuses.iter().zip(hosts).any(is_other)
+        self.removal_flags.contains(&true) || self.new_statuses.iter().zip(hosts).any(is_other)
     }
 }
 
 /// What a round finds in the catalog.
-struct RoundResult {
-    plan: Plan,
-    due: Vec<HostChange>,
+struct HostScan {
+    plan: HealthPlan,
+    due_changes: Vec<HostChange>,
     hosts: Vec<(String, ObservedHost)>,
 }
 
 /// A change that is due.
 enum HostChange {
     Update {
-        host: Host,
-        update: Update,
+        host: DesiredHost,
+        update: HostUpdate,
         /// Whether the status changes. Then only that is written, and any other difference in the next round.
-        is_report: bool,
+        is_status_change: bool,
     },
     /// The host with this name is removed from the cluster.
     Removal(String),
 }
 
 impl AgentMonitor {
-    async fn round(&mut self) {
+    async fn run_round(&mut self) {
         let now = self.deps.clock.now();
         if now.since(self.last_round) > STALL_THRESHOLD {
             self.observed_since = now;
         }
         self.last_round = now;
-        let failed = self.update(now).await.err();
+        let failed = self.update_catalog(now).await.err();
         if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "not all agents were written to the catalog; the leader tries again");
         }
         self.last_error = failed;
     }
 
-    async fn update(&mut self, now: Timestamp) -> Result<(), String> {
+    async fn update_catalog(&mut self, now: Timestamp) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
         let permit = consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
         let AgentMonitor { deps, observed_since, outage_since, .. } = self;
-        let times = Times {
+        let times = PlanTimes {
             now,
             observed_since: *observed_since,
             outage_since: *outage_since,
             critical_after: deps.critical_after,
         };
-        let agents = deps.agents.clone();
+        let agents = deps.agent_liveness.clone();
         let wall_ms = deps.clock.wall().as_millis();
-        let has_changed = self.changes.next().now_or_never().is_some();
+        let has_changed = self.host_subscription.next().now_or_never().is_some();
         if let Some(hosts) = self.cached_hosts.take().filter(|_| !has_changed) {
-            let seen = hosts.iter().map(|(name, seen)| ObservedHost { silence: agents.silence(name), ..*seen });
+            let seen =
+                hosts.iter().map(|(name, seen)| ObservedHost { silence: agents.time_since_heard(name), ..*seen });
             let seen: Vec<ObservedHost> = seen.collect();
-            let plan = plan(&seen, times);
-            if !plan.changes(&seen) {
+            let plan = plan_health(&seen, times);
+            if !plan.changes_any_host(&seen) {
                 self.cached_hosts = Some(hosts);
-                self.report(&plan);
+                self.report_health(&plan);
                 return Ok(());
             }
         }
         let view = consensus.view(&permit).map_err(|error| chain(&error))?;
         // There may be thousands of hosts.
         let looked = tokio::task::spawn_blocking(move || scan_hosts(&view, &agents, times, wall_ms)).await;
-        let RoundResult { plan, due, hosts } = looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
-        self.report(&plan);
-        self.cached_hosts = due.is_empty().then_some(hosts);
+        let HostScan { plan, due_changes, hosts } =
+            looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
+        self.report_health(&plan);
+        self.cached_hosts = due_changes.is_empty().then_some(hosts);
         let mut written = Ok(());
-        for due in due.chunks(CONCURRENT_WRITES) {
-            let results = join_all(due.iter().map(|due| due.write(&self.deps))).await;
+        for due_changes in due_changes.chunks(CONCURRENT_WRITES) {
+            let results = join_all(due_changes.iter().map(|due_changes| due_changes.write(&self.deps))).await;
             written = results.into_iter().fold(written, Result::and);
         }
         written
     }
 
     /// Updates the metrics, and reports that many hosts fell silent.
-    fn report(&mut self, plan: &Plan) {
+    fn report_health(&mut self, plan: &HealthPlan) {
         let metrics = &self.deps.metrics.cluster;
-        metrics.agents.set(to_u64(plan.statuses.len()));
-        metrics.agents_silent.set(to_u64(plan.silent + plan.critical));
+        metrics.agents.set(to_u64(plan.new_statuses.len()));
+        metrics.agents_silent.set(to_u64(plan.silent_count + plan.critical_count));
         if self.outage_since.is_none() && plan.outage_since.is_some() {
             metrics.agents_outages.inc();
             tracing::warn!(
                 message_id = events::AGENTS_SILENT,
-                count = plan.silent,
+                count = plan.silent_count,
                 "many agents stopped responding at the same time; no further host turns critical for a minute"
             );
         }
@@ -216,37 +218,41 @@ impl AgentMonitor {
 }
 
 /// Reads all hosts, and returns their health and the changes that are due. `wall_ms`: the time, in milliseconds since 1970.
-fn scan_hosts(view: &View, agents: &AgentLiveness, times: Times, wall_ms: u64) -> Result<RoundResult, StateError> {
+fn scan_hosts(view: &View, agents: &AgentLiveness, times: PlanTimes, wall_ms: u64) -> Result<HostScan, StateError> {
     let rows = view.agent_hosts()?;
     let (mut known, mut seen) = (Vec::new(), Vec::new());
     for row in &rows {
         let name = row.value.name;
-        let host = CatalogRows::of(view, name)?;
+        let host = CatalogRows::read(view, name)?;
         if host.check.is_none() {
             // The host has just joined, so the leader has heard it.
             agents.heard(name);
         }
         let is_critical = host.check.as_ref().is_some_and(|check| check.status == CheckStatus::Critical);
-        seen.push(ObservedHost { silence: agents.silence(name), is_critical, is_autoscaled: row.value.is_autoscaled });
+        seen.push(ObservedHost {
+            silence: agents.time_since_heard(name),
+            is_critical,
+            is_autoscaled: row.value.is_autoscaled,
+        });
         known.push(host);
     }
-    let plan = plan(&seen, times);
-    let mut due = Vec::new();
+    let plan = plan_health(&seen, times);
+    let mut due_changes = Vec::new();
     for (at, (row, known)) in rows.iter().zip(&known).enumerate() {
-        if plan.removed[at] {
-            due.push(HostChange::Removal(row.value.name.to_owned()));
+        if plan.removal_flags[at] {
+            due_changes.push(HostChange::Removal(row.value.name.to_owned()));
             continue;
         }
         let heard_ms = wall_ms.saturating_sub(millis(times.silence(&seen[at])));
-        let problem = critical_output(known, plan.statuses[at], heard_ms);
-        let host = host(&row.value, known, plan.statuses[at], problem);
-        if let Some(update) = host.update(known)? {
-            let is_report = known.check.as_ref().is_some_and(|check| check.status != update.status);
-            due.push(HostChange::Update { host, update, is_report });
+        let problem = critical_output(known, plan.new_statuses[at], heard_ms);
+        let host = desired_host(&row.value, known, plan.new_statuses[at], problem);
+        if let Some(update) = host.needed_update(known)? {
+            let is_status_change = known.check.as_ref().is_some_and(|check| check.status != update.status);
+            due_changes.push(HostChange::Update { host, update, is_status_change });
         }
     }
     let hosts = rows.iter().map(|row| row.value.name.to_owned()).zip(seen).collect();
-    Ok(RoundResult { plan, due, hosts })
+    Ok(HostScan { plan, due_changes, hosts })
 }
 
 /// Returns the output of the check while the host is critical: when the host was heard last. The catalog keeps it, so that it is also known
@@ -254,41 +260,47 @@ fn scan_hosts(view: &View, agents: &AgentLiveness, times: Times, wall_ms: u64) -
 fn critical_output(known: &CatalogRows<'_>, status: Option<CheckStatus>, heard_ms: u64) -> String {
     match (&known.check, status) {
         (Some(check), _) if check.status == CheckStatus::Critical => check.output.to_owned(),
-        (_, Some(CheckStatus::Critical)) => format!("{UNREACHABLE}{SINCE}{}", rfc3339(heard_ms)),
+        (_, Some(CheckStatus::Critical)) => format!("{UNREACHABLE_OUTPUT}{LAST_HEARD_SEPARATOR}{}", rfc3339(heard_ms)),
         // The host does not become critical now.
         _ => String::new(),
     }
 }
 
 /// Returns when a host was heard last (RFC 3339), according to the output of its check.
-pub fn heard_at(output: &str) -> Option<&str> {
-    output.strip_prefix(UNREACHABLE)?.strip_prefix(SINCE)
+pub fn last_heard_in_output(output: &str) -> Option<&str> {
+    output.strip_prefix(UNREACHABLE_OUTPUT)?.strip_prefix(LAST_HEARD_SEPARATOR)
 }
 
 /// Returns the intended rows of a host. Its first address is the one from which it joined. The host itself registers a new one.
-fn host(agent: &AgentHost<'_>, known: &CatalogRows<'_>, status: Option<CheckStatus>, critical_output: String) -> Host {
+fn desired_host(
+    agent: &AgentHost<'_>,
+    known: &CatalogRows<'_>,
+    status: Option<CheckStatus>,
+    critical_output: String,
+) -> DesiredHost {
     let id = agent.spki_hash[..16].try_into().expect("a SHA-256 has 32 bytes");
     let uuid = uuid::Builder::from_custom_bytes(id).into_uuid().to_string();
     let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&uuid) && !node.address.is_empty());
     let (joined_from, _node) = split_origin(agent.join_address);
-    Host {
+    DesiredHost {
         name: agent.name.to_owned(),
         uuid,
         address: registered.map_or(joined_from, |node| node.address).to_owned(),
-        port: None,
+        consul_service_port: None,
         status,
         critical_output,
     }
 }
 
 /// Decides the health of the hosts. A host is passing as soon as it is heard.
-fn plan(hosts: &[ObservedHost], times: Times) -> Plan {
+fn plan_health(hosts: &[ObservedHost], times: PlanTimes) -> HealthPlan {
     let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
     let passing = hosts.iter().filter(|host| !host.is_critical).count();
-    let silent = hosts.iter().filter(|host| !host.is_critical && is_silent(host, SILENCE_THRESHOLD)).count();
-    let are_many = silent >= OUTAGE_HOSTS_MIN && silent * 2 > passing;
+    let silent_count = hosts.iter().filter(|host| !host.is_critical && is_silent(host, SILENCE_THRESHOLD)).count();
+    let are_many = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > passing;
     // The brake stays on while the last of many hosts return. Otherwise these few would turn critical.
-    let is_recent = silent > 0 && times.outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
+    let is_recent =
+        silent_count > 0 && times.outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
     let outage_since = (are_many || is_recent).then(|| times.outage_since.unwrap_or(times.now));
     let is_braked = outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
     // Hosts show only every 2.5 seconds that they are alive.
@@ -297,40 +309,40 @@ fn plan(hosts: &[ObservedHost], times: Times) -> Plan {
         Some(silence) if silence < critical_after => Some(CheckStatus::Passing),
         Some(_) | None => (!is_braked && is_silent(host, critical_after)).then_some(CheckStatus::Critical),
     };
-    Plan {
-        statuses: hosts.iter().map(status).collect(),
-        removed: hosts.iter().map(|host| host.is_autoscaled && is_silent(host, REMOVAL_DELAY)).collect(),
-        silent,
-        critical: hosts.len() - passing,
+    HealthPlan {
+        new_statuses: hosts.iter().map(status).collect(),
+        removal_flags: hosts.iter().map(|host| host.is_autoscaled && is_silent(host, REMOVAL_DELAY)).collect(),
+        silent_count,
+        critical_count: hosts.len() - passing,
         outage_since,
     }
 }
 
 /// Removes a host of an autoscaling group. The state machine writes the row of the audit.
-async fn remove(deps: &LeaderDeps, name: &str) -> Result<(), String> {
+async fn remove_autoscaled_host(deps: &LeaderDeps, name: &str) -> Result<(), String> {
     let (requested_by, client_address) = ("autoscaling", deps.consensus.identity().name.as_str());
     let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), requested_by, client_address };
     deps.consensus.propose(&remove).await.map_err(|error| chain(&error))?;
-    let what = format!("agent {name}: silent for {} s", REMOVAL_DELAY.as_secs());
-    let (who, client_address) = (requested_by.to_owned(), client_address.to_owned());
-    deps.audit.log_only(&Event { event: event::AGENT_REMOVE, who, from: client_address, what, outcome: Outcome::Done });
+    let target = format!("agent {name}: silent for {} s", REMOVAL_DELAY.as_secs());
+    let (actor, client_address) = (requested_by.to_owned(), client_address.to_owned());
+    deps.audit.log_only(&Event { kind: event::AGENT_REMOVE, actor, client_address, target, outcome: Outcome::Done });
     Ok(())
 }
 
 impl HostChange {
     async fn write(&self, deps: &LeaderDeps) -> Result<(), String> {
         let consensus = &deps.consensus;
-        let (host, update, is_report) = match self {
-            HostChange::Update { host, update, is_report } => (host, update, is_report),
-            HostChange::Removal(name) => return remove(deps, name).await,
+        let (host, update, is_status_change) = match self {
+            HostChange::Update { host, update, is_status_change } => (host, update, is_status_change),
+            HostChange::Removal(name) => return remove_autoscaled_host(deps, name).await,
         };
-        if *is_report {
+        if *is_status_change {
             // A report changes nothing if the host was removed in the meantime. A registration would add it again.
-            let output = host.check(update.status).output;
+            let output = host.check_row(update.status).output;
             let report = CheckReport { node: &host.name, check_id: SERF_HEALTH, status: update.status, output };
             propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
         } else {
-            host.write(consensus, update).await?;
+            host.propose_update(consensus, update).await?;
         }
         tracing::info!(
             agent = host.name,
@@ -352,8 +364,8 @@ mod tests {
     }
 
     /// Returns the plan of a leader whose term began at 0.
-    fn planned(now: u64, outage_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> Plan {
-        let times = Times {
+    fn planned(now: u64, outage_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> HealthPlan {
+        let times = PlanTimes {
             now: at(now),
             observed_since: at(0),
             outage_since: outage_since.map(at),
@@ -364,7 +376,7 @@ mod tests {
             is_critical: *status == Critical,
             is_autoscaled: false,
         };
-        plan(&hosts.iter().map(seen).collect::<Vec<ObservedHost>>(), times)
+        plan_health(&hosts.iter().map(seen).collect::<Vec<ObservedHost>>(), times)
     }
 
     #[test]
@@ -385,7 +397,7 @@ mod tests {
         ];
         for (now, silence, before, expected) in table {
             let plan = planned(now, None, &[(silence, before)]);
-            assert_eq!(plan.statuses, [expected], "{now} s, silent for {silence:?} s, {before:?} before");
+            assert_eq!(plan.new_statuses, [expected], "{now} s, silent for {silence:?} s, {before:?} before");
         }
     }
 
@@ -393,10 +405,10 @@ mod tests {
     fn a_shorter_limit_does_not_make_a_host_critical_between_two_heartbeats() {
         for (silence, expected) in [(4, Passing), (5, Critical)] {
             let critical_after = Duration::from_secs(1);
-            let times = Times { now: at(100), observed_since: at(0), outage_since: None, critical_after };
+            let times = PlanTimes { now: at(100), observed_since: at(0), outage_since: None, critical_after };
             let host =
                 ObservedHost { silence: Some(Duration::from_secs(silence)), is_critical: false, is_autoscaled: false };
-            assert_eq!(plan(&[host], times).statuses, [Some(expected)], "silent for {silence} s");
+            assert_eq!(plan_health(&[host], times).new_statuses, [Some(expected)], "silent for {silence} s");
         }
     }
 
@@ -420,7 +432,7 @@ mod tests {
         ];
         for (hosts, before, since, turns) in table {
             let plan = planned(100, before, &hosts);
-            let turned = hosts.iter().zip(&plan.statuses);
+            let turned = hosts.iter().zip(&plan.new_statuses);
             let turned = turned.filter(|((_, before), status)| *before == Passing && **status == Some(Critical));
             assert_eq!((plan.outage_since, turned.count() > 0), (since.map(at), turns), "{hosts:?} {before:?}");
         }
@@ -439,9 +451,9 @@ mod tests {
         ];
         for (counts_from, now, silence, is_autoscaled, expected) in table {
             let critical_after = Duration::from_secs(8);
-            let times = Times { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
+            let times = PlanTimes { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
             let host = ObservedHost { silence: silence.map(Duration::from_secs), is_critical: true, is_autoscaled };
-            assert_eq!(plan(&[host], times).removed, [expected], "{host:?} {times:?}");
+            assert_eq!(plan_health(&[host], times).removal_flags, [expected], "{host:?} {times:?}");
         }
     }
 
@@ -449,11 +461,11 @@ mod tests {
     fn a_critical_host_keeps_the_time_at_which_it_was_heard_last() {
         let problem_at = |known: &CatalogRows<'_>, heard_ms| critical_output(known, Some(Critical), heard_ms);
         let output = problem_at(&CatalogRows::default(), 1_000);
-        assert_eq!(heard_at(&output), Some("1970-01-01T00:00:01.000Z"));
+        assert_eq!(last_heard_in_output(&output), Some("1970-01-01T00:00:01.000Z"));
         let check = Check { status: Critical, output: &output, ..Check::default() };
         let known = CatalogRows { check: Some(check), ..CatalogRows::default() };
         assert_eq!(problem_at(&known, 9_000), output);
-        assert_eq!(heard_at(UNREACHABLE), None, "a member");
+        assert_eq!(last_heard_in_output(UNREACHABLE_OUTPUT), None, "a member");
     }
 
     #[test]
@@ -470,7 +482,7 @@ mod tests {
                 is_critical: status == Critical,
                 is_autoscaled: false,
             };
-            assert_eq!(planned(100, None, &[(silence, status)]).changes(&[seen]), expected, "{seen:?}");
+            assert_eq!(planned(100, None, &[(silence, status)]).changes_any_host(&[seen]), expected, "{seen:?}");
         }
     }
 
@@ -478,15 +490,15 @@ mod tests {
     fn a_host_has_the_address_from_which_it_joined_until_it_registers_another_one() {
         let agent =
             AgentHost { name: "web7", spki_hash: [0xab; 32], join_address: "10.0.0.7 on n1", ..AgentHost::default() };
-        let joined = host(&agent, &CatalogRows::default(), None, String::new());
+        let joined = desired_host(&agent, &CatalogRows::default(), None, String::new());
         let id = "abababab-abab-8bab-abab-abababababab";
         assert_eq!((joined.address.as_str(), joined.uuid.as_str()), ("10.0.0.7", id));
-        let update = joined.update(&CatalogRows::default()).unwrap().unwrap();
+        let update = joined.needed_update(&CatalogRows::default()).unwrap().unwrap();
         assert_eq!(update.status, Passing, "it has just joined");
         let node = |id| Node { name: "web7", id, address: "10.0.0.8", ..Node::default() };
         for (id, expected) in [(id, "10.0.0.8"), ("", "10.0.0.7")] {
             let known = CatalogRows { node: Some(node(id)), ..CatalogRows::default() };
-            assert_eq!(host(&agent, &known, None, String::new()).address, expected, "{id}");
+            assert_eq!(desired_host(&agent, &known, None, String::new()).address, expected, "{id}");
         }
     }
 }

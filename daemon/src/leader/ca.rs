@@ -11,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
     let mut reported = None;
     while !stop.is_cancelled() {
-        let Some(stepped) = stop.run_until_cancelled(step(&ca)).await else { return };
+        let Some(stepped) = stop.run_until_cancelled(advance_rotation(&ca)).await else { return };
         let failed = stepped.err().map(|error| chain(&error));
         if failed != reported {
             if let Some(error) = &failed {
@@ -26,7 +26,7 @@ pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
     }
 }
 
-async fn step(ca: &ClusterCa) -> Result<(), ClusterCaError> {
+async fn advance_rotation(ca: &ClusterCa) -> Result<(), ClusterCaError> {
     ca.advance_rotation().await?;
     SecretSealer::of(ca).reseal_if_rotated().await
 }

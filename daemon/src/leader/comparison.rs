@@ -17,21 +17,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty = ComparisonTask { compared: deps.consensus.comparison().watch_comparisons(), deps, last_error: None };
-    duty.compared.mark_unchanged();
+    let mut duty =
+        ComparisonTask { latest_comparison: deps.consensus.comparison().watch_comparisons(), deps, last_error: None };
+    duty.latest_comparison.mark_unchanged();
     stop.run_until_cancelled(duty.run_loop()).await;
 }
 
 struct ComparisonTask {
     deps: LeaderDeps,
-    compared: tokio::sync::watch::Receiver<Option<ComparisonResult>>,
+    latest_comparison: tokio::sync::watch::Receiver<Option<ComparisonResult>>,
     /// The error of the last comparison. A repeated error is not logged again.
     last_error: Option<String>,
 }
 
 impl ComparisonTask {
     async fn run_loop(&mut self) {
-        let every = self.deps.compare_every;
+        let every = self.deps.comparison_interval;
         let began = Instant::now();
         let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
         let mut not_before = began;
@@ -45,7 +46,7 @@ impl ComparisonTask {
             }
             tokio::select! {
                 // The sender lives as long as this node's consensus.
-                _ = self.compared.changed() => self.audit(),
+                _ = self.latest_comparison.changed() => self.audit_result(),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
@@ -63,27 +64,27 @@ impl ComparisonTask {
         self.last_error = failed;
     }
 
-    fn audit(&mut self) {
-        let Some(comparison) = self.compared.borrow_and_update().clone() else { return };
+    fn audit_result(&mut self) {
+        let Some(comparison) = self.latest_comparison.borrow_and_update().clone() else { return };
         if !comparison.states_differ() {
             return;
         }
         let who = || self.deps.consensus.status().node.info.name;
-        let row = |what: String, outcome| Event {
-            event: event::STATE_DIFFERS,
-            who: who(),
-            from: String::new(),
-            what,
+        let row = |target: String, outcome| Event {
+            kind: event::STATE_DIFFERS,
+            actor: who(),
+            client_address: String::new(),
+            target,
             outcome,
         };
         for member in comparison.deviating_members() {
-            let what = format!("{} (node {}), at log index {}", member.name, member.id, comparison.index);
-            self.deps.audit.event(row(what, Outcome::Done));
+            let target = format!("{} (node {}), at log index {}", member.name, member.id, comparison.index);
+            self.deps.audit.record(row(target, Outcome::Done));
         }
         if comparison.majority_digest.is_none() {
             let why = "no majority holds the same state".to_owned();
-            let what = format!("all members, at log index {}", comparison.index);
-            self.deps.audit.event(row(what, Outcome::Refused(why)));
+            let target = format!("all members, at log index {}", comparison.index);
+            self.deps.audit.record(row(target, Outcome::Refused(why)));
         }
     }
 }

@@ -13,20 +13,20 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The kinds of expired data that were found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ExpiredData {
-    tokens: bool,
-    audit: bool,
+    has_tokens: bool,
+    has_audit_rows: bool,
 }
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
-        if let Err(error) = round(&deps).await {
+        if let Err(error) = delete_expired(&deps).await {
             tracing::warn!(error, "expired tokens and old rows of the audit were not deleted; the leader tries again");
         }
     }
 }
 
-async fn round(deps: &LeaderDeps) -> Result<(), String> {
+async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
     let now_ms = deps.clock.wall().as_millis();
     let forget_ms = deps.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
@@ -37,7 +37,7 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
     // Reading may block for long, because there may be very many tokens.
     let due = tokio::task::spawn_blocking(move || find_expired(&view, now_ms, forget_ms)).await;
     let due = due.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
-    let mut is_due = due.tokens;
+    let mut is_due = due.has_tokens;
     while is_due {
         is_due = deps
             .consensus
@@ -46,7 +46,7 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
             .map_err(|error| chain(&error))?
             .outcome;
     }
-    if due.audit {
+    if due.has_audit_rows {
         deps.consensus.propose(&PruneAudit { before_ms: forget_ms }).await.map_err(|error| chain(&error))?;
     }
     Ok(())
@@ -54,7 +54,7 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
 
 fn find_expired(view: &View, now_ms: u64, forget_ms: u64) -> Result<ExpiredData, StateError> {
     let has_expired = |expires_ms| expires_ms != 0 && expires_ms <= now_ms;
-    let tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
-    let audit = forget_ms > 0 && view.audit(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
-    Ok(ExpiredData { tokens, audit })
+    let has_tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
+    let has_audit_rows = forget_ms > 0 && view.audit(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
+    Ok(ExpiredData { has_tokens, has_audit_rows })
 }

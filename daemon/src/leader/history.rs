@@ -26,7 +26,7 @@ pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
 
 /// Removes all old values. Returns whether there were any.
 async fn clear_history(consensus: &Consensus) -> Result<bool, String> {
-    if !has_changes(consensus).map_err(|error| chain(&error))? {
+    if !has_history(consensus).map_err(|error| chain(&error))? {
         return Ok(false);
     }
     let all = ForgetHistory { path: b"", is_tree: true, keeps_future_history: None };
@@ -34,7 +34,7 @@ async fn clear_history(consensus: &Consensus) -> Result<bool, String> {
     Ok(true)
 }
 
-fn has_changes(consensus: &Consensus) -> Result<bool, StateError> {
+fn has_history(consensus: &Consensus) -> Result<bool, StateError> {
     let view = consensus.state().view()?;
     let has_changes = view.kv_changes(None)?.next().is_some();
     Ok(has_changes)

@@ -1,7 +1,7 @@
 //! Asks the members for their addresses in the background, so that a slow member does not delay the health of the others.
 
 use super::ServerReport;
-use crate::cluster::catalog_address::{OwnAddress, WantedAddress};
+use crate::cluster::catalog_address::{OwnAddressResolver, WantedAddress};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -12,45 +12,45 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct MemberAddresses {
-    members: BTreeMap<u64, Member>,
+pub(super) struct MemberAddressPoller {
+    members: BTreeMap<u64, PolledMember>,
     requests: JoinSet<(u64, WantedAddress)>,
 }
 
-struct Member {
-    wanted: WantedAddress,
+struct PolledMember {
+    wanted_address: WantedAddress,
     /// The time of the next request; `None`: one is in progress.
-    due: Option<Instant>,
-    pause: Duration,
+    next_poll_at: Option<Instant>,
+    poll_interval: Duration,
 }
 
-impl MemberAddresses {
+impl MemberAddressPoller {
     /// Collects the responses, and sends the requests that are due.
-    pub(super) fn refresh(&mut self, own: &OwnAddress, servers: &[ServerReport]) {
+    pub(super) fn refresh(&mut self, own: &OwnAddressResolver, servers: &[ServerReport]) {
         let now = Instant::now();
         self.members.retain(|id, _| servers.iter().any(|server| server.id == *id));
         while let Some(Ok((id, wanted))) = self.requests.try_join_next() {
             let Some(member) = self.members.get_mut(&id) else { continue };
             if wanted != WantedAddress::Unknown {
-                member.wanted = wanted;
+                member.wanted_address = wanted;
             }
-            member.due = Some(now + member.pause);
-            member.pause = (member.pause * 2).min(POLL_INTERVAL_MAX);
+            member.next_poll_at = Some(now + member.poll_interval);
+            member.poll_interval = (member.poll_interval * 2).min(POLL_INTERVAL_MAX);
         }
         for id in servers.iter().filter(|server| server.leader || server.alive).map(|server| server.id) {
-            let member = self.members.entry(id).or_insert(Member {
-                wanted: WantedAddress::Unknown,
-                due: Some(now),
-                pause: POLL_INTERVAL_MIN,
+            let member = self.members.entry(id).or_insert(PolledMember {
+                wanted_address: WantedAddress::Unknown,
+                next_poll_at: Some(now),
+                poll_interval: POLL_INTERVAL_MIN,
             });
-            if member.due.take_if(|due| *due <= now).is_some() {
+            if member.next_poll_at.take_if(|due| *due <= now).is_some() {
                 let own = own.clone();
-                self.requests.spawn(async move { (id, own.of_member(id).await) });
+                self.requests.spawn(async move { (id, own.query_member(id).await) });
             }
         }
     }
 
-    pub(super) fn wanted(&self, id: u64) -> WantedAddress {
-        self.members.get(&id).map_or(WantedAddress::Unknown, |member| member.wanted)
+    pub(super) fn wanted_address(&self, id: u64) -> WantedAddress {
+        self.members.get(&id).map_or(WantedAddress::Unknown, |member| member.wanted_address)
     }
 }

@@ -4,7 +4,7 @@
 //! The health of a member is derived from autopilot's contact times, which exclude the time when the leader itself was isolated. A
 //! new leader does not change the health of a member until the member has answered, or has been silent for long enough.
 
-use super::member_addresses::MemberAddresses;
+use super::member_addresses::MemberAddressPoller;
 use super::{LeaderDeps, Report, ServerReport};
 use crate::cluster::catalog_address::WantedAddress;
 use crate::raft::{Consensus, Consistency, node_uuid};
@@ -29,40 +29,40 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut duty = MemberRegistrar {
         deps,
-        addresses: MemberAddresses::default(),
+        address_poller: MemberAddressPoller::default(),
         has_caught_up: false,
-        members: None,
+        names_at_last_cleanup: None,
         last_error: None,
     };
-    while let Some(pause) = stop.run_until_cancelled(duty.round()).await {
+    while let Some(pause) = stop.run_until_cancelled(duty.run_round()).await {
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }
 
 struct MemberRegistrar {
     deps: LeaderDeps,
-    addresses: MemberAddresses,
+    address_poller: MemberAddressPoller,
     /// Whether this node has applied everything that earlier leaders wrote.
     has_caught_up: bool,
     /// The names of the members when the catalog was last cleaned up.
-    members: Option<BTreeSet<String>>,
+    names_at_last_cleanup: Option<BTreeSet<String>>,
     /// The error of the last round. A repeated error is not logged again.
     last_error: Option<String>,
 }
 
 /// A change of a host in the catalog.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Update {
+pub(super) struct HostUpdate {
     pub(super) status: CheckStatus,
     /// Whether the catalog has the host under the id of an earlier one with this name.
-    replaces_other: bool,
+    replaces_earlier_id: bool,
     /// The data of the host that clients registered; `None`: the host is unchanged, and only its service or its check is written.
-    client_data: Option<ClientData>,
+    client_fields: Option<ClientSetFields>,
 }
 
 /// Data of a member that clients registered. The id and the addresses come from the cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct ClientData {
+struct ClientSetFields {
     tagged_addresses: Vec<(String, String)>,
     meta: Vec<(String, String)>,
 }
@@ -77,12 +77,12 @@ pub(super) struct CatalogRows<'v> {
 
 /// The intended rows of a host that belongs to the cluster.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Host {
+pub(super) struct DesiredHost {
     pub(super) name: String,
     pub(super) uuid: String,
     pub(super) address: String,
     /// The port of the service `consul`, which every member has; `None`: the host is not a member.
-    pub(super) port: Option<u16>,
+    pub(super) consul_service_port: Option<u16>,
     /// `None`: unchanged, because the leader does not know the health yet.
     pub(super) status: Option<CheckStatus>,
     /// The output of the check while the host is critical.
@@ -91,7 +91,7 @@ pub(super) struct Host {
 
 impl MemberRegistrar {
     /// Updates the catalog. Returns the pause before the next round.
-    async fn round(&mut self) -> Duration {
+    async fn run_round(&mut self) -> Duration {
         let membership = self.deps.consensus.membership();
         let Some(report) = membership.fetch_autopilot_report().await else { return STARTUP_POLL_INTERVAL };
         let failed = match Report::decode(&report) {
@@ -115,13 +115,13 @@ impl MemberRegistrar {
             self.has_caught_up = true;
         }
         let cluster_id = consensus.identity().cluster_id;
-        self.addresses.refresh(&self.deps.address, &report.servers);
+        self.address_poller.refresh(&self.deps.address_resolver, &report.servers);
         for server in report.servers.iter().filter(|server| !is_replaced(server, &report.servers)) {
-            let mut host = Host::of(server, cluster_id, self.deps.critical_after);
+            let mut host = DesiredHost::from_report(server, cluster_id, self.deps.critical_after);
             let update = read_state(&consensus, |view| {
-                let known = CatalogRows::of(view, &host.name)?;
-                host.set_address(self.addresses.wanted(server.id), &known);
-                host.update(&known)
+                let known = CatalogRows::read(view, &host.name)?;
+                host.set_address(self.address_poller.wanted_address(server.id), &known);
+                host.needed_update(&known)
             });
             if let Some(update) = update? {
                 tracing::info!(
@@ -129,19 +129,19 @@ impl MemberRegistrar {
                     status = update.status.api_name(),
                     "the member was registered in the catalog"
                 );
-                host.write(&consensus, &update).await?;
+                host.propose_update(&consensus, &update).await?;
             }
         }
         let members: BTreeSet<String> = report.servers.iter().map(|server| server.name.to_ascii_lowercase()).collect();
-        if self.members.as_ref() != Some(&members) {
-            self.remove_others(&members).await?;
-            self.members = Some(members);
+        if self.names_at_last_cleanup.as_ref() != Some(&members) {
+            self.deregister_former_members(&members).await?;
+            self.names_at_last_cleanup = Some(members);
         }
         Ok(())
     }
 
     /// Deregisters the hosts of former members.
-    async fn remove_others(&self, members: &BTreeSet<String>) -> Result<(), String> {
+    async fn deregister_former_members(&self, members: &BTreeSet<String>) -> Result<(), String> {
         let consensus = &self.deps.consensus;
         for name in read_state(consensus, |view| former_members(view, members))? {
             tracing::info!(member = name, "a removed member was deregistered from the catalog");
@@ -180,26 +180,26 @@ fn former_members(view: &View, members: &BTreeSet<String>) -> Result<Vec<String>
 }
 
 impl<'v> CatalogRows<'v> {
-    pub(super) fn of(view: &'v View, name: &str) -> Result<CatalogRows<'v>, StateError> {
+    pub(super) fn read(view: &'v View, name: &str) -> Result<CatalogRows<'v>, StateError> {
         Ok(CatalogRows {
             node: view.node(name)?.map(|row| row.value),
-            service: view.service(name, SERVICE)?.map(|row| row.value),
+            service: view.service(name, CONSUL_SERVICE_NAME)?.map(|row| row.value),
             check: view.check(name, SERF_HEALTH)?.map(|row| row.value),
         })
     }
 }
 
 /// The name of the service whose instances are the members.
-const SERVICE: &str = "consul";
+const CONSUL_SERVICE_NAME: &str = "consul";
 
 /// The version of Consul that this API is compatible with. Clients behave differently for different versions.
 pub const CONSUL_VERSION: &str = "1.8.7";
 
 /// Consul's text about a host that does not answer.
-pub(super) const UNREACHABLE: &str = "Agent not live or unreachable";
+pub(super) const UNREACHABLE_OUTPUT: &str = "Agent not live or unreachable";
 
 /// Metadata that every host in Consul has.
-const SEGMENT: (&str, &str) = ("consul-network-segment", "");
+const NETWORK_SEGMENT_META: (&str, &str) = ("consul-network-segment", "");
 
 /// Metadata of a Consul server of that version, which clients read.
 const SERVICE_META: [(&str, &str); 5] = [
@@ -210,26 +210,26 @@ const SERVICE_META: [(&str, &str); 5] = [
     ("version", CONSUL_VERSION),
 ];
 
-impl ClientData {
-    fn of(node: &Node<'_>) -> ClientData {
+impl ClientSetFields {
+    fn from_node(node: &Node<'_>) -> ClientSetFields {
         let of_clients = |pairs: &Option<StringPairs<'_>>, is_ours: fn(&str) -> bool| {
             let pairs = pairs.iter().flatten().filter(|(name, _)| !is_ours(name));
             pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
         let is_own_address =
             |name: &str| ["lan", "lan_ipv4", "lan_ipv6", "wan", "wan_ipv4", "wan_ipv6"].contains(&name);
-        ClientData {
+        ClientSetFields {
             tagged_addresses: of_clients(&node.tagged_addresses, is_own_address),
             // An import changes and removes the hosts with its mark. This one belongs to the cluster now.
-            meta: of_clients(&node.meta, |name| name == SEGMENT.0 || name == IMPORTED_FROM_META_KEY),
+            meta: of_clients(&node.meta, |name| name == NETWORK_SEGMENT_META.0 || name == IMPORTED_FROM_META_KEY),
         }
     }
 }
 
-impl Host {
-    fn of(server: &ServerReport, cluster_id: [u8; 16], critical_after: Duration) -> Host {
-        let ServerReport { name, rpc, http, .. } = server;
-        let info = NodeInfo { name: name.clone(), peer_address: rpc.clone(), http_url: http.clone() };
+impl DesiredHost {
+    fn from_report(server: &ServerReport, cluster_id: [u8; 16], critical_after: Duration) -> DesiredHost {
+        let ServerReport { name, rpc_address, http_address, .. } = server;
+        let info = NodeInfo { name: name.clone(), peer_address: rpc_address.clone(), http_url: http_address.clone() };
         let (address, port) =
             info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
         let is_silent = Duration::from_micros(server.last_contact_us) >= critical_after;
@@ -237,13 +237,13 @@ impl Host {
             true => Some(CheckStatus::Passing),
             false => is_silent.then_some(CheckStatus::Critical),
         };
-        Host {
+        DesiredHost {
             uuid: node_uuid(cluster_id, server.id),
             address: address.trim_start_matches('[').trim_end_matches(']').to_owned(),
-            port: Some(port.parse().unwrap_or(0)),
+            consul_service_port: Some(port.parse().unwrap_or(0)),
             name: info.name,
             status,
-            critical_output: UNREACHABLE.to_owned(),
+            critical_output: UNREACHABLE_OUTPUT.to_owned(),
         }
     }
 
@@ -251,20 +251,20 @@ impl Host {
     fn set_address(&mut self, wanted: WantedAddress, known: &CatalogRows<'_>) {
         let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&self.uuid));
         match (wanted, registered) {
-            (WantedAddress::Own(ip), _) => self.address = ip.to_string(),
+            (WantedAddress::Specific(ip), _) => self.address = ip.to_string(),
             (WantedAddress::Unknown, Some(node)) => node.address.clone_into(&mut self.address),
-            (WantedAddress::Unknown, None) | (WantedAddress::SameAsPeer, _) => {}
+            (WantedAddress::Unknown, None) | (WantedAddress::SameAsPeerAddress, _) => {}
         }
     }
 
-    fn node<'k>(&'k self, kept: &'k ClientData) -> Node<'k> {
+    fn node_row<'k>(&'k self, kept: &'k ClientSetFields) -> Node<'k> {
         let address = self.address.as_str();
         let mut tagged: StringPairs<'_> = match address.parse() {
             Ok(IpAddr::V4(_)) => ["lan", "lan_ipv4", "wan", "wan_ipv4"].map(|network| (network, address)).into(),
             Ok(IpAddr::V6(_)) => ["lan", "lan_ipv6", "wan", "wan_ipv6"].map(|network| (network, address)).into(),
             Err(_) => ["lan", "wan"].map(|network| (network, address)).into(),
         };
-        let mut meta = vec![SEGMENT];
+        let mut meta = vec![NETWORK_SEGMENT_META];
         for (all, kept) in [(&mut tagged, &kept.tagged_addresses), (&mut meta, &kept.meta)] {
             all.extend(kept.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             all.sort_unstable();
@@ -272,13 +272,13 @@ impl Host {
         Node { name: &self.name, id: &self.uuid, address, tagged_addresses: Some(tagged), meta: Some(meta) }
     }
 
-    fn service(&self) -> Option<Service<'_>> {
-        let (port, origin) = (self.port?, Origin::Cluster);
+    fn service_row(&self) -> Option<Service<'_>> {
+        let (port, origin) = (self.consul_service_port?, Origin::Cluster);
         let meta = Some(SERVICE_META.into());
-        Some(Service { id: SERVICE, name: SERVICE, port, meta, origin, ..Service::default() })
+        Some(Service { id: CONSUL_SERVICE_NAME, name: CONSUL_SERVICE_NAME, port, meta, origin, ..Service::default() })
     }
 
-    pub(super) fn check(&self, status: CheckStatus) -> Check<'_> {
+    pub(super) fn check_row(&self, status: CheckStatus) -> Check<'_> {
         Check {
             node: &self.name,
             id: SERF_HEALTH,
@@ -294,36 +294,36 @@ impl Host {
     }
 
     /// Returns the necessary changes, or `None` if the catalog is up to date.
-    pub(super) fn update(&self, known: &CatalogRows<'_>) -> Result<Option<Update>, StateError> {
+    pub(super) fn needed_update(&self, known: &CatalogRows<'_>) -> Result<Option<HostUpdate>, StateError> {
         let before = known.check.as_ref().map(|check| check.status);
         // A host without a check has just joined, so it must be alive.
         let status = self.status.or(before).unwrap_or(CheckStatus::Passing);
-        let client_data = known.node.as_ref().map(ClientData::of).unwrap_or_default();
-        let is_same_host = known.node.as_ref() == Some(&self.node(&client_data));
+        let client_fields = known.node.as_ref().map(ClientSetFields::from_node).unwrap_or_default();
+        let is_same_host = known.node.as_ref() == Some(&self.node_row(&client_fields));
         let is_same = is_same_host
-            && self.service().is_none_or(|service| known.service == Some(service))
-            && known.check.as_ref() == Some(&self.check(status));
+            && self.service_row().is_none_or(|service| known.service == Some(service))
+            && known.check.as_ref() == Some(&self.check_row(status));
         let has_other_id =
             known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
-        let replaces_other = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
-        let client_data = (!is_same_host).then_some(client_data);
-        Ok((!is_same).then_some(Update { status, replaces_other, client_data }))
+        let replaces_earlier_id = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
+        let client_fields = (!is_same_host).then_some(client_fields);
+        Ok((!is_same).then_some(HostUpdate { status, replaces_earlier_id, client_fields }))
     }
 
-    pub(super) async fn write(&self, consensus: &Consensus, update: &Update) -> Result<(), String> {
-        if update.replaces_other {
+    pub(super) async fn propose_update(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {
+        if update.replaces_earlier_id {
             // This ends the sessions of the earlier member and keeps its services: it is the same host with another node id. No
             // other member can take the name of a host that is alive.
             let output = "another host took its place";
             let report = CheckReport { node: &self.name, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
             propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
         }
-        let nothing = ClientData::default();
+        let nothing = ClientSetFields::default();
         let registration = Registration {
-            node: self.node(update.client_data.as_ref().unwrap_or(&nothing)),
-            skip_node_update: update.client_data.is_none(),
-            service: self.service(),
-            checks: vec![self.check(update.status)],
+            node: self.node_row(update.client_fields.as_ref().unwrap_or(&nothing)),
+            skip_node_update: update.client_fields.is_none(),
+            service: self.service_row(),
+            checks: vec![self.check_row(update.status)],
             ..Registration::default()
         };
         propose(consensus, &CatalogWrite::Register(registration)).await
@@ -340,8 +340,8 @@ mod tests {
         ServerReport {
             id,
             name: name.to_owned(),
-            rpc: "10.0.0.2:8300".to_owned(),
-            http: "http://10.0.0.2:8500".to_owned(),
+            rpc_address: "10.0.0.2:8300".to_owned(),
+            http_address: "http://10.0.0.2:8500".to_owned(),
             leader: false,
             voter: true,
             stays_learner: false,
@@ -354,8 +354,8 @@ mod tests {
         }
     }
 
-    fn host(alive: bool, silent_s: u64) -> Host {
-        Host::of(&server(2, "n2", alive, silent_s), [7; 16], CRITICAL_THRESHOLD)
+    fn host(alive: bool, silent_s: u64) -> DesiredHost {
+        DesiredHost::from_report(&server(2, "n2", alive, silent_s), [7; 16], CRITICAL_THRESHOLD)
     }
 
     #[test]
@@ -365,9 +365,13 @@ mod tests {
         assert_eq!(kept.collect::<Vec<_>>(), [1, 4]);
     }
 
-    fn known(host: &Host, status: CheckStatus) -> CatalogRows<'_> {
-        static NOTHING: ClientData = ClientData { tagged_addresses: Vec::new(), meta: Vec::new() };
-        CatalogRows { node: Some(host.node(&NOTHING)), service: host.service(), check: Some(host.check(status)) }
+    fn catalog_rows(host: &DesiredHost, status: CheckStatus) -> CatalogRows<'_> {
+        static NO_CLIENT_FIELDS: ClientSetFields = ClientSetFields { tagged_addresses: Vec::new(), meta: Vec::new() };
+        CatalogRows {
+            node: Some(host.node_row(&NO_CLIENT_FIELDS)),
+            service: host.service_row(),
+            check: Some(host.check_row(status)),
+        }
     }
 
     #[test]
@@ -384,8 +388,9 @@ mod tests {
         ];
         for (alive, silent_s, before, expected) in table {
             let host = host(alive, silent_s);
-            let update = host.update(&known(&host, before)).unwrap();
-            let expected = expected.map(|status| Update { status, replaces_other: false, client_data: None });
+            let update = host.needed_update(&catalog_rows(&host, before)).unwrap();
+            let expected =
+                expected.map(|status| HostUpdate { status, replaces_earlier_id: false, client_fields: None });
             assert_eq!(update, expected, "alive {alive}, silent for {silent_s} s, {before:?} before");
         }
     }
@@ -393,42 +398,45 @@ mod tests {
     #[test]
     fn a_new_member_is_registered_and_one_that_moved_is_registered_again() {
         let host = host(false, 0);
-        let client_data = Some(ClientData::default());
-        let new = Some(Update { status: CheckStatus::Passing, replaces_other: false, client_data });
-        assert_eq!(host.update(&CatalogRows::default()).unwrap(), new);
-        let mut moved = known(&host, CheckStatus::Passing);
+        let client_fields = Some(ClientSetFields::default());
+        let new = Some(HostUpdate { status: CheckStatus::Passing, replaces_earlier_id: false, client_fields });
+        assert_eq!(host.needed_update(&CatalogRows::default()).unwrap(), new);
+        let mut moved = catalog_rows(&host, CheckStatus::Passing);
         moved.node.as_mut().unwrap().address = "10.0.0.9";
-        assert_eq!(host.update(&moved).unwrap(), new);
-        let mut other = known(&host, CheckStatus::Passing);
+        assert_eq!(host.needed_update(&moved).unwrap(), new);
+        let mut other = catalog_rows(&host, CheckStatus::Passing);
         other.node.as_mut().unwrap().id = "40e4a748-2192-161a-0510-9bf59fe950b5";
-        assert!(host.update(&other).unwrap().unwrap().replaces_other);
+        assert!(host.needed_update(&other).unwrap().unwrap().replaces_earlier_id);
     }
 
     #[test]
     fn metadata_that_clients_registered_for_a_member_is_kept() {
         let host = host(true, 0);
         let of_client = Node { name: "n2", address: "10.0.0.9", meta: Some(vec![("rack", "r1")]), ..Node::default() };
-        let known = CatalogRows { node: Some(of_client), ..known(&host, CheckStatus::Passing) };
-        let kept = host.update(&known).unwrap().unwrap().client_data.unwrap();
-        let node = host.node(&kept);
-        assert_eq!((node.address, node.meta.as_deref()), ("10.0.0.2", Some(&[SEGMENT, ("rack", "r1")][..])));
+        let known = CatalogRows { node: Some(of_client), ..catalog_rows(&host, CheckStatus::Passing) };
+        let kept = host.needed_update(&known).unwrap().unwrap().client_fields.unwrap();
+        let node = host.node_row(&kept);
+        assert_eq!(
+            (node.address, node.meta.as_deref()),
+            ("10.0.0.2", Some(&[NETWORK_SEGMENT_META, ("rack", "r1")][..]))
+        );
         let settled = CatalogRows { node: Some(node), ..known };
-        assert_eq!(host.update(&settled).unwrap(), None, "the leader and the client do not write in turn");
+        assert_eq!(host.needed_update(&settled).unwrap(), None, "the leader and the client do not write in turn");
     }
 
     #[test]
     fn a_host_that_joins_stops_being_an_imported_one() {
         let meta = Some(vec![(IMPORTED_FROM_META_KEY, "http://consul:8500"), ("rack", "r1")]);
-        let imported = ClientData::of(&Node { name: "n2", meta, ..Node::default() });
+        let imported = ClientSetFields::from_node(&Node { name: "n2", meta, ..Node::default() });
         assert_eq!(imported.meta, [("rack".to_owned(), "r1".to_owned())]);
     }
 
     #[test]
     fn addresses_are_tagged_as_consul_tags_them() {
-        let with = |address: &str| Host { address: address.to_owned(), ..host(true, 0) };
-        let tags = |host: &Host| {
-            let nothing = ClientData::default();
-            let addresses = host.node(&nothing).tagged_addresses.unwrap();
+        let with = |address: &str| DesiredHost { address: address.to_owned(), ..host(true, 0) };
+        let tags = |host: &DesiredHost| {
+            let nothing = ClientSetFields::default();
+            let addresses = host.node_row(&nothing).tagged_addresses.unwrap();
             addresses.iter().map(|(tag, _)| (*tag).to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(tags(&with("10.0.0.2")), ["lan", "lan_ipv4", "wan", "wan_ipv4"]);
@@ -438,13 +446,13 @@ mod tests {
 
     #[test]
     fn a_new_leader_keeps_the_address_of_a_member_until_it_names_one() {
-        let before = Host { address: "10.9.0.2".to_owned(), ..host(true, 0) };
-        let own = WantedAddress::Own([10, 8, 0, 2].into());
+        let before = DesiredHost { address: "10.9.0.2".to_owned(), ..host(true, 0) };
+        let own = WantedAddress::Specific([10, 8, 0, 2].into());
         for (wanted, expected) in
-            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::SameAsPeer, "10.0.0.2"), (own, "10.8.0.2")]
+            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::SameAsPeerAddress, "10.0.0.2"), (own, "10.8.0.2")]
         {
             let mut host = host(true, 0);
-            host.set_address(wanted, &known(&before, CheckStatus::Passing));
+            host.set_address(wanted, &catalog_rows(&before, CheckStatus::Passing));
             assert_eq!(host.address, expected);
         }
     }

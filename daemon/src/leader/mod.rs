@@ -18,13 +18,13 @@ mod services;
 mod sessions;
 mod signing_keys;
 
-pub use agents::heard_at;
+pub use agents::last_heard_in_output;
 pub use autopilot::{Report, ServerReport};
 pub use members::CONSUL_VERSION;
 
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
-use crate::cluster::catalog_address::OwnAddress;
+use crate::cluster::catalog_address::OwnAddressResolver;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
@@ -46,7 +46,7 @@ pub struct LeaderDeps {
     /// A host that has been silent for this long is critical in the catalog.
     pub critical_after: Duration,
     /// Pause between two comparisons of the members' states; `None`: they are compared only on request.
-    pub compare_every: Option<Duration>,
+    pub comparison_interval: Option<Duration>,
     /// Retention of audit rows; `None`: until the maximum number is reached.
     pub audit_retention: Option<Duration>,
     /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
@@ -54,8 +54,8 @@ pub struct LeaderDeps {
     /// The issuer, whose signing keys are rotated.
     pub issuer: Issuer,
     /// When each agent was heard last.
-    pub agents: AgentLiveness,
-    pub address: OwnAddress,
+    pub agent_liveness: AgentLiveness,
+    pub address_resolver: OwnAddressResolver,
 }
 
 /// A term in which this node leads.

@@ -3,7 +3,7 @@
 
 use super::LeaderDeps;
 use super::agents::SILENCE_THRESHOLD;
-use crate::checks::{Job, REBOOT_OUTPUT};
+use crate::checks::{Job, OUTPUT_AFTER_REBOOT};
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -24,7 +24,7 @@ const DEREGISTER_DELAY_MIN: Duration = Duration::from_secs(60);
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut critical = CriticalChecks::default();
     while stop.run_until_cancelled(tokio::time::sleep(SCAN_INTERVAL)).await.is_some() {
-        if let Err(error) = round(&deps, &mut critical).await {
+        if let Err(error) = reap_services(&deps, &mut critical).await {
             tracing::warn!(error, "the search for services that stay critical failed; the leader tries again");
         }
     }
@@ -32,23 +32,27 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 
 /// The failures of checks, with the time at which the leader first saw each.
 #[derive(Debug, Default)]
-struct CriticalChecks(BTreeMap<Failure, Timestamp>);
+struct CriticalChecks(BTreeMap<CriticalPeriod, Timestamp>);
 
 /// One uninterrupted period in which a check is critical. A check that has passed or was registered again between two searches has another one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Failure {
+struct CriticalPeriod {
     node: String,
     check_id: String,
-    created: Index,
+    create_index: Index,
     /// A value that changes with the status. It is only compared, because the wall clocks of leaders may differ.
-    status_change: Option<u64>,
+    status_change_stamp: Option<u64>,
     /// The modify index of the check `serfHealth`, which shows a silence between two searches.
-    host_change: Option<Index>,
+    serf_check_index: Option<Index>,
 }
 
-impl Failure {
+impl CriticalPeriod {
     /// Returns `None` if the host of the check is silent.
-    fn of(view: &View, row: &Row<Check<'_>>, is_heard: impl Fn(&str) -> bool) -> Result<Option<Failure>, StateError> {
+    fn from_check(
+        view: &View,
+        row: &Row<Check<'_>>,
+        is_heard: impl Fn(&str) -> bool,
+    ) -> Result<Option<CriticalPeriod>, StateError> {
         let Check { node, id, .. } = row.value;
         let health = view.check(node, SERF_HEALTH)?;
         // A silent agent stays passing for a while, especially if many are silent.
@@ -58,45 +62,46 @@ impl Failure {
         }
         // Earlier cluster versions do not record changes of the status, so new output starts the time again, too.
         let is_recorded = view.cluster_version()? >= VERSION_OF_AGENTS;
-        let status_change =
+        let status_change_stamp =
             if is_recorded { view.status_changed_ms(&row.value)? } else { Some(row.modify_index.get()) };
-        let host_change = health.map(|health| health.modify_index);
-        Ok(Some(Failure {
+        let serf_check_index = health.map(|health| health.modify_index);
+        Ok(Some(CriticalPeriod {
             node: node.to_owned(),
             check_id: id.to_owned(),
-            created: row.create_index,
-            status_change,
-            host_change,
+            create_index: row.create_index,
+            status_change_stamp,
+            serf_check_index,
         }))
     }
 }
 
 /// A service to deregister, and the check that is the reason.
 #[derive(Debug, PartialEq, Eq)]
-struct DueService {
+struct ServiceToReap {
     node: String,
     service_id: String,
     service_name: String,
     check_id: String,
     /// The modify index of the check, which proves that it has not changed since.
-    modify_index: u64,
+    check_modify_index: u64,
 }
 
-async fn round(deps: &LeaderDeps, critical: &mut CriticalChecks) -> Result<(), String> {
+async fn reap_services(deps: &LeaderDeps, critical: &mut CriticalChecks) -> Result<(), String> {
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     let now = deps.clock.now();
     let mut known = std::mem::take(critical);
-    let agents = deps.agents.clone();
-    let is_heard = move |host: &str| agents.silence(host).is_some_and(|silence| silence < SILENCE_THRESHOLD);
+    let agents = deps.agent_liveness.clone();
+    let is_heard = move |host: &str| agents.time_since_heard(host).is_some_and(|silence| silence < SILENCE_THRESHOLD);
     // Searching may block for long, because there may be very many checks.
-    let looked = tokio::task::spawn_blocking(move || known.due(&view, now, is_heard).map(|due| (known, due)));
+    let looked =
+        tokio::task::spawn_blocking(move || known.services_to_reap(&view, now, is_heard).map(|due| (known, due)));
     let due;
     (*critical, due) = looked.await.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
     for due in due {
-        let removed = deps.consensus.propose(&due.ops()).await.map_err(|error| chain(&error))?;
+        let removed = deps.consensus.propose(&due.deregister_ops()).await.map_err(|error| chain(&error))?;
         if removed.outcome.is_ok() {
-            let DueService { node, service_id, check_id, .. } = &due;
+            let ServiceToReap { node, service_id, check_id, .. } = &due;
             tracing::info!(
                 node,
                 service = service_id,
@@ -110,28 +115,28 @@ async fn round(deps: &LeaderDeps, critical: &mut CriticalChecks) -> Result<(), S
 
 impl CriticalChecks {
     /// Returns the services whose time is over, each with one of its checks. `is_heard`: whether the agent with this name is alive now.
-    fn due(
+    fn services_to_reap(
         &mut self,
         view: &View,
         now: Timestamp,
         is_heard: impl Fn(&str) -> bool,
-    ) -> Result<Vec<DueService>, StateError> {
+    ) -> Result<Vec<ServiceToReap>, StateError> {
         let mut still = BTreeMap::new();
-        let mut due: Vec<DueService> = Vec::new();
+        let mut due: Vec<ServiceToReap> = Vec::new();
         for row in &view.critical_checks()? {
             let check = &row.value;
-            let Some(after) = limit(check) else { continue };
-            let Some(failure) = Failure::of(view, row, &is_heard)? else { continue };
+            let Some(after) = deregister_delay(check) else { continue };
+            let Some(failure) = CriticalPeriod::from_check(view, row, &is_heard)? else { continue };
             let since = self.0.get(&failure).copied().unwrap_or(now);
             still.insert(failure, since);
             let is_known = due.last().is_some_and(|due| due.node == check.node && due.service_id == check.service_id);
             if now.since(since) >= after && !is_known {
-                due.push(DueService {
+                due.push(ServiceToReap {
                     node: check.node.to_owned(),
                     service_id: check.service_id.to_owned(),
                     service_name: check.service_name.to_owned(),
                     check_id: check.id.to_owned(),
-                    modify_index: row.modify_index.get(),
+                    check_modify_index: row.modify_index.get(),
                 });
             }
         }
@@ -141,8 +146,8 @@ impl CriticalChecks {
 }
 
 /// Returns how long a service may have this critical check. Returns `None` if there is no limit, or if the check has not failed.
-fn limit(check: &Check<'_>) -> Option<Duration> {
-    let has_failed = check.status == CheckStatus::Critical && check.output != REBOOT_OUTPUT;
+fn deregister_delay(check: &Check<'_>) -> Option<Duration> {
+    let has_failed = check.status == CheckStatus::Critical && check.output != OUTPUT_AFTER_REBOOT;
     if !has_failed || check.service_id.is_empty() || check.agent_run_spec.is_empty() {
         return None;
     }
@@ -150,15 +155,15 @@ fn limit(check: &Check<'_>) -> Option<Duration> {
     (!after.is_zero()).then(|| after.max(DEREGISTER_DELAY_MIN))
 }
 
-impl DueService {
+impl ServiceToReap {
     /// Returns operations that deregister the service, unless the check has changed since it was read.
-    fn ops(&self) -> Vec<TxnOp<'_>> {
-        let DueService { node, service_id, service_name, check_id, modify_index } = self;
+    fn deregister_ops(&self) -> Vec<TxnOp<'_>> {
+        let ServiceToReap { node, service_id, service_name, check_id, check_modify_index } = self;
         let check = Check { node, id: check_id, ..Check::default() };
         let service = Service { id: service_id, name: service_name, ..Service::default() };
         let remove = |verb, row| TxnOp::Catalog(CatalogOp { verb, row });
         vec![
-            remove(CatalogVerb::DeleteCas(*modify_index), CatalogRow::Check(check)),
+            remove(CatalogVerb::DeleteCas(*check_modify_index), CatalogRow::Check(check)),
             remove(CatalogVerb::Delete, CatalogRow::Service { node, service }),
         ]
     }
@@ -188,18 +193,18 @@ mod tests {
     }
 
     /// A catalog, and a leader that searches it.
-    struct Cluster {
+    struct TestCluster {
         scratch: ScratchState,
         index: u64,
         critical: CriticalChecks,
         _dir: tempfile::TempDir,
     }
 
-    impl Cluster {
-        fn new(version: u32) -> Cluster {
+    impl TestCluster {
+        fn new(version: u32) -> TestCluster {
             let dir = tempfile::tempdir().unwrap();
             let scratch = ScratchState::create(dir.path()).unwrap();
-            let mut cluster = Cluster { scratch, index: 0, critical: CriticalChecks::default(), _dir: dir };
+            let mut cluster = TestCluster { scratch, index: 0, critical: CriticalChecks::default(), _dir: dir };
             cluster.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
             cluster
         }
@@ -225,9 +230,12 @@ mod tests {
             })));
         }
 
-        fn due(&mut self, second: u64) -> Vec<String> {
+        fn reaped_at(&mut self, second: u64) -> Vec<String> {
             let view = self.scratch.store().view().unwrap();
-            let due = self.critical.due(&view, Timestamp::from_start(Duration::from_secs(second)), |_| true).unwrap();
+            let due = self
+                .critical
+                .services_to_reap(&view, Timestamp::from_start(Duration::from_secs(second)), |_| true)
+                .unwrap();
             due.into_iter().map(|due| due.service_id).collect()
         }
     }
@@ -239,15 +247,15 @@ mod tests {
     #[test]
     fn a_check_that_waits_for_its_first_result_after_a_reboot_deregisters_nothing() {
         let job = job(1);
-        let limits =
-            [REBOOT_OUTPUT, "TTL expired"].map(|output| limit(&Check { output, ..check("a", "web", Down, &job) }));
+        let limits = [OUTPUT_AFTER_REBOOT, "TTL expired"]
+            .map(|output| deregister_delay(&Check { output, ..check("a", "web", Down, &job) }));
         assert_eq!(limits, [None, Some(DEREGISTER_DELAY_MIN)]);
     }
 
     #[test]
     fn a_service_is_due_when_one_check_stayed_critical_for_long_enough() {
         let (never, short, long) = (job(0), job(1), job(90));
-        let mut cluster = Cluster::new(VERSION_OF_AGENTS);
+        let mut cluster = TestCluster::new(VERSION_OF_AGENTS);
         for check in [
             check("a", "web1", Down, &long),
             check("b", "web1", Down, &long),
@@ -259,42 +267,42 @@ mod tests {
         ] {
             cluster.register(check);
         }
-        assert!(cluster.due(0).is_empty());
-        assert!(cluster.due(59).is_empty(), "no check may ask for less than a minute");
+        assert!(cluster.reaped_at(0).is_empty());
+        assert!(cluster.reaped_at(59).is_empty(), "no check may ask for less than a minute");
         cluster.register(Check { output: "another error", ..check("d", "web3", Down, &short) });
-        assert_eq!(cluster.due(60), ["web3"]);
-        assert_eq!(cluster.due(90), ["web1", "web3"]);
+        assert_eq!(cluster.reaped_at(60), ["web3"]);
+        assert_eq!(cluster.reaped_at(90), ["web1", "web3"]);
     }
 
     #[test]
     fn the_time_starts_again_if_the_check_passed_between_two_searches() {
         let job = job(60);
         for version in [VERSION_OF_SESSIONS, VERSION_OF_AGENTS] {
-            let mut cluster = Cluster::new(version);
+            let mut cluster = TestCluster::new(version);
             for second in [0, 30, 60, 90] {
                 cluster.register(check("a", "web", Passing, &job));
                 cluster.register(check("a", "web", Down, &job));
-                assert!(cluster.due(second).is_empty(), "version {version}, second {second}");
+                assert!(cluster.reaped_at(second).is_empty(), "version {version}, second {second}");
             }
-            assert_eq!(cluster.due(150), ["web"], "version {version}");
+            assert_eq!(cluster.reaped_at(150), ["web"], "version {version}");
         }
     }
 
     #[test]
     fn the_time_in_which_a_host_is_silent_does_not_count() {
         let job = job(60);
-        let mut cluster = Cluster::new(VERSION_OF_AGENTS);
+        let mut cluster = TestCluster::new(VERSION_OF_AGENTS);
         let host = |status| check(SERF_HEALTH, "", status, "");
         cluster.register(host(Passing));
         cluster.register(check("a", "web", Down, &job));
-        assert!(cluster.due(0).is_empty());
+        assert!(cluster.reaped_at(0).is_empty());
         cluster.register(host(Down));
-        assert!((1..=20).all(|round| cluster.due(round * 30).is_empty()));
+        assert!((1..=20).all(|round| cluster.reaped_at(round * 30).is_empty()));
         cluster.register(host(Passing));
-        assert!(cluster.due(630).is_empty() && cluster.due(660).is_empty());
+        assert!(cluster.reaped_at(630).is_empty() && cluster.reaped_at(660).is_empty());
         cluster.register(host(Down));
         cluster.register(host(Passing));
-        assert!(cluster.due(690).is_empty(), "the host was silent between two searches");
-        assert_eq!(cluster.due(750), ["web"]);
+        assert!(cluster.reaped_at(690).is_empty(), "the host was silent between two searches");
+        assert_eq!(cluster.reaped_at(750), ["web"]);
     }
 }

@@ -16,7 +16,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(COUNT_INTERVAL)).await.is_some() {
         // Without a permit this node has lost leadership, and this duty is about to end.
         let Ok(permit) = deps.consensus.permit(Consistency::Leader).await else { continue };
-        match count(&deps, permit, counted_at).await {
+        match count_on_blocking_thread(&deps, permit, counted_at).await {
             Ok(Some((index, failing))) => {
                 deps.metrics.http.catalog.failing_services.set(failing);
                 counted_at = index;
@@ -29,18 +29,22 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 }
 
 /// Counts on a blocking thread, because 50,000 checks take a tenth of a second.
-async fn count(deps: &LeaderDeps, permit: ReadPermit, seen: Index) -> Result<Option<(Index, u64)>, String> {
+async fn count_on_blocking_thread(
+    deps: &LeaderDeps,
+    permit: ReadPermit,
+    seen: Index,
+) -> Result<Option<(Index, u64)>, String> {
     let consensus = deps.consensus.clone();
     let counted = tokio::task::spawn_blocking(move || {
         let view = consensus.view(&permit).map_err(|error| chain(&error))?;
-        failing(&view, seen).map_err(|error| chain(&error))
+        count_failing_if_changed(&view, seen).map_err(|error| chain(&error))
     });
     counted.await.map_err(|error| chain(&error))?
 }
 
 /// Returns the index of the catalog, and the number of services without an instance that clients are sent to. Returns `None` if
 /// nothing has changed since `seen`.
-fn failing(view: &View, seen: Index) -> Result<Option<(Index, u64)>, StateError> {
+fn count_failing_if_changed(view: &View, seen: Index) -> Result<Option<(Index, u64)>, StateError> {
     let index = view.catalog_index(CatalogTable::Checks)?.max(view.catalog_index(CatalogTable::Services)?);
     if index == seen {
         return Ok(None);

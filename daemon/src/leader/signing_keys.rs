@@ -15,5 +15,5 @@ pub(super) async fn run(issuer: Issuer, stop: CancellationToken) {
         }
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
-    issuer.end_term();
+    issuer.reset_overdue_metric();
 }

@@ -9,9 +9,9 @@ use prometheus_client::registry::Registry;
 pub struct AgentMetrics {
     /// How many there are.
     pub checks: Gauge,
-    runs: Family<OneLabel, Counter>,
+    check_runs: Family<OneLabel, Counter>,
     /// Checks that began too late, because too many others were under way.
-    pub late: Counter,
+    pub late_check_runs: Counter,
     /// Files with definitions that cannot be used.
     pub invalid_files: Gauge,
 }
@@ -21,14 +21,14 @@ impl AgentMetrics {
     pub(super) fn new(registry: &mut Registry) -> AgentMetrics {
         AgentMetrics {
             checks: register_new(registry, "agent_checks", "Health checks that this host runs"),
-            runs: register_family(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
-            late: register_new(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
+            check_runs: register_family(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
+            late_check_runs: register_new(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
             invalid_files: register_new(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
         }
     }
 
     /// A check had this result.
     pub fn count_run(&self, result: &'static str) {
-        self.runs.get_or_create(&[("result", result)]).inc();
+        self.check_runs.get_or_create(&[("result", result)]).inc();
     }
 }

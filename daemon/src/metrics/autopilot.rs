@@ -12,14 +12,14 @@ pub struct AutopilotMetrics {
     failure_tolerance: Gauge,
     intended_tolerance: Gauge,
     server_healthy: PeerGauges<u64>,
-    pub promoted: Counter,
-    pub demoted: Counter,
-    pub removed: Removed,
+    pub promotions: Counter,
+    pub demotions: Counter,
+    pub removals: RemovalCounters,
 }
 
 /// Removals by reason, there from the start.
 #[derive(Debug, Clone)]
-pub struct Removed {
+pub struct RemovalCounters {
     pub dead: Counter,
     pub replaced: Counter,
     pub retired: Counter,
@@ -35,9 +35,9 @@ impl AutopilotMetrics {
             failure_tolerance: register_new(registry, "autopilot_failure_tolerance", "On the leader: voters that can fail before writes stop; 0 on all nodes means that the next failure stops the cluster"),
             intended_tolerance: register_new(registry, "autopilot_intended_tolerance", "On the leader: voters that could fail if all configured voters were healthy; above the failure tolerance, a voter needs attention"),
             server_healthy: PeerGauges::new(registry, "autopilot_server_healthy", "On the leader, for each server: 1 while it answers in time and has the log; 0 means slow, behind or down"),
-            promoted: register_new(registry, "autopilot_promoted", "Learners that this node, leading, made voters"),
-            demoted: register_new(registry, "autopilot_demoted", "Voters without contact to the leader that lost their vote while this node led; they vote again when they return"),
-            removed: Removed { dead: counter("dead"), replaced: counter("replaced"), retired: counter("retired") },
+            promotions: register_new(registry, "autopilot_promoted", "Learners that this node, leading, made voters"),
+            demotions: register_new(registry, "autopilot_demoted", "Voters without contact to the leader that lost their vote while this node led; they vote again when they return"),
+            removals: RemovalCounters { dead: counter("dead"), replaced: counter("replaced"), retired: counter("retired") },
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// An operation on an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackupKind {
+pub enum BackupEvent {
     /// It was kept.
     Saved,
     /// It was verified by a test restore.
@@ -21,19 +21,19 @@ pub enum BackupKind {
 pub struct BackupMetrics {
     saved_at: Family<OneLabel, SecondsGauge>,
     verified_at: Family<OneLabel, SecondsGauge>,
-    archived_index: Gauge,
+    last_backup_index: Gauge,
     log_archived_at: Family<OneLabel, SecondsGauge>,
     log_index: Arc<AtomicU64>,
-    bytes: Gauge,
-    rehearsal_seconds: SecondsGauge,
+    last_backup_bytes: Gauge,
+    test_restore_seconds: SecondsGauge,
     failures: Family<OneLabel, Counter>,
 }
 
 /// Archives of the whole state; log segments are another kind.
-const BASE: OneLabel = [("kind", "base")];
-const LOG: OneLabel = [("kind", "log")];
+const BASE_BACKUP_LABEL: OneLabel = [("kind", "base")];
+const LOG_LABEL: OneLabel = [("kind", "log")];
 /// A test restore.
-const REHEARSAL: OneLabel = [("kind", "rehearsal")];
+const TEST_RESTORE_LABEL: OneLabel = [("kind", "rehearsal")];
 
 impl BackupMetrics {
     #[rustfmt::skip]
@@ -41,20 +41,20 @@ impl BackupMetrics {
         BackupMetrics {
             saved_at: register_new(registry, "backup_last_success_timestamp_seconds", "Time of the last reported backup; writes since then would be lost in a disaster"),
             verified_at: register_new(registry, "backup_last_verified_timestamp_seconds", "Time of the last reported test restore; newer backups may be unusable"),
-            archived_index: register_new(registry, "backup_archived_index", "Log index of the last reported backup"),
+            last_backup_index: register_new(registry, "backup_archived_index", "Log index of the last reported backup"),
             log_archived_at: register_new(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
             log_index: Arc::default(),
-            bytes: register_new(registry, "backup_size_bytes", "Size of the last reported backup"),
-            rehearsal_seconds: register_new(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
+            last_backup_bytes: register_new(registry, "backup_size_bytes", "Size of the last reported backup"),
+            test_restore_seconds: register_new(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
             failures: register_family(registry, "backup_failures", "Backups (base) and test restores (rehearsal) that failed on this host; a rise means that backups may be missing or unusable", "kind", ["base", "rehearsal"]),
         }
     }
 
     /// It was tried and did not come about.
-    pub fn count_failure(&self, kind: BackupKind) {
+    pub fn count_failure(&self, kind: BackupEvent) {
         let kind = match kind {
-            BackupKind::Saved => BASE,
-            BackupKind::Verified => REHEARSAL,
+            BackupEvent::Saved => BASE_BACKUP_LABEL,
+            BackupEvent::Verified => TEST_RESTORE_LABEL,
         };
         self.failures.get_or_create(&kind).inc();
     }
@@ -67,21 +67,21 @@ impl BackupMetrics {
     /// Notes that the log is archived up to this entry, and so is everything before this time.
     pub fn record_archived_log(&self, index: u64, time_ms: u64) {
         self.log_index.store(index, Ordering::Relaxed);
-        self.log_archived_at.get_or_create(&LOG).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
+        self.log_archived_at.get_or_create(&LOG_LABEL).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
     }
 
     /// `(time_ms, took_ms)`: when, and how long it took.
-    pub fn set(&self, kind: BackupKind, (time_ms, took_ms): (u64, u64), index: u64, bytes: u64) {
+    pub fn record_success(&self, kind: BackupEvent, (time_ms, took_ms): (u64, u64), index: u64, bytes: u64) {
         let seconds = |ms| std::time::Duration::from_millis(ms).as_secs_f64();
         match kind {
-            BackupKind::Saved => {
-                self.saved_at.get_or_create(&BASE).set(seconds(time_ms));
-                self.archived_index.set(index);
-                self.bytes.set(bytes);
+            BackupEvent::Saved => {
+                self.saved_at.get_or_create(&BASE_BACKUP_LABEL).set(seconds(time_ms));
+                self.last_backup_index.set(index);
+                self.last_backup_bytes.set(bytes);
             }
-            BackupKind::Verified => {
-                self.verified_at.get_or_create(&BASE).set(seconds(time_ms));
-                self.rehearsal_seconds.set(seconds(took_ms));
+            BackupEvent::Verified => {
+                self.verified_at.get_or_create(&BASE_BACKUP_LABEL).set(seconds(time_ms));
+                self.test_restore_seconds.set(seconds(took_ms));
             }
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Statuses of checks, the best one first.
-const STATUSES: [&str; 3] = ["passing", "warning", "critical"];
+const CHECK_STATUSES: [&str; 3] = ["passing", "warning", "critical"];
 
 /// The catalog as this node has it.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub struct CatalogMetrics {
     pub failing_services: Gauge,
     checks: Family<OneLabel, Gauge>,
     /// The index of the checks when they were counted.
-    counted_at: Arc<AtomicU64>,
+    counted_at_index: Arc<AtomicU64>,
 }
 
 impl CatalogMetrics {
@@ -30,18 +30,18 @@ impl CatalogMetrics {
             services: register_new(registry, "catalog_services", "Names of services in the catalog"),
             instances: register_new(registry, "catalog_instances", "Instances of services in the catalog; a continuous rise means that an application registers them with new ids each time"),
             failing_services: register_new(registry, "catalog_failing_services", "Services without a healthy instance, as the leader counts them; other nodes report 0"),
-            checks: register_family(registry, "catalog_checks", "Health checks by status; services with a critical one are not found by DNS", "status", STATUSES),
-            counted_at: Arc::default(),
+            checks: register_family(registry, "catalog_checks", "Health checks by status; services with a critical one are not found by DNS", "status", CHECK_STATUSES),
+            counted_at_index: Arc::default(),
         }
     }
 
     /// Counts the checks if their index is another one than when they were counted last: that takes a look at each.
     pub fn count_checks<E>(&self, index: u64, count: impl FnOnce() -> Result<[u64; 3], E>) -> Result<(), E> {
-        if self.counted_at.load(Ordering::Relaxed) != index {
-            for (status, count) in STATUSES.into_iter().zip(count()?) {
+        if self.counted_at_index.load(Ordering::Relaxed) != index {
+            for (status, count) in CHECK_STATUSES.into_iter().zip(count()?) {
                 self.checks.get_or_create(&[("status", status)]).set(count);
             }
-            self.counted_at.store(index, Ordering::Relaxed);
+            self.counted_at_index.store(index, Ordering::Relaxed);
         }
         Ok(())
     }

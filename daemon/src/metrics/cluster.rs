@@ -61,7 +61,7 @@ impl ClusterMetrics {
     }
 
     /// Counts an attempt to join.
-    pub fn join(&self, result: JoinMetric) {
+    pub fn count_join(&self, result: JoinMetric) {
         self.joins.get_or_create(&[("result", result.word())]).inc();
     }
 }

@@ -13,15 +13,15 @@ pub struct DiscoveryMetrics {
 }
 
 /// The values of the label `method`.
-const METHODS: [&str; 3] = ["aws", "dns", "static"];
+const METHOD_LABELS: [&str; 3] = ["aws", "dns", "static"];
 
 impl DiscoveryMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> DiscoveryMetrics {
         DiscoveryMetrics {
             rounds: register_new(registry, "discovery_rounds", "Rounds of discovery; a steady rise means that this node finds no cluster to join"),
-            failures: register_family(registry, "discovery_failures", "Failed attempts by method; a rise means that DNS or the cloud API is down or refuses", "method", METHODS),
-            contact_points: register_family(registry, "discovery_contact_points", "Addresses that each method found last", "method", METHODS),
+            failures: register_family(registry, "discovery_failures", "Failed attempts by method; a rise means that DNS or the cloud API is down or refuses", "method", METHOD_LABELS),
+            contact_points: register_family(registry, "discovery_contact_points", "Addresses that each method found last", "method", METHOD_LABELS),
         }
     }
 }

@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex};
 pub struct DnsMetrics {
     queries: Family<TwoLabels, Counter>,
     /// The counters above, without labels.
-    counters: Arc<Mutex<HashMap<(&'static str, DnsResult), Counter>>>,
+    query_counter_cache: Arc<Mutex<HashMap<(&'static str, DnsResult), Counter>>>,
     /// Replies without all answers, because the client accepts no more.
-    pub truncated: Counter,
+    pub truncated_replies: Counter,
     /// Open TCP connections.
     pub connections: Gauge,
     /// TCP connections that were too many.
@@ -49,24 +49,24 @@ impl DnsMetrics {
     pub(super) fn new(registry: &mut Registry) -> DnsMetrics {
         let dns = DnsMetrics {
             queries: register_new(registry, "dns_queries", "DNS queries, by type and result; a rise of `failed` means that this node cannot show its state"),
-            counters: Arc::default(),
-            truncated: register_new(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
+            query_counter_cache: Arc::default(),
+            truncated_replies: register_new(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
             connections: register_new(registry, "dns_connections", "Open TCP connections for DNS"),
             refused_connections: register_new(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
         };
         // There from the start: alerts look at it.
-        dns.count_by("A", DnsResult::Failed, 0);
+        dns.count_queries("A", DnsResult::Failed, 0);
         dns
     }
 
     /// `kind`: one of a few words for the type of the question.
-    pub fn count(&self, kind: &'static str, result: DnsResult) {
-        self.count_by(kind, result, 1);
+    pub fn count_query(&self, kind: &'static str, result: DnsResult) {
+        self.count_queries(kind, result, 1);
     }
 
-    fn count_by(&self, kind: &'static str, result: DnsResult, by: u64) {
+    fn count_queries(&self, kind: &'static str, result: DnsResult, by: u64) {
         // Counters are valid at every point where a panic could occur.
-        let mut counters = lock(&self.counters);
+        let mut counters = lock(&self.query_counter_cache);
         let labels = [("type", kind), ("result", result.word())];
         counters.entry((kind, result)).or_insert_with(|| self.queries.get_or_create_owned(&labels)).inc_by(by);
     }

@@ -6,7 +6,7 @@ use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Hi
 use prometheus_client::registry::Registry;
 
 /// Doubling from 0.25 ms to 4 s.
-const REQUEST_SECONDS: [f64; 15] =
+const DURATION_BUCKETS_SECONDS: [f64; 15] =
     [0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.0, 4.0];
 
 /// Requests, errors, durations of the HTTP API.
@@ -14,10 +14,10 @@ const REQUEST_SECONDS: [f64; 15] =
 pub struct HttpMetrics {
     /// Counts of services, hosts and checks.
     pub catalog: CatalogMetrics,
-    pub requests: Family<Request, Counter>,
-    pub seconds: HistogramFamily<Endpoint>,
-    pub refused: Refused,
-    pub held: Gauge,
+    pub requests: Family<RequestLabels, Counter>,
+    pub duration_seconds: HistogramFamily<EndpointLabels>,
+    pub refusals: RefusalCounters,
+    pub held_until_member: Gauge,
     pub buffer_bytes: Gauge,
     pub blocking_queries: Gauge,
     pub watch_wakeups: Counter,
@@ -25,15 +25,15 @@ pub struct HttpMetrics {
 
 /// Clients that were turned away, by reason; there from the start.
 #[derive(Debug, Clone)]
-pub struct Refused {
+pub struct RefusalCounters {
     /// A request too many of one address.
-    pub rate: Counter,
+    pub rate_limit: Counter,
     /// A connection too many.
-    pub connections: Counter,
+    pub connection_limit: Counter,
     /// A connection too many of one address.
-    pub connections_per_client: Counter,
+    pub client_connection_limit: Counter,
     /// An idle connection that was closed because every slot was taken.
-    pub idle: Counter,
+    pub idle_closed: Counter,
     /// The head of a request did not come in time.
     pub slow_head: Counter,
     /// A body did not.
@@ -41,7 +41,7 @@ pub struct Refused {
     /// A response was not read in time.
     pub slow_reader: Counter,
     /// There was no memory for a body or a response.
-    pub memory: Counter,
+    pub memory_limit: Counter,
     /// A web page of another origin wanted to write.
     pub cross_origin: Counter,
     /// A client of this host used a host name that is not known to lead here.
@@ -52,18 +52,18 @@ pub struct Refused {
     pub permission_denied: Counter,
 }
 
-impl Refused {
-    fn of(family: &Family<OneLabel, Counter>) -> Refused {
+impl RefusalCounters {
+    fn from_family(family: &Family<OneLabel, Counter>) -> RefusalCounters {
         let counter = |reason| family.get_or_create_owned(&[("reason", reason)]);
-        Refused {
-            rate: counter("rate"),
-            connections: counter("connections"),
-            connections_per_client: counter("connections_per_client"),
-            idle: counter("idle"),
+        RefusalCounters {
+            rate_limit: counter("rate"),
+            connection_limit: counter("connections"),
+            client_connection_limit: counter("connections_per_client"),
+            idle_closed: counter("idle"),
             slow_head: counter("slow_head"),
             slow_body: counter("slow_body"),
             slow_reader: counter("slow_reader"),
-            memory: counter("memory"),
+            memory_limit: counter("memory"),
             cross_origin: counter("foreign_page"),
             unknown_host: counter("unknown_host"),
             unknown_token: counter("unknown_token"),
@@ -74,7 +74,7 @@ impl Refused {
 
 /// Labels of one finished request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Request {
+pub struct RequestLabels {
     /// The route's template, never the path of the request.
     pub endpoint: &'static str,
     pub method: &'static str,
@@ -83,14 +83,14 @@ pub struct Request {
 
 /// Labels of a duration.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Endpoint {
+pub struct EndpointLabels {
     /// The route's template, never the path of the request.
     pub endpoint: &'static str,
     pub method: &'static str,
 }
 
-fn request_seconds() -> Histogram {
-    Histogram::new(REQUEST_SECONDS)
+fn duration_histogram() -> Histogram {
+    Histogram::new(DURATION_BUCKETS_SECONDS)
 }
 
 impl HttpMetrics {
@@ -99,9 +99,9 @@ impl HttpMetrics {
         HttpMetrics {
             catalog: CatalogMetrics::new(registry),
             requests: register_new(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
-            seconds: register_given(registry, Family::new_with_constructor(request_seconds), "http_request_seconds", "Time from request to response"),
-            refused: Refused::of(&register_new(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
-            held: register_new(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
+            duration_seconds: register_given(registry, Family::new_with_constructor(duration_histogram), "http_request_seconds", "Time from request to response"),
+            refusals: RefusalCounters::from_family(&register_new(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
+            held_until_member: register_new(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
             buffer_bytes: register_new(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
             blocking_queries: register_new(registry, "blocking_queries", "Blocking queries waiting now"),
             watch_wakeups: register_new(registry, "watch_wakeups", "Blocking queries woken by a change"),

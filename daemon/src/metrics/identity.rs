@@ -47,7 +47,7 @@ impl IdentityMetrics {
     }
 
     /// A renewal was tried.
-    pub fn renewed(&self, ok: bool) {
+    pub fn count_renewal(&self, ok: bool) {
         self.renewals.get_or_create(&[("result", if ok { "ok" } else { "failed" })]).inc();
     }
 }

@@ -20,13 +20,13 @@ mod reload;
 mod supervision;
 
 pub use agent::AgentMetrics;
-pub use autopilot::{AutopilotMetrics, Removed};
-pub use backup::{BackupKind, BackupMetrics};
+pub use autopilot::{AutopilotMetrics, RemovalCounters};
+pub use backup::{BackupEvent, BackupMetrics};
 pub use catalog::CatalogMetrics;
 pub use cluster::{ClusterMetrics, JoinMetric};
 pub use discovery::DiscoveryMetrics;
 pub use dns::{DnsMetrics, DnsResult};
-pub use http::{Endpoint, HttpMetrics, Refused, Request};
+pub use http::{EndpointLabels, HttpMetrics, RefusalCounters, RequestLabels};
 pub use identity::{CertificateMetric, IdentityMetrics};
 pub use issuer::{IssuerMetric, IssuerMetrics};
 pub use konsul_replication::metrics::{Gauge, PeerMetrics, SecondsGauge, StorageMetrics};
@@ -49,7 +49,7 @@ use uuid::Uuid;
 #[derive(Debug, Clone)]
 pub struct Metrics {
     registry: Arc<Registry>,
-    common: CommonLabels,
+    common_labels: CommonLabels,
     pub agent: AgentMetrics,
     pub autopilot: AutopilotMetrics,
     pub backup: BackupMetrics,
@@ -69,7 +69,7 @@ pub struct Metrics {
 #[derive(Debug, Clone)]
 struct CommonLabels {
     /// As they are written.
-    text: Arc<str>,
+    formatted: Arc<str>,
     /// And the id of the cluster, as soon as the node belongs to one.
     cluster_id: Arc<OnceLock<Uuid>>,
 }
@@ -78,21 +78,21 @@ impl Metrics {
     /// Registers everything; each series carries these two labels, so that series of several nodes can be distinguished
     /// wherever they meet.
     pub fn new(node: &str, cluster: &str) -> Metrics {
-        Metrics::of(node, cluster, true)
+        Metrics::register_all(node, cluster, true)
     }
 
     /// Does the same for an agent. Its metrics do not contain those that only members have: alerts would count the host as
     /// a member.
-    pub fn of_agent(node: &str, cluster: &str) -> Metrics {
-        Metrics::of(node, cluster, false)
+    pub fn for_agent(node: &str, cluster: &str) -> Metrics {
+        Metrics::register_all(node, cluster, false)
     }
 
-    fn of(node: &str, cluster: &str, is_member: bool) -> Metrics {
+    fn register_all(node: &str, cluster: &str, is_member: bool) -> Metrics {
         let labels = [("cluster", cluster), ("node", node)];
         let mut registry = Registry::with_labels(
             labels.map(|(name, value)| (Cow::from(name), Cow::from(value.to_owned()))).into_iter(),
         );
-        registry.register_collector(Box::new(process::Process));
+        registry.register_collector(Box::new(process::ProcessCollector));
         let konsul = registry.sub_registry_with_prefix("konsul");
         register_build_info(konsul, if is_member { "build_info" } else { "agent_build_info" });
         let agent = AgentMetrics::new(konsul);
@@ -119,15 +119,15 @@ impl Metrics {
             storage,
             supervision,
             registry: Arc::new(registry),
-            common: CommonLabels {
-                text: format!("cluster=\"{cluster}\",node=\"{node}\"").into(),
+            common_labels: CommonLabels {
+                formatted: format!("cluster=\"{cluster}\",node=\"{node}\"").into(),
                 cluster_id: Arc::default(),
             },
         }
     }
 
     /// Returns the metrics that consensus sets and counts.
-    pub fn of_replication(&self) -> ReplicationMetrics {
+    pub fn for_replication(&self) -> ReplicationMetrics {
         ReplicationMetrics {
             raft: self.raft.clone(),
             storage: self.storage.clone(),
@@ -140,7 +140,7 @@ impl Metrics {
     /// From now on each series names the cluster's id, too: several clusters may have the same name, and have it unless
     /// somebody gives them others.
     pub fn set_cluster_id(&self, cluster_id: [u8; 16]) {
-        self.common.cluster_id.get_or_init(|| Uuid::from_bytes(cluster_id));
+        self.common_labels.cluster_id.get_or_init(|| Uuid::from_bytes(cluster_id));
     }
 
     /// The exposition text (OpenMetrics 1.0).
@@ -149,7 +149,7 @@ impl Metrics {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
         // The registry takes labels when it is made, and a new node learns its cluster later.
-        let CommonLabels { text: labels, cluster_id } = &self.common;
+        let CommonLabels { formatted: labels, cluster_id } = &self.common_labels;
         match cluster_id.get() {
             Some(id) => text.replace(&**labels, &format!("cluster_id=\"{id}\",{labels}")),
             None => text,

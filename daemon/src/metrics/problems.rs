@@ -26,13 +26,13 @@ impl ProblemMetrics {
     }
 
     /// Waits until the metrics were read since the last call.
-    pub async fn scraped(&self) {
+    pub async fn wait_for_scrape(&self) {
         self.scrapes.notified().await;
     }
 
     /// Publishes a count. `found`: the reason of each problem.
     pub fn publish(&self, found: &[Reason]) {
-        for reason in reasons() {
+        for reason in all_reasons() {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             let count = found.iter().filter(|one| **one == reason).count();
             // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
@@ -48,7 +48,7 @@ impl ProblemMetrics {
     }
 }
 
-fn reasons() -> impl Iterator<Item = Reason> {
+fn all_reasons() -> impl Iterator<Item = Reason> {
     (0..u32::MAX).map_while(|number| Reason::deserialize(U32Deserializer::<ValueError>::new(number)).ok())
 }
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     /// The reasons that KonsulProblem leaves to other alerts.
-    const OWN_ALERTS: &[(Reason, &str)] = &[
+    const DEDICATED_ALERTS: &[(Reason, &str)] = &[
         (Reason::NoLeader, "KonsulNoLeader"),
         (Reason::ToleranceReduced, "KonsulQuorumAtRisk"),
         (Reason::SplitBrain, "KonsulClusterSplit"),
@@ -83,7 +83,7 @@ mod tests {
     ];
 
     /// Returns the text between `start` and `end` in the rule of an alert.
-    fn in_rule(alert: &str, start: &str, end: char) -> &'static str {
+    fn text_in_alert_rule(alert: &str, start: &str, end: char) -> &'static str {
         let mut rules = include_str!("../../../grafana/alerts/konsul.rules.yml").split("- alert: ");
         let rule = rules.find(|rule| rule.lines().next() == Some(alert)).unwrap();
         rule.split_once(start).unwrap().1.split_once(end).unwrap().0
@@ -105,14 +105,14 @@ mod tests {
 
     #[test]
     fn each_problem_has_an_alert_with_the_same_runbook() {
-        let runbook = |alert: &str| in_rule(alert, "/runbooks/", '\n');
+        let runbook = |alert: &str| text_in_alert_rule(alert, "/runbooks/", '\n');
         assert_eq!(runbook("KonsulProblem"), "{{ $labels.runbook }}");
-        let selector = in_rule("KonsulProblem", "konsul_problems{", '}');
-        for reason in reasons() {
+        let selector = text_in_alert_rule("KonsulProblem", "konsul_problems{", '}');
+        for reason in all_reasons() {
             let is_excluded = selector.split(['"', '|']).any(|excluded| excluded == label(reason));
-            assert_eq!(is_excluded, OWN_ALERTS.iter().any(|(own, _)| *own == reason), "{reason:?}");
+            assert_eq!(is_excluded, DEDICATED_ALERTS.iter().any(|(own, _)| *own == reason), "{reason:?}");
         }
-        for (reason, alert) in OWN_ALERTS {
+        for (reason, alert) in DEDICATED_ALERTS {
             assert_eq!(runbook(alert), reason.runbook(), "{alert}");
         }
     }

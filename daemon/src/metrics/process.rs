@@ -14,9 +14,9 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads /proc on each scrape. A value that cannot be read is left out: an absent series is true, a zero is not.
 #[derive(Debug)]
-pub(super) struct Process;
+pub(super) struct ProcessCollector;
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let mut gauge = |name: &str, help: &str, value: Option<f64>| -> fmt::Result {
             let Some(value) = value else { return Ok(()) };
@@ -33,7 +33,7 @@ impl Collector for Process {
             "1 if the running binary was replaced on disk; if it stays 1, the restart after an upgrade is missing.",
             binary_replaced(),
         )?;
-        let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));
+        let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| ProcStat::parse(&text));
         let start = stat.as_ref().and_then(|stat| Some(boot_time()? + stat.start_ticks / TICKS_PER_SECOND));
         gauge("process_start_time_seconds", "Start of the process, in seconds since 1970.", start)?;
         gauge(
@@ -80,20 +80,20 @@ impl Collector for Process {
 
 /// The fields we need of `/proc/self/stat`.
 #[derive(Debug, PartialEq)]
-struct Stat {
+struct ProcStat {
     cpu_ticks: f64,
     start_ticks: f64,
     virtual_bytes: f64,
 }
 
-impl Stat {
+impl ProcStat {
     /// The second field is the name in parentheses, which may hold spaces and parentheses: count behind its end.
-    fn parse(text: &str) -> Option<Stat> {
+    fn parse(text: &str) -> Option<ProcStat> {
         let (_, behind_name) = text.rsplit_once(')')?;
         let fields: Vec<&str> = behind_name.split_ascii_whitespace().collect();
         // proc(5) counts from 1 and the first field behind the name is number 3.
         let field = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();
-        Some(Stat { cpu_ticks: field(14)? + field(15)?, start_ticks: field(22)?, virtual_bytes: field(23)? })
+        Some(ProcStat { cpu_ticks: field(14)? + field(15)?, start_ticks: field(22)?, virtual_bytes: field(23)? })
     }
 }
 
@@ -133,9 +133,9 @@ mod tests {
     #[test]
     fn a_process_name_with_spaces_and_parentheses_does_not_shift_the_fields() {
         let text = "7 (a) b (c) S 1 7 7 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 9 0 12345 4096000 300 0\n";
-        let expected = Stat { cpu_ticks: 300.0, start_ticks: 12345.0, virtual_bytes: 4_096_000.0 };
-        assert_eq!(Stat::parse(text), Some(expected));
-        assert_eq!(Stat::parse("7 (a) S 1"), None);
+        let expected = ProcStat { cpu_ticks: 300.0, start_ticks: 12345.0, virtual_bytes: 4_096_000.0 };
+        assert_eq!(ProcStat::parse(text), Some(expected));
+        assert_eq!(ProcStat::parse("7 (a) S 1"), None);
     }
 
     #[test]

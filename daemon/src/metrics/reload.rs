@@ -32,7 +32,7 @@ impl ReloadMetrics {
     }
 
     /// Something was read again.
-    pub fn reloaded(&self, part: ReloadedPart, ok: bool) {
+    pub fn count_reload(&self, part: ReloadedPart, ok: bool) {
         let result = if ok { "ok" } else { "refused" };
         self.reloads.get_or_create(&[("of", part.word()), ("result", result)]).inc();
     }

@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 #[derive(Debug, Clone)]
 pub struct SupervisionMetrics {
     /// By `thread`.
-    pub waiting_seconds: Family<OneLabel, SecondsGauge>,
+    pub thread_waiting_seconds: Family<OneLabel, SecondsGauge>,
     /// By `runtime`: threads that share tasks.
     pub runtime_lag_seconds: Family<OneLabel, SecondsGauge>,
     pub reload: ReloadMetrics,
@@ -18,7 +18,7 @@ impl SupervisionMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> SupervisionMetrics {
         SupervisionMetrics {
-            waiting_seconds: register_new(registry, "thread_waiting_seconds", "How long a thread with work has made no progress; a rise means a slow disk, or a stall"),
+            thread_waiting_seconds: register_new(registry, "thread_waiting_seconds", "How long a thread with work has made no progress; a rise means a slow disk, or a stall"),
             runtime_lag_seconds: register_new(registry, "runtime_lag_seconds", "Longest delay of a task in the last ten to twenty seconds, sampled every 0.25 s (on agents: 2 s); above one heartbeat on raft, the host has too little processor time, and elections may follow"),
             reload: ReloadMetrics::new(registry),
         }

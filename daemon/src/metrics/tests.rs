@@ -142,9 +142,13 @@ fn busy() -> String {
     let metrics = Metrics::new("n1", "c1");
     metrics.set_cluster_id([0x11; 16]);
     for code in [200, 404, 500] {
-        metrics.http.requests.get_or_create(&Request { endpoint: "/v1/kv/{key}", method: "GET", code }).inc();
+        metrics.http.requests.get_or_create(&RequestLabels { endpoint: "/v1/kv/{key}", method: "GET", code }).inc();
     }
-    metrics.http.seconds.get_or_create(&Endpoint { endpoint: "/v1/kv/{key}", method: "GET" }).observe(0.001);
+    metrics
+        .http
+        .duration_seconds
+        .get_or_create(&EndpointLabels { endpoint: "/v1/kv/{key}", method: "GET" })
+        .observe(0.001);
     metrics.raft.set_peer_progress(&(1..=5).map(progress).collect::<Vec<_>>());
     metrics.autopilot.publish(2, 2, &(1..=5).map(|peer| (peer, true)).collect());
     for peer in 1..=5 {
@@ -155,11 +159,11 @@ fn busy() -> String {
     for op in [SnapshotOp::Build, SnapshotOp::Send, SnapshotOp::Install] {
         metrics.storage.snapshots.record_operation(op, true, Duration::from_millis(120));
     }
-    for kind in [BackupKind::Saved, BackupKind::Verified] {
-        metrics.backup.set(kind, (1_800_000_000_000, 17), 508, 12_345);
+    for kind in [BackupEvent::Saved, BackupEvent::Verified] {
+        metrics.backup.record_success(kind, (1_800_000_000_000, 17), 508, 12_345);
         metrics.backup.record_archived_log(7, 1_800_000_000_000);
     }
-    metrics.supervision.waiting_seconds.get_or_create(&[("thread", "apply")]).set(0.0);
+    metrics.supervision.thread_waiting_seconds.get_or_create(&[("thread", "apply")]).set(0.0);
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);
     metrics.encode()
 }
@@ -194,7 +198,7 @@ fn the_names_and_types_are_those_of_the_catalogue() {
 
 #[test]
 fn an_agent_exports_no_member_metrics() {
-    let text = Metrics::of_agent("web7", "c1").encode();
+    let text = Metrics::for_agent("web7", "c1").encode();
     let found = families(&text, "# TYPE");
     assert!(found.contains_key("konsul_agent_build_info") && found.contains_key("konsul_agent_checks"), "{found:?}");
     let of_members = ["konsul_build_info", "konsul_cluster_version", "konsul_raft_", "konsul_store_"];

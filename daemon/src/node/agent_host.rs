@@ -4,31 +4,32 @@
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
 
 use super::build::TransportError;
-use super::listen::{Ports, SocketFile};
+use super::listen::{BoundSockets, SocketFileGuard};
 use super::power_off;
 use super::reload::Reloader;
 use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
 use super::{
-    ExitReason, HttpServer, NodeError, build, data_dir, host_address, listen, rejoin, supervise, tls_ports, token_in,
+    ExitReason, HttpServer, NodeError, build, data_dir, host_address, listen, read_token_file, rejoin, supervise,
+    tls_ports,
 };
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry_requests::{self, EntryRequests};
+use crate::cluster::entry_requests::{self, InitOrJoinReceiver};
 use crate::cluster::token::Purpose;
 use crate::config::{Config, LoadedConfig};
-use crate::dns::forwarder::{self, ForwarderParts};
+use crate::dns::forwarder::{self, ForwarderResources};
 use crate::durable::DurableError;
-use crate::http::{self, AgentParts, Listeners, LiveLimits, PendingChanges};
+use crate::http::{self, AgentResources, Listeners, LiveLimits, PendingChanges};
 use crate::metrics::Metrics;
 use crate::shutdown::ReloadSignals;
 use crate::storage;
 use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
 use crate::telemetry::{chain, events};
 use crate::tls::{AgentTls, warn_if_exposed};
-use crate::upstream::{Reach, Upstream};
+use crate::upstream::{Connectivity, Upstream};
 use konsul_api::catalog::VERSION_META_KEY;
 use std::fs::File;
 use std::sync::Arc;
@@ -51,108 +52,109 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct AgentHost {
     identity: AgentIdentity,
     /// Held while the process lives, because each data directory belongs to one process.
-    lock: File,
+    data_dir_lock: File,
 }
 
 /// An agent that serves.
 pub struct RunningAgent {
     upstream: Upstream,
-    pending: PendingChanges,
+    pending_changes: PendingChanges,
     /// `None` until the host has lost its place in the cluster.
-    departure: watch::Receiver<Option<Departure>>,
+    departure_handler: watch::Receiver<Option<DepartureHandler>>,
     tasks: TaskTracker,
     stop: CancellationToken,
     http: HttpServer,
     /// The configuration of this host. Its name may differ from the one with which the host joined.
     config: Box<Config>,
     supervisor: Supervisor,
-    admin_socket: Option<SocketFile>,
+    admin_socket: Option<SocketFileGuard>,
     /// Held while the process lives, because each data directory belongs to one process.
-    _lock: File,
+    _data_dir_lock: File,
 }
 
 /// Logs why a host has lost its place in the cluster, and deletes what belonged to it.
-type Departure = fn(&RunningAgent) -> ExitReason;
+type DepartureHandler = fn(&RunningAgent) -> ExitReason;
 
 /// A host that has joined its cluster.
 struct JoinedAgent {
     config: Config,
-    loaded: LoadedConfig,
+    loaded_config: LoadedConfig,
     clock: Clock,
     metrics: Metrics,
     supervisor: Supervisor,
     identity: AgentIdentity,
     /// Whether this is the first process with this identity, so that no copy of the host can exist.
-    is_first_use: bool,
-    lock: File,
+    is_new_identity: bool,
+    data_dir_lock: File,
 }
 
 impl AgentHost {
     /// Returns `None` if this host is a member of a cluster, or in none yet. A new host joins here, if its file has a token for agents and the
     /// cluster admits it at once.
-    pub async fn find(config: &Config) -> Result<Option<AgentHost>, NodeError> {
+    pub async fn load_or_join(config: &Config) -> Result<Option<AgentHost>, NodeError> {
         let data_dir = &config.storage.data_dir;
-        let lock = || {
-            let lock = storage::discard_unused_storage(&config.storage());
-            lock.map_err(|source| NodeError::Storage { data_dir: data_dir.clone(), source })
+        let data_dir_lock = || {
+            let data_dir_lock = storage::discard_unused_storage(&config.storage());
+            data_dir_lock.map_err(|source| NodeError::OpenStorage { data_dir: data_dir.clone(), source })
         };
         let identity = AgentIdentity::load(data_dir);
         if let Some(identity) = identity.map_err(|error| NodeError::AgentIdentity { source: error.into() })? {
-            let lock = lock()?;
+            let data_dir_lock = data_dir_lock()?;
             rejoin::remove_token(data_dir);
-            return Ok(Some(AgentHost { identity, lock }));
+            return Ok(Some(AgentHost { identity, data_dir_lock }));
         }
         let path = config.cluster.join_token_file.as_deref();
-        let token = path.and_then(token_in).filter(|token| matches!(token.purpose(), Purpose::Agent { .. }));
+        let token = path.and_then(read_token_file).filter(|token| matches!(token.purpose(), Purpose::Agent { .. }));
         // A member does not need its token any more, whatever it is for. A token that an operator has given takes precedence.
-        let is_free = storage::member_name(data_dir).is_none() && rejoin::token(data_dir)?.is_none();
+        let is_free = storage::member_name(data_dir).is_none() && rejoin::load_token(data_dir)?.is_none();
         let Some(token) = token.filter(|_| is_free) else { return Ok(None) };
         path.into_iter().for_each(|path| warn_if_exposed("the join token", path));
-        let lock = lock()?;
+        let data_dir_lock = data_dir_lock()?;
         let joined = timeout(ADMISSION_TIMEOUT, agent_entry::try_join(&token, &config.node.name, data_dir)).await;
         let Ok(Ok(identity)) = joined else { return Ok(None) };
         let stored = identity.store(data_dir);
         stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
-        Ok(Some(AgentHost { identity, lock }))
+        Ok(Some(AgentHost { identity, data_dir_lock }))
     }
 
     /// Connects to a server, and serves. HTTP and the checks run on `http_runtime`, so that a flood of requests cannot delay the request that
     /// shows the cluster that this host is alive.
     pub async fn start(
         self,
-        loaded: LoadedConfig,
+        loaded_config: LoadedConfig,
         http_runtime: &Handle,
         hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
-        let AgentHost { mut identity, lock } = self;
-        let mut config = loaded.config().clone();
+        let AgentHost { mut identity, data_dir_lock } = self;
+        let mut config = loaded_config.config().clone();
         config.node.name.clone_from(&identity.name);
         config.learn_datacenter(identity.datacenter.clone());
         // The service manager may listen on the port for other nodes, which this host does not serve.
         config.peer.listen = None;
         // `konsulctl nodes` shows the version.
         config.agent.host_meta.push((VERSION_META_KEY.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
-        let mut passed = listen::passed_sockets()?;
-        passed.close(listen::RPC);
+        let mut passed = listen::take_passed_sockets()?;
+        passed.close(listen::RPC_FD_NAME);
         let started = Supervisor::start(["listening", "connected to a server"]);
-        let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::Supervisor { source })?;
-        data_dir::warn_if_of_another_user(&config.storage.data_dir);
-        let ports = Ports::open(&config, passed)?;
+        let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::StartSupervisor { source })?;
+        data_dir::warn_if_other_owner(&config.storage.data_dir);
+        let ports = BoundSockets::open(&config, passed)?;
         listening.mark_met();
-        let (clock, metrics) = (Clock::start(), Metrics::of_agent(&config.node.name, &config.http.datacenter));
-        let is_first_use = std::mem::take(&mut identity.is_unused);
-        if is_first_use {
+        let (clock, metrics) = (Clock::start(), Metrics::for_agent(&config.node.name, &config.http.datacenter));
+        let is_new_identity = std::mem::take(&mut identity.is_unused);
+        if is_new_identity {
             let stored = identity.store(&config.storage.data_dir);
             stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
         }
         metrics.set_cluster_id(identity.cluster_id);
-        let host = JoinedAgent { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock };
+        let host =
+            JoinedAgent { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock };
         host.serve(ports, connected, http_runtime, hangups)
     }
 }
 
 /// Describes a start that waits for servers.
-fn described(text: String) -> UnitStatus {
+fn waiting_description(text: String) -> UnitStatus {
     UnitStatus { text, startup_progress: 0, waits_for_other_nodes: true }
 }
 
@@ -160,108 +162,117 @@ impl JoinedAgent {
     /// Connects to a server, and starts to answer requests.
     fn serve(
         self,
-        ports: Ports,
+        ports: BoundSockets,
         connected: ReadyCondition,
         http_runtime: &Handle,
         hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
-        let JoinedAgent { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock } = self;
-        let configured = Box::new(loaded.config().clone());
+        let JoinedAgent { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock } =
+            self;
+        let configured = Box::new(loaded_config.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, supervise::AGENT_LAG_INTERVAL, &stop);
+        supervise::monitor_runtimes(
+            &tasks,
+            http_runtime,
+            &metrics.supervision,
+            supervise::AGENT_LAG_PROBE_INTERVAL,
+            &stop,
+        );
         let limits = LiveLimits::new(config.http.limits.clone());
-        let host = build::host(&config, &limits, &metrics, clock, ports.list)?;
+        let host = build::api_host(&config, &limits, &metrics, clock, ports.listen_addresses)?;
         let reloads = metrics.supervision.reload.clone();
-        let reloader = Reloader::new(loaded, &host, None, reloads, supervisor.clone());
-        let reload = reloader.handle(&hangups);
+        let reloader = Reloader::new(loaded_config, &host, None, reloads, supervisor.clone());
+        let reload = reloader.create_handle(&hangups);
         tasks.spawn(reloader.run(hangups, stop.clone()));
         let tls = AgentTls::new(&identity.key_pem, &identity.name).map_err(TransportError::from)?;
         let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
-        let catalog = Arc::new(catalog.of_new_host(is_first_use));
-        let (agent, checks) = build::agent(&config, catalog.clone(), &metrics, &reload);
-        let [https, issuers] = [ports.https, ports.issuers].map(|port| with_certificate(&config, port));
+        let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity));
+        let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
+        let [https, issuers] = [ports.https, ports.issuer_https].map(|port| listeners_if_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let datacenter = host.datacenter.clone();
-        let (pending, leaves) = (build::pending(&config, &agent), Arc::<AtomicBool>::default());
-        let (entry_handle, requests) = entry_requests::entry_channel();
+        let (pending_changes, is_leaving) =
+            (build::load_pending_changes(&config, &host_checks), Arc::<AtomicBool>::default());
+        let (entry_handle, join_requests) = entry_requests::init_or_join_channel();
         entry_handle.set_activity("using a cluster through its agent", true);
-        let parts = AgentParts {
+        let parts = AgentResources {
             host,
-            agent,
+            host_checks,
             catalog: catalog.clone(),
             upstream: upstream.with_wait(config.raft.hold),
-            pending: pending.clone(),
-            is_leaving: leaves.clone(),
+            pending_changes: pending_changes.clone(),
+            is_leaving: is_leaving.clone(),
             entry_handle,
             tasks: tasks.clone(),
         };
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
-        let dns = ForwarderParts {
+        let dns = ForwarderResources {
             sockets: ports.dns,
             config: config.dns.clone(),
             metrics: metrics.dns.clone(),
             upstream: upstream.clone(),
         };
         let dns = forwarder::start(dns, http_runtime.clone(), stop.clone());
-        tasks.spawn(dns.map_err(|source| NodeError::Dns { source })?);
+        tasks.spawn(dns.map_err(|source| NodeError::StartDnsThread { source })?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
-        let (seen, waiting) = (upstream.clone(), pending.clone());
-        supervisor.set_status_provider(move || described(status(&seen, &waiting)));
+        let (seen, waiting) = (upstream.clone(), pending_changes.clone());
+        supervisor.set_status_provider(move || waiting_description(status_line(&seen, &waiting)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
-        let address = host_address::follow(catalog.clone(), upstream.clone(), config.node.clone());
+        let address = host_address::keep_address_current(catalog.clone(), upstream.clone(), config.node.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(address));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-        let search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let departure = Membership { catalog, search, requests, leaves, datacenter }.follow(&tasks, &stop);
+        let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
+        let departure_handler =
+            MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter }.spawn(&tasks, &stop);
         Ok(RunningAgent {
             upstream,
-            pending,
-            departure,
+            pending_changes,
+            departure_handler,
             tasks,
             stop,
             http: HttpServer { task, stop: stop_http },
             config: configured,
             supervisor,
-            admin_socket: ports.admin_file,
-            _lock: lock,
+            admin_socket: ports.admin_socket_file,
+            _data_dir_lock: data_dir_lock,
         })
     }
 }
 
 /// The parts that keep a host in its cluster.
-struct Membership {
+struct MembershipWatcher {
     catalog: Arc<RemoteCatalog>,
-    search: ServerSearch,
-    requests: EntryRequests,
-    leaves: Arc<AtomicBool>,
+    server_search: ServerSearch,
+    join_requests: InitOrJoinReceiver,
+    is_leaving: Arc<AtomicBool>,
     datacenter: Datacenter,
 }
 
-impl Membership {
+impl MembershipWatcher {
     /// Keeps the host in its cluster until it has to stop.
-    fn follow(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<Departure>> {
-        let Membership { catalog, search, requests, leaves, datacenter } = self;
-        let (departure, receiver) = watch::channel::<Option<Departure>>(None);
+    fn spawn(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<DepartureHandler>> {
+        let MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter } = self;
+        let (departure, receiver) = watch::channel::<Option<DepartureHandler>>(None);
         let moved = departure.clone();
-        let identity = search.identity.clone();
+        let identity = server_search.identity.clone();
         if let Some(name) = &identity.datacenter {
-            datacenter.learn(name);
+            datacenter.set_name_in_cluster(name);
         }
-        let data_dir = search.data_dir.clone();
-        let upstream = search.upstream.clone();
-        tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_leader()));
+        let data_dir = server_search.data_dir.clone();
+        let upstream = server_search.upstream.clone();
+        tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_server_with_leader()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            search.run(requests).await;
-            moved.send_replace(Some(RunningAgent::on_moved));
+            server_search.run(join_requests).await;
+            moved.send_replace(Some(RunningAgent::on_joined_other_cluster));
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            let is_copy = catalog.follow(identity, &data_dir, &datacenter).await;
-            departure.send_replace(Some(match (is_copy, leaves.load(Ordering::Relaxed), upstream.is_cut_off()) {
+            let is_copy = catalog.sync_until_refused(identity, &data_dir, &datacenter).await;
+            departure.send_replace(Some(match (is_copy, is_leaving.load(Ordering::Relaxed), upstream.is_cut_off()) {
                 (true, _, _) => RunningAgent::on_copy_detected,
-                (false, true, _) => RunningAgent::on_left,
-                (false, false, true) => RunningAgent::removed_in_absence,
+                (false, true, _) => RunningAgent::on_left_cluster,
+                (false, false, true) => RunningAgent::on_removed_while_silent,
                 (false, false, false) => RunningAgent::on_removed,
             }));
         }));
@@ -270,7 +281,7 @@ impl Membership {
 }
 
 /// Returns the listeners of a port for HTTPS, or none if this host has no certificate for it. Only servers have certificates of the cluster.
-fn with_certificate<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
+fn listeners_if_certificate<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
     if config.http.https.tls.files.is_some() || listeners.is_empty() {
         return listeners;
     }
@@ -294,14 +305,17 @@ async fn report_ready(catalog: Arc<RemoteCatalog>, connected: ReadyCondition) {
 }
 
 /// Describes this host in one line for users.
-fn status(upstream: &Upstream, pending: &PendingChanges) -> String {
-    let used = upstream.server().unwrap_or_default();
-    let server = match upstream.reach() {
-        Reach::Starting => "no server has answered yet".to_owned(),
-        Reach::Leader => format!("uses the server {used}"),
-        Reach::NoLeader => format!("uses the server {used}, which has no leader"),
-        Reach::NoServer => {
-            format!("no server with a leader has answered for {} s", upstream.silence().unwrap_or_default().as_secs())
+fn status_line(upstream: &Upstream, pending: &PendingChanges) -> String {
+    let used = upstream.current_server().unwrap_or_default();
+    let server = match upstream.connectivity() {
+        Connectivity::Starting => "no server has answered yet".to_owned(),
+        Connectivity::ServerWithLeader => format!("uses the server {used}"),
+        Connectivity::NoLeader => format!("uses the server {used}, which has no leader"),
+        Connectivity::NoServer => {
+            format!(
+                "no server with a leader has answered for {} s",
+                upstream.leader_contact_age().unwrap_or_default().as_secs()
+            )
         }
     };
     std::iter::once(server).chain(pending.summary()).collect::<Vec<_>>().join("; ")
@@ -310,31 +324,31 @@ fn status(upstream: &Upstream, pending: &PendingChanges) -> String {
 impl RunningAgent {
     /// Waits until there is a reason to stop, and logs it.
     pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
-        let mut departure = self.departure.clone();
-        let power_off = power_off::marker_path(&self.config);
+        let mut departure = self.departure_handler.clone();
+        let power_off = power_off::leave_marker_path(&self.config);
         let depart = tokio::select! {
             () = stop.cancelled() => None,
             Ok(departure) = departure.wait_for(Option::is_some) => *departure,
         };
         if depart.is_none() && power_off.is_some_and(|mark| mark.exists()) && power_off::leave(&self.upstream).await {
             // Not the exit code of a host that has left: the unit would then wait for its sockets, which stop after it.
-            self.on_left();
+            self.on_left_cluster();
         }
         depart.map_or(ExitReason::Requested, |depart| depart(self))
     }
 
     /// The host has left the cluster at its own request.
-    fn on_left(&self) -> ExitReason {
+    fn on_left_cluster(&self) -> ExitReason {
         tracing::info!("this host has left its cluster and stops; it can join with a new token");
-        self.forget();
-        ExitReason::Left
+        self.forget_cluster();
+        ExitReason::LeftCluster
     }
 
     /// An operator let the host join another cluster, after it had lost its servers.
-    fn on_moved(&self) -> ExitReason {
+    fn on_joined_other_cluster(&self) -> ExitReason {
         tracing::warn!("this host has joined another cluster, and starts again");
-        self.forget_changes_with(PendingChanges::delete);
-        ExitReason::Restart
+        self.forget_changes_with(PendingChanges::delete_and_close);
+        ExitReason::RestartToJoin
     }
 
     fn on_removed(&self) -> ExitReason {
@@ -344,30 +358,30 @@ impl RunningAgent {
             reason = "its key is no longer valid",
             "this host was removed from the cluster and stops; it can join with a new token"
         );
-        self.forget();
+        self.forget_cluster();
         ExitReason::Removed
     }
 
     /// The host was removed while no server heard it, for example by a cleanup of silent hosts, so it may join again.
-    fn removed_in_absence(&self) -> ExitReason {
+    fn on_removed_while_silent(&self) -> ExitReason {
         tracing::warn!(
             "this host was removed from the cluster while no server heard it; it starts again and joins \
                         with the token in its file, if that is still valid"
         );
-        self.forget();
-        ExitReason::Restart
+        self.forget_cluster();
+        ExitReason::RestartToJoin
     }
 
     /// The host is a copy of another one, whose agent started earlier. With the same name, it would replace that host as soon as that one
     /// restarts.
     fn on_copy_detected(&self) -> ExitReason {
         let copied = AgentIdentity::load(&self.config.storage.data_dir);
-        self.forget_changes_with(PendingChanges::discard_cloned);
+        self.forget_changes_with(PendingChanges::discard_from_original_host);
         self.forget_identity();
         let own_name = &self.config.node.name;
         if copied.is_ok_and(|copied| copied.is_none_or(|copied| !copied.name.eq_ignore_ascii_case(own_name))) {
             tracing::warn!("this host is a copy of another one; it starts again, to join as a host of its own");
-            return ExitReason::Restart;
+            return ExitReason::RestartToJoin;
         }
         let message_id = events::HOST_COPIED;
         let reason = "it has the same name as the other one: change its host name or node.name, and start it again";
@@ -376,7 +390,7 @@ impl RunningAgent {
     }
 
     fn forget_changes_with(&self, forget: impl FnOnce(&PendingChanges) -> Result<(), DurableError>) {
-        if let Err(error) = forget(&self.pending) {
+        if let Err(error) = forget(&self.pending_changes) {
             tracing::error!(
                 error = chain(&error),
                 "the changes that wait for a server were not deleted; delete pending.json"
@@ -385,8 +399,8 @@ impl RunningAgent {
     }
 
     /// Deletes the identity of this host, so that it can join with a new token, and the changes that wait for its former cluster.
-    fn forget(&self) {
-        self.forget_changes_with(PendingChanges::delete);
+    fn forget_cluster(&self) {
+        self.forget_changes_with(PendingChanges::delete_and_close);
         self.forget_identity();
     }
 
@@ -399,7 +413,7 @@ impl RunningAgent {
     /// Stops the parts of this host in order. Returns whether an operator has given it a token for its next start.
     pub async fn drain(mut self) -> bool {
         self.supervisor.report_stopping();
-        supervise::stopping(&self.supervisor, "completing the requests in progress");
+        supervise::report_shutdown_step(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
         drop(self.admin_socket);
         self.stop.cancel();
@@ -407,6 +421,6 @@ impl RunningAgent {
         self.tasks.close();
         self.upstream.disconnect();
         self.tasks.wait().await;
-        rejoin::token(&self.config.storage.data_dir).is_ok_and(|token| token.is_some())
+        rejoin::load_token(&self.config.storage.data_dir).is_ok_and(|token| token.is_some())
     }
 }

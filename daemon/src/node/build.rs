@@ -1,17 +1,17 @@
 //! Derives the settings of each part from the configuration.
 
 use super::reload::ReloadHandle;
-use crate::checks::{Catalog, CheckedHost, ChecksTask, HostChecks};
+use crate::checks::{Catalog, ChecksTask, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
-use crate::cluster::catalog_address::OwnAddress;
+use crate::cluster::catalog_address::OwnAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
-use crate::cluster::enrol::EnrollerParts;
+use crate::cluster::enrol::EnrollerDeps;
 use crate::cluster::entry::Newcomer;
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::{FoundingPromise, MayForm, NewNode};
-use crate::config::{Config, Form, TlsMode};
-use crate::http::{DefaultTokenError, Host, ListenSocket, LiveLimits, PendingChanges};
+use crate::cluster::{FoundingPromise, MayFormCluster, NewNode};
+use crate::config::{Config, Founder, TlsMode};
+use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
 use crate::metrics::Metrics;
@@ -23,11 +23,11 @@ use crate::tls::{Tls, TlsError};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-fn size(bytes: u64) -> usize {
+fn bytes_as_usize(bytes: u64) -> usize {
     usize::try_from(bytes).expect("addresses have 64 bits")
 }
 
-pub(super) fn raft(config: &Config) -> RaftConfig {
+pub(super) fn raft_config(config: &Config) -> RaftConfig {
     let raft = &config.raft;
     RaftConfig {
         heartbeat: raft.timing.heartbeat,
@@ -35,9 +35,9 @@ pub(super) fn raft(config: &Config) -> RaftConfig {
         election_max: raft.timing.election_max,
         leader_wait: raft.hold,
         propose_timeout: raft.propose_timeout,
-        inflight_bytes_max: size(raft.inflight_bytes_max),
+        inflight_bytes_max: bytes_as_usize(raft.inflight_bytes_max),
         // One command and its envelope must fit into one frame between nodes.
-        command_bytes_max: size(raft.inflight_bytes_max).min(crate::peer::FRAME_BYTES_MAX / 2),
+        command_bytes_max: bytes_as_usize(raft.inflight_bytes_max).min(crate::peer::FRAME_BYTES_MAX / 2),
         entries_per_append_max: raft.payload_entries,
         snapshot_entries: raft.snapshot_entries,
         keep_entries: raft.keep_entries,
@@ -54,7 +54,7 @@ pub enum TransportError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("{path}, which contains this member's identity, is missing; {LOST_IDENTITY_ADVICE}")]
-    Lost { path: PathBuf },
+    IdentityFileMissing { path: PathBuf },
 }
 
 /// Returns a transport with the certificate from the cluster, if the node has one. An expired certificate is renewed after the
@@ -70,27 +70,27 @@ fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, T
     }))
 }
 
-pub(super) fn newcomer(config: &Config) -> Newcomer {
+pub(super) fn joining_node(config: &Config) -> Newcomer {
     Newcomer {
         name: config.node.name.clone(),
-        rpc: config.peer.advertise.clone(),
-        http: config.http.advertise.clone(),
-        listen: config.peer.listen.expect("a node that enters a cluster listens for its peers"),
+        advertised_rpc: config.peer.advertise.clone(),
+        http_url: config.http.advertise.clone(),
+        peer_listen: config.peer.listen.expect("a node that enters a cluster listens for its peers"),
         data_dir: config.storage.data_dir.clone(),
         sealing_key_file: config.cluster.sealing_key_file.clone(),
         cert_lifetime: config.cluster.certificate_life,
-        may_form: config.cluster.form != Form::Never,
+        may_form_cluster: config.cluster.form != Founder::Never,
         datacenter: ReportedDatacenter(config.cluster.datacenter.clone()),
     }
 }
 
 /// Returns the file with the address of this node for other nodes, which is written when the node detects that address.
-pub(super) fn address_file(config: &Config) -> PathBuf {
+pub(super) fn detected_address_path(config: &Config) -> PathBuf {
     config.storage.data_dir.join("address")
 }
 
 /// Returns the transport for connections to other nodes.
-pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
+pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
     if config.has_own_ca() {
         return cluster_ca_transport(config, is_member);
     }
@@ -101,7 +101,7 @@ pub(super) fn transport(config: &Config, is_member: bool) -> Result<Transport, T
     })
 }
 
-pub(super) fn info(config: &Config) -> NodeInfo {
+pub(super) fn node_info(config: &Config) -> NodeInfo {
     NodeInfo {
         name: config.node.name.clone(),
         peer_address: config.peer.advertise.clone().or_else(|| detected_address(config)).unwrap_or_default(),
@@ -113,7 +113,7 @@ pub(super) fn detected_address(config: &Config) -> Option<String> {
     if !config.cluster.uses_init_or_join() {
         return None;
     }
-    std::fs::read_to_string(address_file(config)).ok().filter(|address| !address.is_empty())
+    std::fs::read_to_string(detected_address_path(config)).ok().filter(|address| !address.is_empty())
 }
 
 pub(super) fn local_identity(config: &Config, identity: Option<&Identity>) -> LocalIdentity {
@@ -125,35 +125,35 @@ pub(super) fn local_identity(config: &Config, identity: Option<&Identity>) -> Lo
     }
 }
 
-pub(super) fn new_node(config: &Config) -> NewNode {
+pub(super) fn static_peer_node(config: &Config) -> NewNode {
     let peers = &config.cluster.peers;
     let lowest = peers.iter().map(|p| p.id).min();
     let myself = peers.iter().find(|p| p.name == config.node.name).map(|p| p.id);
-    let may_form = match config.cluster.form {
-        Form::Never | Form::Init => MayForm::No,
-        _ if peers.iter().all(|p| p.name == config.node.name) => MayForm::Alone,
-        Form::Preferred => MayForm::Yes,
-        Form::Auto if myself.is_some() && myself == lowest => MayForm::Yes,
-        Form::Auto => MayForm::No,
+    let may_form_cluster = match config.cluster.form {
+        Founder::Never | Founder::Init => MayFormCluster::No,
+        _ if peers.iter().all(|p| p.name == config.node.name) => MayFormCluster::AsOnlyNode,
+        Founder::Preferred => MayFormCluster::Yes,
+        Founder::Auto if myself.is_some() && myself == lowest => MayFormCluster::Yes,
+        Founder::Auto => MayFormCluster::No,
     };
-    let NodeInfo { name, peer_address, http_url } = info(config);
-    let others = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
+    let NodeInfo { name, peer_address, http_url } = node_info(config);
+    let peer_addresses = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
     let datacenter = ReportedDatacenter(config.cluster.datacenter.clone());
     NewNode {
         preferred_id: myself.or(config.node.id).unwrap_or(0),
         name,
-        rpc: peer_address,
-        http: http_url,
-        others,
-        may_form,
+        rpc_address: peer_address,
+        http_url,
+        peer_addresses,
+        may_form_cluster,
         datacenter,
     }
 }
 
 /// Returns the parts for the duties of a leader. Some of them are those of the enroller.
-pub(super) fn duties(
+pub(super) fn leader_deps(
     config: &Config,
-    parts: &EnrollerParts,
+    parts: &EnrollerDeps,
     metrics: &Metrics,
     issuer: &Issuer,
     agents: &AgentLiveness,
@@ -167,24 +167,28 @@ pub(super) fn duties(
         clock: parts.clock,
         configured_voters,
         critical_after: config.cluster.critical_after,
-        compare_every: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
+        comparison_interval: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
         audit_retention: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
         ca: parts.ca.clone(),
         issuer: issuer.clone(),
-        agents: agents.clone(),
-        address: OwnAddress::new(parts.consensus.clone(), config.node.address.clone(), config.peer.address),
+        agent_liveness: agents.clone(),
+        address_resolver: OwnAddressResolver::new(
+            parts.consensus.clone(),
+            config.node.address.clone(),
+            config.peer.address,
+        ),
     }
 }
 
 /// Returns this host, as the HTTP API uses it.
-pub(super) fn host(
+pub(super) fn api_host(
     config: &Config,
     limits: &LiveLimits,
     metrics: &Metrics,
     clock: Clock,
     listening: Vec<ListenSocket>,
-) -> Result<Host, DefaultTokenError> {
-    Ok(Host {
+) -> Result<HostContext, DefaultTokenError> {
+    Ok(HostContext {
         default_token: Arc::new(config.http.default_token()?.map(Arc::new).into()),
         metrics: metrics.clone(),
         config: config.http.clone(),
@@ -199,19 +203,19 @@ pub(super) fn host(
 }
 
 /// Returns the agent of this host, and the task that runs its checks.
-pub(super) fn agent(
+pub(super) fn host_checks(
     config: &Config,
     catalog: Arc<dyn Catalog>,
     metrics: &Metrics,
     reload: &ReloadHandle,
 ) -> (HostChecks, ChecksTask) {
-    let host = CheckedHost {
+    let host = HostChecksSetup {
         catalog,
         node: config.node.name.clone(),
         registration_wait: config.raft.hold,
         reload: reload.requests(),
-        deadlines: config.storage.data_dir.join("ttl-checks.json"),
-        boot_id: config.storage.data_dir.join("boot-id"),
+        deadlines_path: config.storage.data_dir.join("ttl-checks.json"),
+        boot_id_path: config.storage.data_dir.join("boot-id"),
     };
     let (agent, task) = HostChecks::new(host, config.agent.clone(), metrics.agent.clone());
     reload.set_agent(&agent);
@@ -219,18 +223,18 @@ pub(super) fn agent(
 }
 
 /// Returns the changes of services and checks that waited before the start.
-pub(super) fn pending(config: &Config, agent: &HostChecks) -> PendingChanges {
+pub(super) fn load_pending_changes(config: &Config, agent: &HostChecks) -> PendingChanges {
     let pending = PendingChanges::load(&config.storage.data_dir);
     if agent.has_rebooted() {
-        pending.discard_reports();
+        pending.discard_old_check_updates();
     }
     pending
 }
 
 /// Returns the promise that this node may give to one other node before it is in a cluster.
-pub(super) fn promise(config: &Config, clock: Clock) -> FoundingPromise {
+pub(super) fn founding_promise(config: &Config, clock: Clock) -> FoundingPromise {
     if config.cluster.uses_init_or_join() {
-        FoundingPromise::among_newcomers(clock)
+        FoundingPromise::for_bootstrap_token(clock)
     } else {
         FoundingPromise::new(clock)
     }

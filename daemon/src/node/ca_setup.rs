@@ -4,7 +4,7 @@ use super::build::TransportError;
 use super::{NodeError, build};
 use crate::clock::Clock;
 use crate::cluster::entry;
-use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinSetup, JoinSetupParts, PeerPort};
+use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinSetup, JoinSetupDeps, PeerPort};
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::peer::Transport;
@@ -51,7 +51,7 @@ pub(super) async fn wait_for_ca(
         return;
     }
     while !stop.is_cancelled() {
-        match ca.stored() {
+        match ca.read_record() {
             // A stolen host has the token, and the cluster forgets its revocation when it expires.
             Ok(Some(stored)) if stored.record.active().number > 1 => return,
             Ok(Some(_)) if !consensus.status().members.is_empty() => break,
@@ -61,7 +61,7 @@ pub(super) async fn wait_for_ca(
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
     if let Some(token) = token
-        && let Err(error) = entry::register(consensus, token, clock.wall().as_millis()).await
+        && let Err(error) = entry::register_bootstrap_token(consensus, token, clock.wall().as_millis()).await
     {
         tracing::warn!(%error, "the other nodes cannot join with the bootstrap token; create a join token for them");
     }
@@ -69,7 +69,7 @@ pub(super) async fn wait_for_ca(
 
 /// Returns the setup that other nodes need to join this one, if it is missing because the node formed a cluster of one on its own.
 /// If the configuration says that others may join, the setup is completed now.
-pub(super) async fn join_setup(
+pub(super) async fn deferred_join_setup(
     config: &Config,
     ca: Option<&ClusterCa>,
     port: PeerPort,
@@ -79,19 +79,19 @@ pub(super) async fn join_setup(
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
     let lacks = |ca: &&ClusterCa| ca.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
     let Some(ca) = ca.filter(lacks) else { return Ok(None) };
-    let parts = JoinSetupParts {
+    let parts = JoinSetupDeps {
         ca: ca.clone(),
         files: IdentityFiles::in_data_dir(&config.storage.data_dir),
         port,
         advertise: config.peer.advertise.clone(),
-        address_file: build::address_file(config),
+        address_file: build::detected_address_path(config),
     };
     let setup = JoinSetup::new(parts, tasks.clone());
     if config.cluster.uses_init_or_join() {
-        assert_alone(config, ca.consensus(), stop).await?;
+        ensure_only_member(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
         tasks.spawn(async move {
-            if let Err(error) = setup.complete().await {
+            if let Err(error) = setup.ensure_joinable().await {
                 tracing::warn!(
                     error = chain(&error),
                     "other nodes cannot join yet; this is tried again for the next join token"
@@ -103,15 +103,15 @@ pub(super) async fn join_setup(
 }
 
 /// Returns an error if the cluster has other members: this one has lost its certificate then, and cannot create another one.
-async fn assert_alone(config: &Config, consensus: &Consensus, stop: &CancellationToken) -> Result<(), NodeError> {
+async fn ensure_only_member(config: &Config, consensus: &Consensus, stop: &CancellationToken) -> Result<(), NodeError> {
     while !stop.is_cancelled() {
         match consensus.status().members.len() {
             0 => stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await,
             1 => return Ok(()),
             _several => {
-                return Err(TransportError::Lost { path: config.storage.data_dir.join("tls") }.into());
+                return Err(TransportError::IdentityFileMissing { path: config.storage.data_dir.join("tls") }.into());
             }
         };
     }
-    Err(NodeError::Stopped)
+    Err(NodeError::StoppedBeforeJoin)
 }

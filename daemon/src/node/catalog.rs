@@ -1,6 +1,8 @@
 //! The catalog of a member, for the agent of its host.
 
-use crate::checks::{Catalog, CatalogError, Changes, RowSelection, WriteOutcome, subscribe, subscribe_to_health};
+use crate::checks::{
+    Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, subscribe, subscribe_to_health,
+};
 use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
 use futures_util::future::BoxFuture;
 use konsul_state::{CatalogWrite, HostRows, StateError, View};
@@ -19,7 +21,7 @@ impl LocalCatalog {
         let permit = self.0.permit(Consistency::Stale).await;
         let view = permit.and_then(|permit| self.0.view(&permit));
         let rows = view.and_then(|view| read(&view).map_err(|source| ReadError::StateUnreadable { source }));
-        rows.map_err(|error| CatalogError::Failed(error.into()))
+        rows.map_err(|error| CatalogError::Unavailable(error.into()))
     }
 }
 
@@ -40,22 +42,22 @@ impl Catalog for LocalCatalog {
         Box::pin(async move {
             let committed = self.0.propose(write).await.map_err(|error| match error {
                 ProposeError::NotApplied(refused) => CatalogError::Refused(refused),
-                ProposeError::NotCommitted(error) => CatalogError::Failed(error.into()),
+                ProposeError::NotCommitted(error) => CatalogError::Unavailable(error.into()),
             })?;
             let applied = self.0.watches().until_applied(committed.index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 let index = committed.index.get();
                 tracing::warn!(index, "a change of the catalog is committed and not yet seen here");
             }
-            Ok(WriteOutcome { existed: committed.outcome, index: committed.index })
+            Ok(WriteOutcome { row_existed: committed.outcome, index: committed.index })
         })
     }
 
-    fn changes(&self, host: &str) -> Box<dyn Changes> {
+    fn watch_host(&self, host: &str) -> Box<dyn CatalogSubscription> {
         subscribe(self.0.watches(), host)
     }
 
-    fn health_changes(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+    fn watch_health(&self, host: &str, service: Option<&str>) -> Box<dyn CatalogSubscription> {
         subscribe_to_health(self.0.watches(), host, service)
     }
 }

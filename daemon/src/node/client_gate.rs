@@ -6,8 +6,8 @@
 
 use super::{enter, supervise};
 use crate::checks::{ChecksTask, HostChecks};
-use crate::cluster::entry_requests::{EntryHandle, EntryRequest};
-use crate::http::{Cluster, Joined};
+use crate::cluster::entry_requests::{InitOrJoinHandle, InitOrJoinRequest};
+use crate::http::{BecomeMember, ClusterHandles};
 use crate::raft::Consensus;
 use crate::systemd::ReadyCondition;
 use std::pin::pin;
@@ -19,10 +19,10 @@ use tokio_util::task::TaskTracker;
 
 /// The operator who requested the join gets a response after this time at the latest, even if the node is still receiving a large
 /// state.
-const REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
+const JOIN_REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Returns whether this node has applied the log entry that made it a member, and so everything that the cluster had before.
-pub(super) fn has_state(consensus: &Consensus) -> bool {
+pub(super) fn has_applied_own_join(consensus: &Consensus) -> bool {
     consensus.state().has_member(consensus.identity().node_id).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the members from the state; this node waits for the leader");
         false
@@ -32,51 +32,51 @@ pub(super) fn has_state(consensus: &Consensus) -> bool {
 /// The parts that start when the node may answer clients.
 pub(super) struct ClientGate {
     pub(super) consensus: Consensus,
-    pub(super) http: Http,
+    pub(super) http: HttpStartup,
     /// `None`: DNS already has access to the state.
-    pub(super) dns: Option<oneshot::Sender<Consensus>>,
+    pub(super) dns_state_sender: Option<oneshot::Sender<Consensus>>,
     pub(super) checks: ChecksTask,
-    pub(super) entry_handle: EntryHandle,
+    pub(super) entry_handle: InitOrJoinHandle,
     /// The request of the client that made this node join.
-    pub(super) join_request: Option<EntryRequest>,
+    pub(super) join_request: Option<InitOrJoinRequest>,
     /// The latch that opens when the node has caught up with its leader.
     pub(super) caught_up: ReadyCondition,
 }
 
 /// The HTTP runtime.
-pub(super) struct Http {
-    pub(super) start: oneshot::Sender<Joined>,
+pub(super) struct HttpStartup {
+    pub(super) joined_sender: oneshot::Sender<BecomeMember>,
     pub(super) agent: HostChecks,
-    pub(super) cluster: Cluster,
-    pub(super) threads: Handle,
+    pub(super) cluster: ClusterHandles,
+    pub(super) runtime: Handle,
     pub(super) stop: CancellationToken,
 }
 
 impl ClientGate {
     /// Starts to answer clients. On a node that has just joined, this returns at once and continues in the background. `stop`: the
     /// node stops answering other members.
-    pub(super) async fn start(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        if self.dns.is_none() {
+    pub(super) async fn open_when_ready(self, tasks: &TaskTracker, stop: &CancellationToken) {
+        if self.dns_state_sender.is_none() {
             return self.open(tasks, stop).await;
         }
         self.entry_handle.set_joined();
         // Runs in a task, because a node that is removed before it has received the state must be able to stop.
         let (work, stop) = (tasks.clone(), stop.clone());
         tasks.spawn(async move {
-            if let Some(opening) = self.receive_state(&stop).await {
+            if let Some(opening) = self.wait_for_state(&stop).await {
                 opening.open(&work, &stop).await;
             }
         });
     }
 
     /// Waits until this node has applied everything that its leader has. Returns `None` if the node stops before.
-    async fn receive_state(mut self, stop: &CancellationToken) -> Option<ClientGate> {
+    async fn wait_for_state(mut self, stop: &CancellationToken) -> Option<ClientGate> {
         let consensus = self.consensus.clone();
         let mut received = pin!(supervise::sync_with_leader(&consensus, stop));
-        let is_received = match tokio::time::timeout(REPLY_DELAY_MAX, &mut received).await {
+        let is_received = match tokio::time::timeout(JOIN_REPLY_DELAY_MAX, &mut received).await {
             Ok(is_received) => is_received,
             Err(_) => {
-                enter::reply_entered(self.join_request.take(), consensus.identity());
+                enter::reply_to_entry_request(self.join_request.take(), consensus.identity());
                 received.await
             }
         };
@@ -84,20 +84,20 @@ impl ClientGate {
     }
 
     async fn open(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        let ClientGate { consensus, http, dns, checks, entry_handle, join_request, caught_up } = self;
+        let ClientGate { consensus, http, dns_state_sender, checks, entry_handle, join_request, caught_up } = self;
         // The receiver is closed if DNS is off.
-        dns.into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
+        dns_state_sender.into_iter().for_each(|dns_state_sender| drop(dns_state_sender.send(consensus.clone())));
         // Checks run on the HTTP runtime, so that many of them cannot delay a heartbeat.
-        tasks.spawn_on(checks.run(http.stop), &http.threads);
-        let (serving, served) = oneshot::channel();
+        tasks.spawn_on(checks.run(http.stop), &http.runtime);
+        let (serving_ack, served) = oneshot::channel();
         // Both calls fail only if the node is stopping. No more requests are answered then.
-        drop(http.start.send(Joined { agent: http.agent, cluster: http.cluster, serving }));
+        drop(http.joined_sender.send(BecomeMember { host_checks: http.agent, cluster: http.cluster, serving_ack }));
         drop(served.await);
         entry_handle.set_activity("serving as a member", true);
-        enter::reply_entered(join_request, consensus.identity());
+        enter::reply_to_entry_request(join_request, consensus.identity());
         let identity = consensus.identity();
         tracing::info!(node = identity.node_id, name = %identity.name, "serving");
         // This task ends with the peer connections, not with HTTP: a node may be removed before it has caught up.
-        tasks.spawn(supervise::catch_up(consensus, caught_up, stop.clone()));
+        tasks.spawn(supervise::report_when_caught_up(consensus, caught_up, stop.clone()));
     }
 }

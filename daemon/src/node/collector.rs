@@ -24,25 +24,25 @@ pub struct TraceCollector {
 #[derive(Debug, thiserror::Error)]
 pub enum TraceCollectorError {
     #[error("read telemetry.otlp_ca_file {path}")]
-    Ca { path: PathBuf, source: pem::Error },
+    ReadCaFile { path: PathBuf, source: pem::Error },
     #[error("telemetry.otlp_ca_file {path} holds no certificate that can sign others")]
-    NoCa { path: PathBuf },
+    NoCaInFile { path: PathBuf },
     #[error(
         "this system trusts no certificate authority (package ca-certificates); install it, or set telemetry.otlp_ca_file"
     )]
-    Roots,
+    NoSystemRoots,
 }
 
 impl TraceCollector {
     /// Reads the CAs for the collector's certificate. Sends no request yet.
     pub fn new(config: &TraceConfig) -> Result<TraceCollector, TraceCollectorError> {
         let trust = match &config.ca_file {
-            Some(path) => ServerTrust::GivenCas(cas(path)?),
+            Some(path) => ServerTrust::GivenCas(read_ca_certificates(path)?),
             None => ServerTrust::System,
         };
         let needs_roots = trust == ServerTrust::System && config.endpoint.starts_with("https:");
         if needs_roots && rustls_native_certs::load_native_certs().certs.is_empty() {
-            return Err(TraceCollectorError::Roots);
+            return Err(TraceCollectorError::NoSystemRoots);
         }
         Ok(TraceCollector { url: format!("{}/v1/traces", config.endpoint), trust })
     }
@@ -61,12 +61,12 @@ impl Collector for TraceCollector {
     }
 }
 
-fn cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
-    let unread = |source| TraceCollectorError::Ca { path: path.to_owned(), source };
+fn read_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
+    let unread = |source| TraceCollectorError::ReadCaFile { path: path.to_owned(), source };
     let pem = text_file::read_pem(path).map_err(|error| unread(pem::Error::Io(error)))?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(unread)?;
     let (usable, _) = RootCertStore::empty().add_parsable_certificates(found.iter().cloned());
-    if usable == 0 { Err(TraceCollectorError::NoCa { path: path.to_owned() }) } else { Ok(found) }
+    if usable == 0 { Err(TraceCollectorError::NoCaInFile { path: path.to_owned() }) } else { Ok(found) }
 }
 
 #[cfg(test)]
@@ -82,7 +82,7 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     /// Answers one request over TLS with this status. Returns the bytes of the request.
-    async fn serve(
+    async fn serve_one_request(
         listener: TcpListener,
         config: Arc<rustls::ServerConfig>,
         status: &'static str,
@@ -100,7 +100,7 @@ mod tests {
         Ok(request)
     }
 
-    async fn posted(
+    async fn post_to_test_collector(
         target: impl FnOnce(u16) -> TraceConfig,
         config: &Arc<rustls::ServerConfig>,
         status: &'static str,
@@ -108,7 +108,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = TraceCollector::new(&target(listener.local_addr().unwrap().port())).unwrap();
         let post = async { target.post(Bytes::from_static(b"spans")).await.map(|(status, _)| status) };
-        tokio::join!(post, serve(listener, Arc::clone(config), status))
+        tokio::join!(post, serve_one_request(listener, Arc::clone(config), status))
     }
 
     #[tokio::test]
@@ -136,13 +136,13 @@ mod tests {
             move |port| TraceConfig { endpoint: format!("https://localhost:{port}"), sample_ratio: 1.0, ca_file, node }
         };
 
-        let (sent, request) = posted(config(&known), &server, "200 OK").await;
+        let (sent, request) = post_to_test_collector(config(&known), &server, "200 OK").await;
         assert_eq!(sent.unwrap(), 200);
         let request = String::from_utf8(request.unwrap()).unwrap();
         assert!(request.starts_with("POST /v1/traces HTTP/1.1\r\nhost: localhost:"), "{request}");
-        let (sent, _) = posted(config(&known), &server, "503 Service Unavailable").await;
+        let (sent, _) = post_to_test_collector(config(&known), &server, "503 Service Unavailable").await;
         assert_eq!(sent.unwrap(), 503);
-        let (sent, heard) = posted(config(&other), &server, "200 OK").await;
+        let (sent, heard) = post_to_test_collector(config(&other), &server, "200 OK").await;
         let why = sent.unwrap_err().downcast::<FetchError>().unwrap();
         assert!(matches!(*why, FetchError::Connect { .. }), "{why:?}");
         assert!(heard.is_err(), "it was sent to a stranger");

@@ -5,7 +5,7 @@
 
 use super::build::{self, TransportError};
 use super::member_file::MemberFile;
-use super::rejoin::{self, EVENT};
+use super::rejoin::{self, REJOIN_AUDIT_EVENT};
 use crate::clock::Clock;
 use crate::cluster::token::{self, NoRandomness, Purpose, Token};
 use crate::config::Config;
@@ -32,7 +32,7 @@ const REJOIN_REASON: &str = "its log is damaged";
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SetAsideError {
     #[error("this node knows no other member")]
-    Alone,
+    NoOtherMember,
     #[error("read member.json")]
     MemberFile(#[from] io::Error),
     #[error("read the certificates of this node")]
@@ -42,21 +42,21 @@ pub(super) enum SetAsideError {
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
     #[error("create a join token for this node: {why}")]
-    NoToken { why: String },
+    CreateJoinToken { why: String },
     #[error("prepare the join")]
-    Prepare(#[from] DurableError),
+    PrepareJoin(#[from] DurableError),
     #[error("move the data aside")]
-    Move(#[from] OpenError),
+    MoveData(#[from] OpenError),
 }
 
 /// Moves the data aside if the cluster can do without it, and leaves a token if the node needs one to join. Returns the new place.
-pub(super) async fn set_aside(config: &Config, wanted: &StorageConfig) -> Result<PathBuf, SetAsideError> {
+pub(super) async fn move_damaged_data(config: &Config, wanted: &StorageConfig) -> Result<PathBuf, SetAsideError> {
     let has_static_peers = config.cluster.peers.len() > 1;
     let token = match MemberFile::load(&wanted.data_dir)? {
         Some(member) if has_static_peers || member.pin.is_some() => confirm_majority(config, &member).await?,
         // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
         None if has_static_peers => None,
-        Some(_) | None => return Err(SetAsideError::Alone),
+        Some(_) | None => return Err(SetAsideError::NoOtherMember),
     };
     let name = format!("damaged-{}", Clock::start().wall().as_millis());
     let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
@@ -69,38 +69,42 @@ pub(super) async fn set_aside(config: &Config, wanted: &StorageConfig) -> Result
 
 /// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
 async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option<Token>, SetAsideError> {
-    let configured = build::new_node(config).others;
+    let configured = build::static_peer_node(config).peer_addresses;
     let addresses: BTreeSet<String> = member.others.iter().cloned().chain(configured).collect();
     if addresses.is_empty() {
-        return Err(SetAsideError::Alone);
+        return Err(SetAsideError::NoOtherMember);
     }
     let config = if member.pin.is_some() { config.clone().for_joined_node() } else { config.clone() };
     let MemberFile { cluster_id, node_id, epoch, .. } = *member;
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name: member.name.clone(), epoch };
-    let pool = Pool::new(build::transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
+    let pool = Pool::new(build::peer_transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
     let now_ms = Clock::start().wall().as_millis();
     let what = format!("node {node_id}: {REJOIN_REASON}");
     let row = AuditEvent {
         time_ms: now_ms,
-        event: EVENT,
+        event: REJOIN_AUDIT_EVENT,
         client: &member.name,
         client_address: "",
         target: &what,
         outcome: "ok",
     };
-    let leader = commit(&pool, &addresses, row).await?;
+    let leader = commit_audit_event(&pool, &addresses, row).await?;
     let Some(ca_pin) = member.pin else { return Ok(None) };
-    let contacts = rejoin::contacts(&leader, addresses.into_iter());
+    let contacts = rejoin::token_contacts(&leader, addresses.into_iter());
     let token = token::generate(Purpose::Join { ca_pin }, contacts, &SystemRandom::new())?;
-    let create = rejoin::token_command(&token, &member.name, member.stays_learner, now_ms);
+    let create = rejoin::create_token_command(&token, &member.name, member.stays_learner, now_ms);
     propose_at_address(&pool, &leader, &create, RESPONSE_TIMEOUT)
         .await
-        .map_err(|why| SetAsideError::NoToken { why })?;
+        .map_err(|why| SetAsideError::CreateJoinToken { why })?;
     Ok(Some(token))
 }
 
 /// Proposes the row to one member after the other. Returns the address of the leader that has committed it.
-async fn commit(pool: &Pool, addresses: &BTreeSet<String>, row: AuditEvent<'_>) -> Result<String, SetAsideError> {
+async fn commit_audit_event(
+    pool: &Pool,
+    addresses: &BTreeSet<String>,
+    row: AuditEvent<'_>,
+) -> Result<String, SetAsideError> {
     let rows = vec![row];
     let started = Instant::now();
     loop {

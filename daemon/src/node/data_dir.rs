@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// Warns if root uses the directory of another user. That user cannot open files that root creates, and the service would not
 /// start.
-pub(super) fn warn_if_of_another_user(dir: &Path) {
+pub(super) fn warn_if_other_owner(dir: &Path) {
     let (own, Ok(owner)) = (geteuid(), std::fs::metadata(dir).map(|found| found.uid())) else { return };
     if own.is_root() && owner != 0 {
         tracing::warn!(
@@ -25,17 +25,17 @@ pub(super) fn warn_if_of_another_user(dir: &Path) {
 /// Returns the newest archive in the usual directory for backups, which is next to the data directory.
 fn newest_backup(dir: &Path) -> Option<PathBuf> {
     let place = dir.with_file_name(format!("{}-backup", dir.file_name()?.to_str()?));
-    let archives = archives(&place, DEPTH_MAX).into_iter();
+    let archives = find_archives(&place, BACKUP_DIR_DEPTH_MAX).into_iter();
     archives.max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok())
 }
 
 /// Depth of the directories with archives: one for the cluster, one for its recovery epoch.
-const DEPTH_MAX: usize = 3;
+const BACKUP_DIR_DEPTH_MAX: usize = 3;
 
-fn archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
+fn find_archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let of = |path: PathBuf| match path.is_dir() {
-        true if depth > 0 => archives(&path, depth - 1),
+        true if depth > 0 => find_archives(&path, depth - 1),
         true => Vec::new(),
         false => Some(path).filter(|path| path.to_string_lossy().contains(".kbs")).into_iter().collect(),
     };
@@ -43,7 +43,7 @@ fn archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
 }
 
 /// Returns advice for a directory that cannot be opened, to be appended to the error.
-pub(super) fn advice(dir: &Path, error: &(dyn Error + 'static)) -> String {
+pub(super) fn open_error_advice(dir: &Path, error: &(dyn Error + 'static)) -> String {
     let kind =
         error_and_causes(error).filter_map(|error| error.downcast_ref::<io::Error>()).last().map(io::Error::kind);
     if error.downcast_ref::<OpenError>().is_some_and(OpenError::is_damage) {
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_used_comes_with_advice() {
         let dir = tempfile::tempdir().unwrap();
-        let advice = |kind: io::ErrorKind, dir: &Path| advice(dir, &io::Error::from(kind));
+        let advice = |kind: io::ErrorKind, dir: &Path| open_error_advice(dir, &io::Error::from(kind));
         let table = [
             (io::ErrorKind::PermissionDenied, "may not write there: use another directory with --data-dir"),
             (io::ErrorKind::ReadOnlyFilesystem, "use a writable directory"),
@@ -98,14 +98,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (data, backups) = (dir.path().join("konsul"), dir.path().join("konsul-backup"));
         let damage = OpenError::DamagedLog { path: data.join("raft/log"), why: "a bit is wrong".to_owned() };
-        assert!(advice(&data, &damage).contains("restore the newest backup: see"));
+        assert!(open_error_advice(&data, &damage).contains("restore the newest backup: see"));
         std::fs::create_dir_all(backups.join("c/e0/base")).unwrap();
         for name in ["b.kbs", "c/e0/base/a.kbs.age", "notes.txt"] {
             std::fs::write(backups.join(name), "").unwrap();
         }
         let old = std::fs::File::options().write(true).open(backups.join("b.kbs")).unwrap();
         old.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
-        let text = advice(&data, &damage);
+        let text = open_error_advice(&data, &damage);
         assert!(text.contains("konsul-backup/c/e0/base/a.kbs.age: see the runbook"), "{text}");
     }
 }

@@ -7,24 +7,24 @@ use crate::durable::{self, DurableError};
 use std::io::ErrorKind;
 
 /// The file with the name in the data directory.
-const FILE: &str = "datacenter";
+const DATACENTER_FILE: &str = "datacenter";
 
 /// Stores the name. A leader with a version before 0.4.0 names none.
-pub(super) fn store(config: &Config, reported: &ReportedDatacenter) -> Result<(), DurableError> {
+pub(super) fn store_name(config: &Config, reported: &ReportedDatacenter) -> Result<(), DurableError> {
     let Some(name) = &reported.0 else { return Ok(()) };
-    durable::write(&config.storage.data_dir.join(FILE), name.as_bytes())
+    durable::write(&config.storage.data_dir.join(DATACENTER_FILE), name.as_bytes())
 }
 
 /// Returns the stored name, unless the configuration has one.
-pub(super) fn learned(config: &Config) -> Result<Option<String>, NodeError> {
+pub(super) fn load_unless_configured(config: &Config) -> Result<Option<String>, NodeError> {
     if config.cluster.datacenter.is_some() {
         return Ok(None);
     }
-    let path = config.storage.data_dir.join(FILE);
+    let path = config.storage.data_dir.join(DATACENTER_FILE);
     match std::fs::read_to_string(&path) {
         Ok(name) => Ok(Some(name.trim_end().to_owned())),
         // A directory that this process cannot use is reported, with advice, when the storage is opened there.
         Err(error) if error.kind() == ErrorKind::NotFound || !path.exists() => Ok(None),
-        Err(source) => Err(NodeError::Datacenter { path, source }),
+        Err(source) => Err(NodeError::ReadDatacenterFile { path, source }),
     }
 }

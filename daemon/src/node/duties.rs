@@ -1,7 +1,7 @@
 //! Background tasks of a member.
 
 use super::build;
-use super::member_address::MemberAddress;
+use super::member_address::MemberAddressUpdater;
 use super::member_file::MemberFileWriter;
 use crate::backup;
 use crate::cluster::discovery::Discovery;
@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Starts all background tasks, which run until `stop`.
-pub(super) fn begin(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
+pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
     let (consensus, metrics, clock) = (duties.consensus.clone(), duties.metrics.clone(), duties.clock);
-    tasks.spawn(duties.agents.clone().run(consensus.clone(), stop.clone()));
+    tasks.spawn(duties.agent_liveness.clone().run(consensus.clone(), stop.clone()));
     let data_dir = config.storage.data_dir.clone();
     let writer = MemberFileWriter { consensus: consensus.clone(), ca: duties.ca.clone(), data_dir };
     tasks.spawn(writer.run(stop.clone()));
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(record_two_voters(consensus.clone(), clock))));
     tasks.spawn(leader::run(duties, stop.clone()));
-    follow_address(&consensus, config, tasks, stop);
+    spawn_address_updater(&consensus, config, tasks, stop);
     tasks.spawn(backup::update_metrics(consensus.clone(), metrics.backup.clone(), stop.clone()));
     if let Some(listen) = config.peer.listen.filter(|_| !config.discovery.is_off()) {
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
@@ -31,12 +31,16 @@ pub(super) fn begin(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, st
 }
 
 /// Follows the addresses of this host, if this node has determined its own and listens on all of them.
-fn follow_address(consensus: &Consensus, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
+fn spawn_address_updater(consensus: &Consensus, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
     let listen = config.peer.listen.filter(|listen| listen.ip().is_unspecified() && config.peer.advertise.is_none());
     let current = build::detected_address(config).and_then(|address| address.parse().ok());
     if let (Some(listen), Some(current)) = (listen, current) {
-        let address =
-            MemberAddress { consensus: consensus.clone(), listen, file: build::address_file(config), current };
-        tasks.spawn(stop.clone().run_until_cancelled_owned(address.follow()));
+        let address = MemberAddressUpdater {
+            consensus: consensus.clone(),
+            listen,
+            address_file: build::detected_address_path(config),
+            current,
+        };
+        tasks.spawn(stop.clone().run_until_cancelled_owned(address.announce_changes()));
     }
 }

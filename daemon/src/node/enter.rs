@@ -1,12 +1,14 @@
 //! Lets a node enter a cluster: waits for a token or an operator, and stores the result.
 
-use super::handler::Handler;
+use super::handler::PeerRequestHandler;
 use super::{Node, NodeError, build, datacenter, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, ClusterEntry, JoinParameters, Newcomer};
-use crate::cluster::entry_requests::{EnterError, EntryHandle, EntryKind, EntryOutcome, EntryRequest, EntryRequests};
-use crate::cluster::existing_cluster::find_member;
+use crate::cluster::entry::{self, JoinParameters, NewMembership, Newcomer};
+use crate::cluster::entry_requests::{
+    InitOrJoin, InitOrJoinError, InitOrJoinHandle, InitOrJoinOutcome, InitOrJoinReceiver, InitOrJoinRequest,
+};
+use crate::cluster::existing_cluster::describe_existing_member;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
@@ -25,7 +27,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The role of this host in the cluster that it has entered.
 enum Role {
-    Member(ClusterEntry),
+    Member(NewMembership),
     /// The host uses the cluster without being a member.
     Agent(AgentIdentity),
 }
@@ -33,32 +35,32 @@ enum Role {
 impl Node {
     /// Waits until this node has entered a cluster. If a client requested it, the caller answers that request when the node serves. With a
     /// token for agents this returns an error, because this process cannot go on without being a member.
-    pub(super) async fn enter(
+    pub(super) async fn enter_cluster(
         &mut self,
-        handler: &Handler,
-        (entry_handle, requests): (&EntryHandle, &mut EntryRequests),
+        handler: &PeerRequestHandler,
+        (entry_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
         token: Option<&Arc<Token>>,
         stop: &CancellationToken,
-    ) -> Result<(Identity, Option<EntryRequest>), NodeError> {
-        let me = build::newcomer(&self.config);
+    ) -> Result<(Identity, Option<InitOrJoinRequest>), NodeError> {
+        let me = build::joining_node(&self.config);
         let discovery = Discovery::new(&self.config.discovery, self.clock, self.metrics.discovery.clone());
         loop {
             let got = tokio::select! {
-                () = stop.cancelled() => return Err(NodeError::Stopped),
+                () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),
                 got = self.join_or_form(&me, &discovery, handler, (entry_handle, requests), token) => got,
             };
             let (entered, requested) = got;
             let kept = match entered {
-                Ok(Role::Member(entry)) => self.store_entry(entry).await,
+                Ok(Role::Member(entry)) => self.store_cluster_entry(entry).await,
                 Ok(Role::Agent(identity)) => match identity.store(&self.config.storage.data_dir) {
                     Ok(()) => {
                         rejoin::remove_token(&self.config.storage.data_dir);
                         if let Some(requested) = requested {
-                            requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: 0 }));
+                            requested.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: 0 }));
                         }
                         return Err(NodeError::JoinedAsAgent);
                     }
-                    Err(error) => Err(EnterError::Failed { why: chain(&error) }),
+                    Err(error) => Err(InitOrJoinError::Failed { why: chain(&error) }),
                 },
                 Err(error) => Err(error),
             };
@@ -83,16 +85,16 @@ impl Node {
         &self,
         me: &Newcomer,
         discovery: &Discovery,
-        handler: &Handler,
-        (entry_handle, requests): (&EntryHandle, &mut EntryRequests),
+        handler: &PeerRequestHandler,
+        (entry_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
         token: Option<&Arc<Token>>,
-    ) -> (Result<Role, EnterError>, Option<EntryRequest>) {
-        let parameters = |token, via, is_interactive| JoinParameters {
+    ) -> (Result<Role, InitOrJoinError>, Option<InitOrJoinRequest>) {
+        let parameters = |token, preferred_contacts, is_interactive| JoinParameters {
             token,
-            via,
+            preferred_contacts,
             discovery,
             entry_handle,
-            promise: handler.promise(),
+            founding_promise: handler.founding_promise(),
             is_interactive,
         };
         let requested = match token {
@@ -105,13 +107,16 @@ impl Node {
                 tokio::select! {
                     biased;
                     requested = requests.next() => requested,
-                    joined = self.report_ready(joined, limit) => return (joined, None),
+                    joined = self.report_ready_if_slow(joined, limit) => return (joined, None),
                 }
             }
             None => {
                 entry_handle.set_activity("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
-                let init =
-                    if me.may_form { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
+                let init = if me.may_form_cluster {
+                    "run `konsulctl cluster init` on this host to form one, or "
+                } else {
+                    "run "
+                };
                 tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one");
                 // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
                 self.supervisor.force_ready_for_operator();
@@ -120,28 +125,30 @@ impl Node {
         };
         entry_handle.set_activity("joining or forming a cluster", false);
         let entered = match &requested.kind {
-            EntryKind::Init if token.is_some() => Err(EnterError::Busy { activity: "joining with a token".to_owned() }),
-            EntryKind::Init if !me.may_form => {
-                let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
-                Err(EnterError::Refused { why })
+            InitOrJoin::Init if token.is_some() => {
+                Err(InitOrJoinError::Busy { activity: "joining with a token".to_owned() })
             }
-            EntryKind::Init => match find_member(&discovery.round().await).await {
-                Some(why) => Err(EnterError::Refused { why }),
+            InitOrJoin::Init if !me.may_form_cluster => {
+                let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
+                Err(InitOrJoinError::Refused { why })
+            }
+            InitOrJoin::Init => match describe_existing_member(&discovery.find_contact_points().await).await {
+                Some(why) => Err(InitOrJoinError::Refused { why }),
                 None => {
                     let founded = me.form_cluster(self.clock.wall().as_millis());
-                    founded.map(Role::Member).map_err(|error| EnterError::Failed { why: chain(&error) })
+                    founded.map(Role::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
                 }
             },
-            EntryKind::Join { token, via } => {
-                handler.set_token(Arc::new(Token::clone(token)));
-                self.join(me, parameters(token, via, true)).await
+            InitOrJoin::Join { token, preferred_contacts } => {
+                handler.set_join_token(Arc::new(Token::clone(token)));
+                self.join(me, parameters(token, preferred_contacts, true)).await
             }
         };
         (entered, Some(requested))
     }
 
     /// Waits for a cluster that admits this node. If that takes longer than `limit`, the node is reported as ready.
-    pub(super) async fn report_ready<T>(&self, joined: impl Future<Output = T>, limit: Duration) -> T {
+    pub(super) async fn report_ready_if_slow<T>(&self, joined: impl Future<Output = T>, limit: Duration) -> T {
         let mut joined = pin!(joined);
         match timeout(limit, &mut joined).await {
             Ok(joined) => joined,
@@ -153,7 +160,7 @@ impl Node {
     }
 
     /// Joins with a token, which determines the role of this host.
-    async fn join(&self, me: &Newcomer, parameters: JoinParameters<'_>) -> Result<Role, EnterError> {
+    async fn join(&self, me: &Newcomer, parameters: JoinParameters<'_>) -> Result<Role, InitOrJoinError> {
         parameters.check_contacts()?;
         if let Purpose::Agent { .. } = parameters.token.purpose() {
             return agent_entry::join(&parameters, &me.name, &me.data_dir).await.map(Role::Agent);
@@ -162,13 +169,14 @@ impl Node {
     }
 
     /// Stores everything that a member must not forget, before this node acts as one.
-    async fn store_entry(&mut self, entry: ClusterEntry) -> Result<Identity, EnterError> {
-        let failed = |error: &(dyn std::error::Error + 'static)| EnterError::Failed { why: chain(error) };
-        let ClusterEntry { identity, material, rpc, datacenter: reported, .. } = entry;
-        datacenter::store(&self.config, &reported).map_err(|error| failed(&error))?;
-        durable::write(&build::address_file(&self.config), rpc.as_bytes()).map_err(|error| failed(&error))?;
+    async fn store_cluster_entry(&mut self, entry: NewMembership) -> Result<Identity, InitOrJoinError> {
+        let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
+        let NewMembership { identity, tls_credentials, rpc_address, datacenter: reported, .. } = entry;
+        datacenter::store_name(&self.config, &reported).map_err(|error| failed(&error))?;
+        durable::write(&build::detected_address_path(&self.config), rpc_address.as_bytes())
+            .map_err(|error| failed(&error))?;
         let tls = self.transport.tls().expect("a cluster that is entered is encrypted");
-        tls.replace_credentials(&material).map_err(|error| failed(&error))?;
+        tls.replace_credentials(&tls_credentials).map_err(|error| failed(&error))?;
         let member = self.storage.become_member(identity.clone());
         member.await.map_err(|error| failed(&error))?;
         let files = IdentityFiles::in_data_dir(&self.config.storage.data_dir);
@@ -180,8 +188,8 @@ impl Node {
 }
 
 /// Answers the client that requested the entry into a cluster.
-pub(super) fn reply_entered(requested: Option<EntryRequest>, identity: &Identity) {
+pub(super) fn reply_to_entry_request(requested: Option<InitOrJoinRequest>, identity: &Identity) {
     if let Some(requested) = requested {
-        requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+        requested.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
     }
 }

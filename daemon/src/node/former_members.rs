@@ -5,7 +5,7 @@
 
 use super::member_reply::probe;
 use crate::clock::Clock;
-use crate::cluster::take_over::{FormerMember, TakeOver};
+use crate::cluster::take_over::{ExcludedMember, QuorumLossRecovery};
 use crate::metrics::PeerMetrics;
 use crate::peer::{LocalIdentity, Pool, Transport};
 use crate::raft::{Consensus, ProposeError};
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// The pause between two rounds.
-const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A node of an older epoch normally stops within seconds. If it answers in this many rounds in a row, it cannot connect to this side.
-const OLDER_ROUNDS_MAX: u32 = 6;
+const OLDER_EPOCH_REPLIES_MAX: u32 = 6;
 /// After this time a silent host counts as lost for good, and its address may belong to another one.
 const SEARCH_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
-enum RoundError {
+enum ProbeError {
     #[error("read the record of the take-over")]
     State(#[from] StateError),
     #[error("write the record of the take-over")]
@@ -33,66 +33,75 @@ enum RoundError {
 }
 
 /// The search for former members.
-pub(super) struct FormerMembers {
+pub(super) struct FormerMemberMonitor {
     consensus: Consensus,
     /// Separate from that of consensus, where the reply of a newer epoch stops the node. Here an operator decides which side stops.
     pool: Pool,
     clock: Clock,
     /// The number of rounds in a row in which a node has answered in an older epoch, by address.
-    older_rounds: BTreeMap<String, u32>,
+    older_epoch_replies: BTreeMap<String, u32>,
 }
 
-impl FormerMembers {
-    pub(super) fn new(consensus: Consensus, transport: Transport, local: LocalIdentity, clock: Clock) -> FormerMembers {
+impl FormerMemberMonitor {
+    pub(super) fn new(
+        consensus: Consensus,
+        transport: Transport,
+        local: LocalIdentity,
+        clock: Clock,
+    ) -> FormerMemberMonitor {
         let pool = Pool::new(transport, local, PeerMetrics::default(), &Handle::current());
-        FormerMembers { consensus, pool, clock, older_rounds: BTreeMap::new() }
+        FormerMemberMonitor { consensus, pool, clock, older_epoch_replies: BTreeMap::new() }
     }
 
     /// Asks the former members whenever this node leads. Never returns.
     pub(super) async fn watch(mut self) {
         loop {
             if self.consensus.leading_term().is_none() {
-                self.older_rounds.clear();
-            } else if let Err(error) = self.round().await {
+                self.older_epoch_replies.clear();
+            } else if let Err(error) = self.probe_all().await {
                 tracing::warn!(error = chain(&error), "cannot check whether former members continue the cluster");
             }
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
-    async fn round(&mut self) -> Result<(), RoundError> {
-        let record = self.consensus.state().view().and_then(|view| TakeOver::read(&view))?;
+    async fn probe_all(&mut self) -> Result<(), ProbeError> {
+        let record = self.consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
         let Some((before, index)) = record else { return Ok(()) };
         let (members, now_ms) = (self.consensus.status().members, self.clock.wall().as_millis());
         let is_recent = now_ms.saturating_sub(before.time_ms) < SEARCH_MS_MAX;
-        let is_back = |former: &FormerMember| members.iter().any(|member| member.peer.info.peer_address == former.rpc);
+        let is_back =
+            |former: &ExcludedMember| members.iter().any(|member| member.peer.info.peer_address == former.peer_address);
         let mut after = before.clone();
-        after.former.retain(|former| !is_back(former));
-        let requested: Vec<&mut FormerMember> =
-            after.former.iter_mut().filter(|former| is_recent || former.separate_since_ms.is_some()).collect();
-        let addresses: Vec<String> = requested.iter().map(|former| former.rpc.clone()).collect();
+        after.excluded_members.retain(|former| !is_back(former));
+        let requested: Vec<&mut ExcludedMember> = after
+            .excluded_members
+            .iter_mut()
+            .filter(|former| is_recent || former.split_brain_since_ms.is_some())
+            .collect();
+        let addresses: Vec<String> = requested.iter().map(|former| former.peer_address.clone()).collect();
         let replies = join_all(addresses.iter().map(|address| probe(&self.pool, address))).await;
         for (former, reply) in requested.into_iter().zip(replies) {
-            let older_rounds = self.older_rounds.entry(former.rpc.clone()).or_default();
+            let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
             *older_rounds = if reply == MemberReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
-            let since_ms = separate_since(former.separate_since_ms, &reply, *older_rounds, now_ms);
-            if since_ms.is_some() && former.separate_since_ms.is_none() {
-                let (name, rpc) = (&former.name, &former.rpc);
+            let since_ms = split_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
+            if since_ms.is_some() && former.split_brain_since_ms.is_none() {
+                let (name, rpc) = (&former.name, &former.peer_address);
                 tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
             }
-            former.separate_since_ms = since_ms;
+            former.split_brain_since_ms = since_ms;
         }
         if after != before {
-            after.write(&self.consensus, index).await?;
+            after.write_if_unchanged(&self.consensus, index).await?;
         }
         Ok(())
     }
 }
 
 /// Returns the time since which a former member continues the cluster separately. `known`: the finding of the round before.
-fn separate_since(known: Option<u64>, reply: &MemberReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
+fn split_since_ms(known: Option<u64>, reply: &MemberReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
     match reply {
-        MemberReply::OlderEpoch if older_rounds < OLDER_ROUNDS_MAX => known,
+        MemberReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
         MemberReply::Expired => known,
         MemberReply::OlderEpoch | MemberReply::NewerEpoch => known.or(Some(now_ms)),
         MemberReply::Runs(_) | MemberReply::Removed | MemberReply::Silent(_) | MemberReply::Unreachable(_) => None,
@@ -109,13 +118,13 @@ mod tests {
             (None, MemberReply::NewerEpoch, 0, Some(9)),
             (Some(2), MemberReply::NewerEpoch, 0, Some(2)),
             (None, MemberReply::OlderEpoch, 1, None),
-            (None, MemberReply::OlderEpoch, OLDER_ROUNDS_MAX, Some(9)),
+            (None, MemberReply::OlderEpoch, OLDER_EPOCH_REPLIES_MAX, Some(9)),
             // A new leader counts the rounds again.
             (Some(2), MemberReply::OlderEpoch, 1, Some(2)),
             (Some(2), MemberReply::Silent("connection refused".to_owned()), 0, None),
         ];
         for (known, reply, older_rounds, expected) in table {
-            assert_eq!(separate_since(known, &reply, older_rounds, 9), expected, "{reply:?} after {known:?}");
+            assert_eq!(split_since_ms(known, &reply, older_rounds, 9), expected, "{reply:?} after {known:?}");
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::acl::Refusals;
 use crate::clock::Clock;
-use crate::cluster::catalog_address::{self, OwnAddress};
+use crate::cluster::catalog_address::{self, OwnAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
-use crate::cluster::enrol::{Enroller, respond_as_newcomer};
+use crate::cluster::enrol::{Enroller, respond_as_non_member};
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::{self, AgentLiveness};
 use crate::cluster::refusals::{self, RecordedRefusals};
@@ -28,30 +28,35 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 /// Services for other members, apart from consensus.
-pub(super) struct Services {
+pub(super) struct PeerServices {
     /// `None` if the certificates come from files.
     pub(super) ca: Option<ClusterCa>,
     pub(super) issuer: Issuer,
-    pub(super) agents: AgentLiveness,
-    pub(super) refusals: Refusals,
-    pub(super) address: OwnAddress,
+    pub(super) agent_liveness: AgentLiveness,
+    pub(super) acl_refusals: Refusals,
+    pub(super) address_resolver: OwnAddressResolver,
     pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
 
-impl MemberService for Services {
+impl MemberService for PeerServices {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
             Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
-            Some(&liveness::MESSAGE_TAG) => self.agents.handle_report(&request),
-            Some(&datacenter::MESSAGE_TAG) => datacenter::respond(&self.datacenter),
-            Some(&catalog_address::MESSAGE_TAG) => self.address.wanted().await.encode(),
-            Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond(self.clock),
+            Some(&liveness::MESSAGE_TAG) => self.agent_liveness.handle_report(&request),
+            Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
+            Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.wanted_address().await.encode(),
+            Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond_with_time(self.clock),
             Some(&refusals::MESSAGE_TAG) => {
-                let own = &self.refusals;
-                let own =
-                    RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted(), since_ms: own.since_ms() };
-                refusals::respond(&request, &own, || self.refusals.clear(self.clock.wall().as_millis()))
+                let own = &self.acl_refusals;
+                let own = RecordedRefusals {
+                    refusals: own.to_api(),
+                    forgotten: own.evicted_count(),
+                    since_ms: own.cleared_at_ms(),
+                };
+                refusals::handle_member_request(&request, &own, || {
+                    self.acl_refusals.clear(self.clock.wall().as_millis())
+                })
             }
             Some(_) | None => match &self.ca {
                 Some(ca) => ca.respond(from, request).await,
@@ -63,69 +68,69 @@ impl MemberService for Services {
 }
 
 /// Serves peers before and after this node becomes a member.
-pub(super) struct Handler {
-    local: ArcSwap<LocalIdentity>,
-    snapshots: PathBuf,
-    promise: FoundingPromise,
+pub(super) struct PeerRequestHandler {
+    local_identity: ArcSwap<LocalIdentity>,
+    snapshot_dir: PathBuf,
+    founding_promise: FoundingPromise,
     consensus: OnceLock<Consensus>,
-    services: OnceLock<Services>,
+    services: OnceLock<PeerServices>,
     enroller: OnceLock<Enroller>,
     /// The token with which this node joins.
-    token: ArcSwapOption<Token>,
+    join_token: ArcSwapOption<Token>,
     /// Connections of agents, for the HTTP API.
-    agents: mpsc::Sender<AgentConnection>,
+    agent_connections: mpsc::Sender<AgentConnection>,
     http_runtime: Handle,
 }
 
-impl Handler {
+impl PeerRequestHandler {
     pub(super) fn new(
         local: LocalIdentity,
-        snapshots: PathBuf,
-        promise: FoundingPromise,
-        agents: mpsc::Sender<AgentConnection>,
+        snapshot_dir: PathBuf,
+        founding_promise: FoundingPromise,
+        agent_connections: mpsc::Sender<AgentConnection>,
         http_runtime: Handle,
-    ) -> Handler {
+    ) -> PeerRequestHandler {
         let (consensus, services, enroller) = Default::default();
-        Handler {
-            local: ArcSwap::from_pointee(local),
-            snapshots,
-            promise,
+        PeerRequestHandler {
+            local_identity: ArcSwap::from_pointee(local),
+            snapshot_dir,
+            founding_promise,
             consensus,
             services,
             enroller,
-            token: ArcSwapOption::empty(),
-            agents,
+            join_token: ArcSwapOption::empty(),
+            agent_connections,
             http_runtime,
         }
     }
 
-    pub(super) fn promise(&self) -> &FoundingPromise {
-        &self.promise
+    pub(super) fn founding_promise(&self) -> &FoundingPromise {
+        &self.founding_promise
     }
 
     /// Marks this node as a member.
     pub(super) fn set_member(&self, local: LocalIdentity, consensus: Consensus) {
-        self.local.store(Arc::new(local));
+        self.local_identity.store(Arc::new(local));
         assert!(self.consensus.set(consensus).is_ok(), "a node becomes a member once");
     }
 
     /// Provides the services for other members, and starts to admit new nodes.
-    pub(super) fn admit_others(&self, services: Services, enroller: Enroller) {
+    pub(super) fn start_admitting_nodes(&self, services: PeerServices, enroller: Enroller) {
         assert!(self.services.set(services).is_ok(), "a node becomes a member once");
         assert!(self.enroller.set(enroller).is_ok(), "a node becomes a member once");
     }
 
     /// Sets the token with which this node joins. Other holders of the same token may ask this node for its promise.
-    pub(super) fn set_token(&self, token: Arc<Token>) {
-        self.token.store(Some(token));
+    pub(super) fn set_join_token(&self, token: Arc<Token>) {
+        self.join_token.store(Some(token));
     }
 
     /// Returns the token with which this node joined.
-    pub(super) fn token(&self) -> Option<Arc<Token>> {
-        self.token.load_full()
+    pub(super) fn join_token(&self) -> Option<Arc<Token>> {
+        self.join_token.load_full()
     }
 
-    fn member(&self) -> Result<&Consensus, String> {
+    fn consensus_if_member(&self) -> Result<&Consensus, String> {
         self.consensus.get().ok_or_else(|| "this node is not a member of a cluster yet".to_owned())
     }
 
@@ -135,20 +140,20 @@ impl Handler {
             return JoinResponse::Refused { why };
         }
         if self.consensus.get().is_none() {
-            let promised = request.wants_to_form && self.promise.give(&request.name);
-            return JoinResponse::NotMember { promised };
+            let allows_founding = request.wants_to_form_cluster && self.founding_promise.try_grant(&request.name);
+            return JoinResponse::NotMember { allows_founding };
         }
         match self.enroller.get() {
-            Some(enroller) => enroller.admit_certified(from, request).await,
+            Some(enroller) => enroller.admit_without_token(from, request).await,
             // This node has just become a member. It admits no node before it can record that in the audit.
-            None => JoinResponse::NotLeader { rpc: String::new() },
+            None => JoinResponse::NotLeader { leader_address: String::new() },
         }
     }
 }
 
-impl PeerHandler for Handler {
+impl PeerHandler for PeerRequestHandler {
     fn local_identity(&self) -> LocalIdentity {
-        LocalIdentity::clone(&self.local.load())
+        LocalIdentity::clone(&self.local_identity.load())
     }
 
     fn disk_states(&self) -> Option<&DiskStates> {
@@ -173,23 +178,23 @@ impl PeerHandler for Handler {
         request: AppendEntriesRequest,
         leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
-        self.member()?.peer_server().append(request, leader).await
+        self.consensus_if_member()?.peer_server().append(request, leader).await
     }
 
     async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.member()?.peer_server().vote(request).await
+        self.consensus_if_member()?.peer_server().vote(request).await
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.member()?.peer_server().pre_vote(request).await
+        self.consensus_if_member()?.peer_server().pre_vote(request).await
     }
 
     async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
-        self.member()?.peer_server().take_over_leadership(request).await
+        self.consensus_if_member()?.peer_server().take_over_leadership(request).await
     }
 
     fn snapshot_dir(&self) -> PathBuf {
-        self.snapshots.clone()
+        self.snapshot_dir.clone()
     }
 
     async fn install_snapshot(
@@ -198,11 +203,11 @@ impl PeerHandler for Handler {
         meta: SnapshotMeta,
         file: SnapshotFile,
     ) -> Result<SnapshotResponse, String> {
-        self.member()?.peer_server().install_snapshot(vote, meta, file).await
+        self.consensus_if_member()?.peer_server().install_snapshot(vote, meta, file).await
     }
 
     async fn handle_member_request(&self, from: PeerIdentity, request: Bytes) -> Bytes {
-        let Ok(consensus) = self.member() else {
+        let Ok(consensus) = self.consensus_if_member() else {
             tracing::debug!(peer = from.node_id, "a member sent a request before this node was a member");
             return Bytes::new();
         };
@@ -220,7 +225,7 @@ impl PeerHandler for Handler {
     }
 
     fn may_enrol(&self, from: IpAddr) -> bool {
-        self.enroller.get().is_none_or(|enroller| enroller.may_try(from.to_canonical()))
+        self.enroller.get().is_none_or(|enroller| enroller.is_within_rate_limit(from.to_canonical()))
     }
 
     fn agent_runtime(&self) -> Handle {
@@ -229,7 +234,7 @@ impl PeerHandler for Handler {
 
     fn serve_agent(&self, connection: AgentConnection) {
         // Closing the connection makes its host use another server.
-        if let Err(error) = self.agents.try_send(connection) {
+        if let Err(error) = self.agent_connections.try_send(connection) {
             tracing::debug!(%error, "agent connection closed");
         }
     }
@@ -237,19 +242,21 @@ impl PeerHandler for Handler {
     fn on_rejected(&self, from: SocketAddr, why: &str) {
         // Before this node is a member there is no audit, and no cluster to join.
         if let Some(enroller) = self.enroller.get() {
-            enroller.record_rejection(canonical(from), why);
+            enroller.record_rejection(unmap_ipv4(from), why);
         }
     }
 
     async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
         match self.enroller.get() {
-            Some(enroller) => enroller.respond(canonical(from), &exporter, &request).await,
-            None => respond_as_newcomer(self.token.load().as_deref(), &self.promise, &exporter, &request),
+            Some(enroller) => enroller.respond(unmap_ipv4(from), &exporter, &request).await,
+            None => {
+                respond_as_non_member(self.join_token.load().as_deref(), &self.founding_promise, &exporter, &request)
+            }
         }
     }
 }
 
 /// Converts an IPv4 address in IPv6 notation, as a dual-stack listener reports it. Limits and the audit use the IPv4 address.
-fn canonical(address: SocketAddr) -> SocketAddr {
+fn unmap_ipv4(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

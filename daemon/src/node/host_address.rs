@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
 /// Pause after a refusal. Behind NAT, servers see another address than this host has.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(600);
-const EARLIER_MAX: usize = 8;
+const EARLIER_ADDRESSES_MAX: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
 enum AddressError {
@@ -39,7 +39,7 @@ struct EarlierAddresses(Vec<IpAddr>);
 impl EarlierAddresses {
     fn select(&mut self, known: Option<IpAddr>, own: &[(String, IpAddr)]) -> Option<IpAddr> {
         if let Some(known) = known.filter(|known| !self.0.contains(known)) {
-            self.0.truncate(EARLIER_MAX - 1);
+            self.0.truncate(EARLIER_ADDRESSES_MAX - 1);
             self.0.push(known);
         }
         self.0.iter().copied().find(|earlier| own.iter().any(|(_, ip)| ip == earlier))
@@ -47,18 +47,18 @@ impl EarlierAddresses {
 }
 
 /// Writes each new address of this host. Never returns.
-pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: NodeSection) {
+pub(super) async fn keep_address_current(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: NodeSection) {
     let mut earlier = EarlierAddresses::default();
     let mut is_reported = false;
     loop {
-        let pause = match write(&catalog, &upstream, &host, &mut earlier).await {
+        let pause = match write_address_if_changed(&catalog, &upstream, &host, &mut earlier).await {
             Ok(pause) => {
                 is_reported = false;
                 pause
             }
             Err(AddressError::Catalog(error)) => {
                 tracing::debug!(error = chain(&error), "the new address of this host was not written to the catalog");
-                if let CatalogError::Failed(_) = error { POLL_INTERVAL } else { REFUSED_BACKOFF }
+                if let CatalogError::Unavailable(_) = error { POLL_INTERVAL } else { REFUSED_BACKOFF }
             }
             Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
                 if !std::mem::replace(&mut is_reported, true) {
@@ -75,28 +75,29 @@ pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host
 }
 
 /// Writes the address if the catalog has another one. Returns the pause before the next comparison.
-async fn write(
+async fn write_address_if_changed(
     catalog: &RemoteCatalog,
     upstream: &Upstream,
     host: &NodeSection,
     earlier: &mut EarlierAddresses,
 ) -> Result<Duration, AddressError> {
     let rows = catalog.selected_rows(&host.name, &RowSelection::default()).await?;
-    let known = rows.node().map_err(|error| CatalogError::Failed(error.into()))?;
+    let known = rows.node().map_err(|error| CatalogError::Unavailable(error.into()))?;
     let Some(known) = known.map(|row| row.value) else { return Ok(SETTLE_DELAY) };
     let own = local::permanent_addresses();
     let chosen = match &host.address {
         Some(choice) => Some(choice.select(&own).ok_or_else(|| AddressError::NoMatch(choice.clone()))?),
         None => earlier.select(known.address.parse().ok(), &own),
     };
-    let address = chosen.map(|ip| ip.to_string()).or_else(|| new_address(known.address, upstream.server()));
+    let address =
+        chosen.map(|ip| ip.to_string()).or_else(|| replacement_address(known.address, upstream.current_server()));
     let Some(address) = address.filter(|address| address != known.address) else { return Ok(POLL_INTERVAL) };
     let node = Node { address: &address, ..known.clone() };
     let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
     match chosen {
         Some(ip) => catalog.write_chosen_address(&write).await.map_err(|error| match error {
-            CatalogError::Failed(_) => AddressError::Catalog(error),
-            CatalogError::Refused(_) | CatalogError::Denied { .. } => AddressError::Refused(ip, error),
+            CatalogError::Unavailable(_) => AddressError::Catalog(error),
+            CatalogError::Refused(_) | CatalogError::PermissionDenied { .. } => AddressError::Refused(ip, error),
         })?,
         None => catalog.write(&write).await.map(drop)?,
     }
@@ -105,7 +106,7 @@ async fn write(
 }
 
 /// Returns the address from which this host reaches its server; `None`: it still has the known one.
-fn new_address(known: &str, server: Option<String>) -> Option<String> {
+fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
     let ip: IpAddr = known.parse().ok()?;
     // The port has no meaning here.
     let (before, any) = (SocketAddr::new(ip, 1), SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1));

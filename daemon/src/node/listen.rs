@@ -14,42 +14,42 @@ use std::path::{Path, PathBuf};
 use tokio::net::{TcpListener, UnixListener};
 
 /// Names of the passed sockets (`FileDescriptorName=`).
-const HTTP: &str = "http";
-pub(super) const RPC: &str = "rpc";
-const DNS: &str = "dns";
-const HTTPS: &str = "https";
-const ISSUERS: &str = "issuers";
-const ADMIN: &str = "admin";
+const HTTP_FD_NAME: &str = "http";
+pub(super) const RPC_FD_NAME: &str = "rpc";
+const DNS_FD_NAME: &str = "dns";
+const HTTPS_FD_NAME: &str = "https";
+const ISSUERS_FD_NAME: &str = "issuers";
+const ADMIN_FD_NAME: &str = "admin";
 /// The passed directory of the state, which the service manager keeps open for the next process. It is not a socket.
-pub(super) const STATE: &str = "state";
+pub(super) const STATE_DIR_FD_NAME: &str = "state";
 /// The first path at which konsulctl looks for the admin socket.
-const ADMIN_SOCKET: &str = "/run/konsul/admin.sock";
+const ADMIN_SOCKET_PATH: &str = "/run/konsul/admin.sock";
 /// The name of the admin socket in a data directory.
-const ADMIN_FILE: &str = "admin.sock";
+const ADMIN_SOCKET_FILE: &str = "admin.sock";
 
 /// Open sockets, on which connections are not accepted yet.
-pub(super) struct Ports {
+pub(super) struct BoundSockets {
     pub(super) http: Listeners,
     /// For clients that use TLS.
     pub(super) https: Vec<TcpListener>,
     /// For clients that use TLS, but only with the routes of tenants.
-    pub(super) issuers: Vec<TcpListener>,
+    pub(super) issuer_https: Vec<TcpListener>,
     pub(super) dns: dns::Sockets,
     pub(super) rpc: Vec<TcpListener>,
     /// The socket for other nodes that was passed to a cluster of one.
-    pub(super) unserved_rpc: Option<TcpListener>,
+    pub(super) unused_rpc_socket: Option<TcpListener>,
     /// All addresses, for display.
-    pub(super) list: Vec<ListenSocket>,
+    pub(super) listen_addresses: Vec<ListenSocket>,
     /// The file of an admin socket that this process created and has to remove.
-    pub(super) admin_file: Option<SocketFile>,
+    pub(super) admin_socket_file: Option<SocketFileGuard>,
 }
 
 /// A file that is removed when this value is dropped.
-pub(super) struct SocketFile {
+pub(super) struct SocketFileGuard {
     path: PathBuf,
 }
 
-impl Drop for SocketFile {
+impl Drop for SocketFileGuard {
     fn drop(&mut self) {
         // Another process may have removed or replaced the file. If it remains, the next start handles it.
         drop(std::fs::remove_file(&self.path));
@@ -57,38 +57,46 @@ impl Drop for SocketFile {
 }
 
 /// Takes the sockets that were passed to this process. Unknown names are an error.
-pub(super) fn passed_sockets() -> Result<PassedSockets, SocketsError> {
+pub(super) fn take_passed_sockets() -> Result<PassedSockets, SocketsError> {
     let passed = PassedSockets::take()?;
-    passed.check_names(&[HTTP, HTTPS, RPC, DNS, ADMIN, STATE])?;
+    passed.check_names(&[HTTP_FD_NAME, HTTPS_FD_NAME, RPC_FD_NAME, DNS_FD_NAME, ADMIN_FD_NAME, STATE_DIR_FD_NAME])?;
     Ok(passed)
 }
 
-impl Ports {
-    pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<Ports, NodeError> {
-        let mut list = Vec::new();
-        let rpc = passed.take_tcp(RPC)?;
-        let (rpc, unserved_rpc) = match config.peer.listen {
-            Some(wanted) => (peer_listeners(wanted, rpc, &mut list)?, None),
-            None => (Vec::new(), unserved(rpc)?),
+impl BoundSockets {
+    pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<BoundSockets, NodeError> {
+        let mut listen_addresses = Vec::new();
+        let rpc = passed.take_tcp(RPC_FD_NAME)?;
+        let (rpc, unused_rpc_socket) = match config.peer.listen {
+            Some(wanted) => (peer_listeners(wanted, rpc, &mut listen_addresses)?, None),
+            None => (Vec::new(), adopt_unused_rpc_socket(rpc)?),
         };
-        if config.http.listen.is_empty() && passed.close(HTTP) > 0 {
+        if config.http.listen.is_empty() && passed.close(HTTP_FD_NAME) > 0 {
             tracing::warn!("a socket for plain HTTP was passed, but http.listen is empty: stop konsul-http.socket");
         }
-        let tcp = adopt_or_bind(HTTP, &config.http.listen, passed.take_tcp(HTTP)?, &mut list)?;
-        let https = adopt_or_bind(HTTPS, &config.http.https.listen, passed.take_tcp(HTTPS)?, &mut list)?;
-        let issuers = adopt_or_bind(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;
-        let dns = dns_sockets(&config.dns, &mut passed, &mut list)?;
-        let (admin, admin_file) = admin_socket(config, passed.take_unix(ADMIN)?, &mut list)?;
+        let tcp =
+            adopt_or_bind(HTTP_FD_NAME, &config.http.listen, passed.take_tcp(HTTP_FD_NAME)?, &mut listen_addresses)?;
+        let https = adopt_or_bind(
+            HTTPS_FD_NAME,
+            &config.http.https.listen,
+            passed.take_tcp(HTTPS_FD_NAME)?,
+            &mut listen_addresses,
+        )?;
+        let issuer_https =
+            adopt_or_bind(ISSUERS_FD_NAME, &config.http.https.issuer_listen, Vec::new(), &mut listen_addresses)?;
+        let dns = dns_sockets(&config.dns, &mut passed, &mut listen_addresses)?;
+        let (admin, admin_socket_file) =
+            adopt_or_bind_admin(config, passed.take_unix(ADMIN_FD_NAME)?, &mut listen_addresses)?;
         let http = Listeners { tcp, admin, ..Listeners::default() };
-        Ok(Ports { http, https, issuers, dns, rpc, unserved_rpc, list, admin_file })
+        Ok(BoundSockets { http, https, issuer_https, dns, rpc, unused_rpc_socket, listen_addresses, admin_socket_file })
     }
 }
 
 /// Takes the socket for other nodes that was passed to a cluster of one.
-fn unserved(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, NodeError> {
+fn adopt_unused_rpc_socket(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, NodeError> {
     let Some(first) = passed.into_iter().next() else { return Ok(None) };
     tracing::info!("this node has no other nodes, and serves the passed socket for them after its first join token");
-    TcpListener::from_std(first).map(Some).map_err(|source| NodeError::Adopt { name: RPC, source })
+    TcpListener::from_std(first).map(Some).map_err(|source| NodeError::AdoptSocket { name: RPC_FD_NAME, source })
 }
 
 /// Returns the listeners for other nodes. The node publishes the address of the first one. On a host that is reached by IPv6,
@@ -104,18 +112,18 @@ fn peer_listeners(
         && !passed.is_empty()
         && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
     if !is_deaf {
-        return adopt_or_bind(RPC, &[wanted], passed, list);
+        return adopt_or_bind(RPC_FD_NAME, &[wanted], passed, list);
     }
     let bound = bind(wanted, &[ipv4, wanted]).map_err(|source| NodeError::Listen { address: wanted, source })?;
-    tracing::info!(socket = RPC, address = %wanted, "opened another socket, because the passed one accepts only IPv4");
-    list.push(ListenSocket { name: RPC, address: wanted.to_string(), is_from_systemd: false });
+    tracing::info!(socket = RPC_FD_NAME, address = %wanted, "opened another socket, because the passed one accepts only IPv4");
+    list.push(ListenSocket { name: RPC_FD_NAME, address: wanted.to_string(), is_from_systemd: false });
     let mut listeners = vec![bound];
-    listeners.extend(adopt_or_bind(RPC, &[ipv4], passed, list)?);
+    listeners.extend(adopt_or_bind(RPC_FD_NAME, &[ipv4], passed, list)?);
     Ok(listeners)
 }
 
 /// Returns advice for an address that cannot be bound.
-pub(super) fn advice(error: &io::Error) -> &'static str {
+pub(super) fn bind_error_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => "this host does not have this address",
         io::ErrorKind::PermissionDenied => "ports below 1024 need root, or the capability CAP_NET_BIND_SERVICE",
@@ -138,7 +146,7 @@ fn adopt_or_bind(
     let mut listeners = Vec::new();
     for listener in passed {
         let adopted = TcpListener::from_std(listener);
-        listeners.push(adopted.map_err(|source| NodeError::Adopt { name, source })?);
+        listeners.push(adopted.map_err(|source| NodeError::AdoptSocket { name, source })?);
     }
     if !is_from_systemd {
         for address in configured {
@@ -148,7 +156,7 @@ fn adopt_or_bind(
     }
     let mut addresses = Vec::new();
     for listener in &listeners {
-        let address = listener.local_addr().map_err(|source| NodeError::Adopt { name, source })?;
+        let address = listener.local_addr().map_err(|source| NodeError::AdoptSocket { name, source })?;
         tracing::info!(socket = name, %address, passed = is_from_systemd, "listening");
         list.push(ListenSocket { name, address: address.to_string(), is_from_systemd });
         addresses.push(address);
@@ -171,24 +179,24 @@ fn dns_sockets(
     list: &mut Vec<ListenSocket>,
 ) -> Result<dns::Sockets, NodeError> {
     if config.listen.is_empty() {
-        if passed.close(DNS) > 0 {
+        if passed.close(DNS_FD_NAME) > 0 {
             tracing::warn!("a socket for DNS was passed, but dns.listen is empty: stop konsul-dns.socket");
         }
         return Ok(dns::Sockets::default());
     }
     if config.is_listen_default && is_enabled(Path::new("/"), "consul.service") {
-        passed.close(DNS);
+        passed.close(DNS_FD_NAME);
         tracing::info!(
             "this node serves no DNS, because Consul is enabled on this host and uses the port; see dns.listen"
         );
         return Ok(dns::Sockets::default());
     }
-    let (udp, tcp) = (passed.take_udp(DNS)?, passed.take_tcp(DNS)?);
+    let (udp, tcp) = (passed.take_udp(DNS_FD_NAME)?, passed.take_tcp(DNS_FD_NAME)?);
     let is_from_systemd = !udp.is_empty() || !tcp.is_empty();
     let mut sockets = dns::Sockets { udp, tcp };
     if !is_from_systemd {
         for address in &config.listen {
-            match own_dns_sockets(*address, &config.listen) {
+            match bind_dns_sockets(*address, &config.listen) {
                 Ok((udp, tcp)) => {
                     sockets.udp.push(udp);
                     sockets.tcp.push(tcp);
@@ -205,18 +213,18 @@ fn dns_sockets(
     let addresses = sockets.udp.iter().map(UdpSocket::local_addr);
     let addresses: io::Result<Vec<SocketAddr>> =
         addresses.chain(sockets.tcp.iter().map(std::net::TcpListener::local_addr)).collect();
-    let mut addresses = addresses.map_err(|source| NodeError::Adopt { name: DNS, source })?;
+    let mut addresses = addresses.map_err(|source| NodeError::AdoptSocket { name: DNS_FD_NAME, source })?;
     addresses.sort();
     addresses.dedup();
     for address in addresses {
-        tracing::info!(socket = DNS, %address, passed = is_from_systemd, "listening");
-        list.push(ListenSocket { name: DNS, address: address.to_string(), is_from_systemd });
+        tracing::info!(socket = DNS_FD_NAME, %address, passed = is_from_systemd, "listening");
+        list.push(ListenSocket { name: DNS_FD_NAME, address: address.to_string(), is_from_systemd });
     }
     Ok(sockets)
 }
 
 /// Binds TCP first: the kernel gives a TCP port to only one socket, but may share a UDP port.
-fn own_dns_sockets(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<(UdpSocket, std::net::TcpListener)> {
+fn bind_dns_sockets(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<(UdpSocket, std::net::TcpListener)> {
     let tcp = bind(address, configured)?.into_std()?;
     let address = tcp.local_addr()?;
     if !is_ipv6_only(address, configured) {
@@ -229,21 +237,21 @@ fn own_dns_sockets(address: SocketAddr, configured: &[SocketAddr]) -> io::Result
 }
 
 /// Returns the passed admin sockets, or a new one if there is a place for it.
-fn admin_socket(
+fn adopt_or_bind_admin(
     config: &Config,
     passed: Vec<std::os::unix::net::UnixListener>,
     list: &mut Vec<ListenSocket>,
-) -> Result<(Vec<UnixListener>, Option<SocketFile>), NodeError> {
+) -> Result<(Vec<UnixListener>, Option<SocketFileGuard>), NodeError> {
     let is_from_systemd = !passed.is_empty();
-    let (bound, own) = if is_from_systemd { (passed, None) } else { own_admin_socket(config)? };
+    let (bound, own) = if is_from_systemd { (passed, None) } else { create_admin_socket(config)? };
     let mut listeners = Vec::new();
     for listener in bound {
-        let adopt = |source| NodeError::Adopt { name: ADMIN, source };
+        let adopt = |source| NodeError::AdoptSocket { name: ADMIN_FD_NAME, source };
         let at = listener.local_addr().map_err(adopt)?;
-        let file = own.as_ref().map(|own: &SocketFile| own.path.as_path()).or(at.as_pathname());
+        let file = own.as_ref().map(|own: &SocketFileGuard| own.path.as_path()).or(at.as_pathname());
         let address = file.map_or_else(|| "without a name".to_owned(), |path| path.display().to_string());
-        tracing::info!(socket = ADMIN, %address, passed = is_from_systemd, "listening");
-        list.push(ListenSocket { name: ADMIN, address, is_from_systemd });
+        tracing::info!(socket = ADMIN_FD_NAME, %address, passed = is_from_systemd, "listening");
+        list.push(ListenSocket { name: ADMIN_FD_NAME, address, is_from_systemd });
         listeners.push(UnixListener::from_std(listener).map_err(adopt)?);
     }
     Ok((listeners, own))
@@ -251,21 +259,21 @@ fn admin_socket(
 
 fn bind_admin_file(path: &Path) -> Result<AdminSockets, AdminSocketError> {
     let listener = http::bind_admin_socket(path)?;
-    Ok((vec![listener], Some(SocketFile { path: path.to_owned() })))
+    Ok((vec![listener], Some(SocketFileGuard { path: path.to_owned() })))
 }
 
-type AdminSockets = (Vec<std::os::unix::net::UnixListener>, Option<SocketFile>);
+type AdminSockets = (Vec<std::os::unix::net::UnixListener>, Option<SocketFileGuard>);
 
 /// Opens the configured admin socket. Without one it tries the socket of the host, then one in the data directory if the host has
 /// no place for it or another node uses it. Each node needs its own, because nothing else proves that a client administers its
 /// host.
-fn own_admin_socket(config: &Config) -> Result<AdminSockets, NodeError> {
+fn create_admin_socket(config: &Config) -> Result<AdminSockets, NodeError> {
     if let Some(path) = &config.http.admin_socket {
         return Ok(bind_admin_file(path)?);
     }
-    let of_host = Path::new(ADMIN_SOCKET);
+    let of_host = Path::new(ADMIN_SOCKET_PATH);
     let has_place = of_host.parent().is_some_and(|place| access(place, Access::WRITE_OK).is_ok());
-    let in_data = config.storage.data_dir.join(ADMIN_FILE);
+    let in_data = config.storage.data_dir.join(ADMIN_SOCKET_FILE);
     let places = has_place.then_some(of_host).into_iter().chain([in_data.as_path()]);
     for path in places {
         match bind_admin_file(path) {

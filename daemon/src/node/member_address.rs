@@ -16,29 +16,29 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The address that this member publishes.
-pub(super) struct MemberAddress {
+pub(super) struct MemberAddressUpdater {
     pub(super) consensus: Consensus,
     pub(super) listen: SocketAddr,
     /// The file from which the next start reads the address.
-    pub(super) file: PathBuf,
+    pub(super) address_file: PathBuf,
     pub(super) current: SocketAddr,
 }
 
-impl MemberAddress {
+impl MemberAddressUpdater {
     /// Announces each new address of this host. Never returns.
-    pub(super) async fn follow(mut self) {
+    pub(super) async fn announce_changes(mut self) {
         // The node returns to these addresses whenever the host has them. So an address that comes late wins over one that came earlier.
-        let usual: Vec<SocketAddr> = self.in_membership().await.into_iter().chain([self.current]).collect();
+        let usual: Vec<SocketAddr> = self.address_in_membership().await.into_iter().chain([self.current]).collect();
         loop {
-            if let Some(now) = self.determine(&usual).await.filter(|now| *now != self.current) {
-                self.move_to(now).await;
+            if let Some(now) = self.select_address(&usual).await.filter(|now| *now != self.current) {
+                self.switch_address(now).await;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the address that the membership has for this node, if other hosts could use it.
-    async fn in_membership(&self) -> Option<SocketAddr> {
+    async fn address_in_membership(&self) -> Option<SocketAddr> {
         loop {
             if let Some(myself) = self.consensus.member(self.consensus.identity().node_id) {
                 return myself.info.peer_address.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
@@ -48,11 +48,11 @@ impl MemberAddress {
     }
 
     /// Returns a known address that the host has, or else the one from which it reaches a member. `None`: it has no usable address yet.
-    async fn determine(&self, usual: &[SocketAddr]) -> Option<SocketAddr> {
+    async fn select_address(&self, usual: &[SocketAddr]) -> Option<SocketAddr> {
         let listen = self.listen;
         let known = [usual, &[self.current]].concat();
         // A host with many containers has hundreds of interfaces.
-        if let Some(kept) = spawn_blocking(move || local::first_owned(&known, listen)).await.ok()? {
+        if let Some(kept) = spawn_blocking(move || local::first_local_address(&known, listen)).await.ok()? {
             return Some(kept);
         }
         let reached = self.consensus.announcer().reachable_member_addresses().await;
@@ -60,13 +60,13 @@ impl MemberAddress {
             return None;
         }
         let toward = reached.iter().find_map(|address| address.parse().ok());
-        spawn_blocking(move || local::advertised(None, listen, toward)).await.ok()?.ok()?.parse().ok()
+        spawn_blocking(move || local::advertised_address(None, listen, toward)).await.ok()?.ok()?.parse().ok()
     }
 
-    async fn move_to(&mut self, now: SocketAddr) {
+    async fn switch_address(&mut self, now: SocketAddr) {
         tracing::info!(before = %self.current, %now, "the address of this host has changed");
         self.current = now;
-        let file = self.file.clone();
+        let file = self.address_file.clone();
         if let Ok(Err(error)) = spawn_blocking(move || durable::write(&file, now.to_string().as_bytes())).await {
             tracing::warn!(error = chain(&error), "cannot store the new address; the next start determines it again");
         }

@@ -13,7 +13,7 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 /// The name in the data directory.
-const FILE: &str = "member.json";
+const MEMBER_FILE_NAME: &str = "member.json";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of the file. It needs no checksum, because the other members verify the identity in the handshake.
@@ -45,7 +45,7 @@ enum UpdateError {
 impl MemberFile {
     /// Returns `None` if there is no file. Versions before 0.5.0 write none.
     pub(super) fn load(data_dir: &Path) -> io::Result<Option<MemberFile>> {
-        match std::fs::read(data_dir.join(FILE)) {
+        match std::fs::read(data_dir.join(MEMBER_FILE_NAME)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -70,7 +70,7 @@ impl MemberFileWriter {
             let is_last = stop.is_cancelled();
             let updated = self.update(&mut written).await;
             if let Some(error) = updated.as_ref().err().filter(|_| !is_failing) {
-                tracing::warn!(error = chain(error), "cannot update {FILE}; this node retries");
+                tracing::warn!(error = chain(error), "cannot update {MEMBER_FILE_NAME}; this node retries");
             }
             is_failing = updated.is_err();
             if is_last {
@@ -81,21 +81,23 @@ impl MemberFileWriter {
     }
 
     async fn update(&self, written: &mut Option<MemberFile>) -> Result<(), UpdateError> {
-        let Some(current) = self.current()?.filter(|current| written.as_ref() != Some(current)) else { return Ok(()) };
+        let Some(current) = self.current_content()?.filter(|current| written.as_ref() != Some(current)) else {
+            return Ok(());
+        };
         let bytes = serde_json::to_vec(&current)?;
-        let path = self.data_dir.join(FILE);
+        let path = self.data_dir.join(MEMBER_FILE_NAME);
         spawn_blocking(move || durable::write(&path, &bytes)).await??;
         *written = Some(current);
         Ok(())
     }
 
     /// Returns `None` while this node does not know its cluster yet.
-    fn current(&self) -> Result<Option<MemberFile>, ClusterCaError> {
+    fn current_content(&self) -> Result<Option<MemberFile>, ClusterCaError> {
         let Identity { cluster_id, node_id, name, epoch, .. } = self.consensus.identity().clone();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others: Vec<String> =
             members.filter(|peer| peer.id != node_id).map(|peer| peer.info.peer_address).collect();
-        let pin = self.ca.as_ref().map(ClusterCa::pin).transpose()?.flatten();
+        let pin = self.ca.as_ref().map(ClusterCa::active_ca_pin).transpose()?.flatten();
         let lacks_pin = self.ca.is_some() && pin.is_none();
         if self.consensus.member(node_id).is_none() || lacks_pin {
             return Ok(None);

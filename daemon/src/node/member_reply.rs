@@ -25,7 +25,7 @@ pub(super) async fn probe(pool: &Pool, address: &str) -> MemberReply {
 
 /// Returns what a failed request shows about the member.
 fn reply_from_error(error: &CallError) -> MemberReply {
-    if is_expired(error) {
+    if is_certificate_expired(error) {
         return MemberReply::Expired;
     }
     let why = root_cause_text(error);
@@ -57,14 +57,14 @@ fn reply_from_error(error: &CallError) -> MemberReply {
 }
 
 /// Returns whether either side has refused the connection because of an expired certificate.
-fn is_expired(error: &(dyn Error + 'static)) -> bool {
+fn is_certificate_expired(error: &(dyn Error + 'static)) -> bool {
     let of_tls = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
     match of_tls {
         Some(rustls::Error::AlertReceived(alert)) => *alert == AlertDescription::CertificateExpired,
         Some(rustls::Error::InvalidCertificate(why)) => {
             matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. })
         }
-        Some(_) | None => error.source().is_some_and(is_expired),
+        Some(_) | None => error.source().is_some_and(is_certificate_expired),
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("connect")]
-    struct Outer(#[source] io::Error);
+    struct WrappingError(#[source] io::Error);
 
     #[test]
     fn an_expired_certificate_of_either_side_is_found_among_the_causes() {
@@ -84,8 +84,8 @@ mod tests {
             (rustls::Error::AlertReceived(AlertDescription::UnknownCA), false),
         ];
         for (cause, expected) in table {
-            let error = Outer(io::Error::other(cause));
-            assert_eq!(is_expired(&error), expected, "{error:?}");
+            let error = WrappingError(io::Error::other(cause));
+            assert_eq!(is_certificate_expired(&error), expected, "{error:?}");
         }
     }
 }

@@ -34,7 +34,7 @@ pub use remote_catalog::RemoteCatalog;
 
 use crate::clock::Clock;
 use crate::cluster::ca::SealingError;
-use crate::cluster::entry_requests::{EnterError, EntryHandle};
+use crate::cluster::entry_requests::{InitOrJoinError, InitOrJoinHandle};
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::token::{BadToken, Purpose, Token};
 use crate::cluster::{self, local};
@@ -49,15 +49,15 @@ use crate::telemetry::{chain, events};
 use crate::text_file;
 use crate::tls::{ClientTls, Tls, TlsError, warn_if_exposed};
 use crate::watch::Watches;
-use handler::Handler;
-use listen::SocketFile;
-use rejoin::Rejoin;
+use handler::PeerRequestHandler;
+use listen::SocketFileGuard;
+use rejoin::RejoinMonitor;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use supervise::{Conditions, StatusSources};
+use supervise::{ReadyConditions, StatusSources};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -69,29 +69,29 @@ const PEER_CONNECTIONS_MAX: usize = 1024;
 /// A node with open storage, whose ports are still closed.
 pub struct Node {
     config: Config,
-    loaded: LoadedConfig,
+    loaded_config: LoadedConfig,
     clock: Clock,
     metrics: Metrics,
     storage: Storage,
-    space: Arc<SpaceMonitor>,
+    disk_space: Arc<SpaceMonitor>,
     transport: Transport,
-    passed: PassedSockets,
+    passed_sockets: PassedSockets,
     supervisor: Supervisor,
     /// Taken when the node starts.
-    conditions: Option<Conditions>,
+    ready_conditions: Option<ReadyConditions>,
     status_sources: StatusSources,
 }
 
 /// A node that serves.
-pub struct Running {
+pub struct RunningNode {
     consensus: Consensus,
-    pool: Pool,
+    peer_pool: Pool,
     tasks: TaskTracker,
     http: HttpServer,
     stop_peers: CancellationToken,
     supervisor: Supervisor,
-    admin_socket: Option<SocketFile>,
-    rejoin: Rejoin,
+    admin_socket: Option<SocketFileGuard>,
+    rejoin: RejoinMonitor,
 }
 
 /// The HTTP server, which runs until `stop`.
@@ -116,26 +116,26 @@ pub enum ExitReason {
     /// The operator or the service manager requested it.
     Requested,
     /// The next process joins a cluster.
-    Restart,
+    RestartToJoin,
     /// The node or host left its cluster at the request of one of its clients.
-    Left,
+    LeftCluster,
     /// The node or host was removed from its cluster.
     Removed,
     /// The cluster was recovered without this node, which must not answer further requests. Or another process with the same identity
     /// was there first: messages of this one in the name of the member would harm that member.
     Excluded,
     /// The log or a snapshot contains something that only a newer version understands. This node cannot proceed beyond it.
-    TooOld,
+    BinaryTooOld,
     /// After a failed flush or a panic in consensus, no part of this process can be trusted.
     Failed,
 }
 
 impl ExitReason {
     /// Returns whether the process completes requests and transfers leadership first.
-    pub fn drains(self) -> bool {
+    pub fn needs_drain(self) -> bool {
         match self {
-            ExitReason::Requested | ExitReason::Restart | ExitReason::Left | ExitReason::Removed => true,
-            ExitReason::Excluded | ExitReason::TooOld | ExitReason::Failed => false,
+            ExitReason::Requested | ExitReason::RestartToJoin | ExitReason::LeftCluster | ExitReason::Removed => true,
+            ExitReason::Excluded | ExitReason::BinaryTooOld | ExitReason::Failed => false,
         }
     }
 }
@@ -143,64 +143,64 @@ impl ExitReason {
 /// The node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    #[error("open the storage in {data_dir}{}", data_dir::advice(.data_dir, .source))]
-    Storage { data_dir: PathBuf, source: OpenError },
+    #[error("open the storage in {data_dir}{}", data_dir::open_error_advice(.data_dir, .source))]
+    OpenStorage { data_dir: PathBuf, source: OpenError },
     #[error("monitor the free space of the data directory")]
-    Space { source: io::Error },
+    MonitorFreeSpace { source: io::Error },
     #[error("open the directory of the state")]
-    Witness { source: io::Error },
-    #[error("open the data directory {data_dir}{}", data_dir::advice(.data_dir, .source))]
-    Marker { data_dir: PathBuf, source: io::Error },
+    OpenStateDir { source: io::Error },
+    #[error("open the data directory {data_dir}{}", data_dir::open_error_advice(.data_dir, .source))]
+    AccessMarkerFile { data_dir: PathBuf, source: io::Error },
     #[error(transparent)]
     DefaultToken(#[from] crate::http::DefaultTokenError),
     #[error("read the certificates for clients")]
     ClientTls { source: TlsError },
     #[error("read the certificates of this node")]
-    Tls(#[from] build::TransportError),
+    PeerTls(#[from] build::TransportError),
     #[error(
         "this data directory belongs to node {found:?}, but node.name is {configured:?}; correct node.name or \
          storage.data_dir, or rename the node with `konsuld data rename {configured}`"
     )]
-    Name { found: String, configured: String },
-    #[error("listen on {address}; {}", listen::advice(.source))]
+    NameMismatch { found: String, configured: String },
+    #[error("listen on {address}; {}", listen::bind_error_advice(.source))]
     Listen { address: SocketAddr, source: io::Error },
     #[error(
         "the cluster continued without this node: {why}. Its data is kept in {data_dir}; to join again, run `konsulctl \
          recover rejoin -` with a token of the cluster"
     )]
-    LeftBehind { data_dir: PathBuf, why: String },
+    ExcludedFromCluster { data_dir: PathBuf, why: String },
     #[error("start the thread that monitors the other threads")]
-    Supervisor { source: io::Error },
+    StartSupervisor { source: io::Error },
     #[error("start the thread for DNS")]
-    Dns { source: io::Error },
+    StartDnsThread { source: io::Error },
     #[error("use the sockets of the service manager")]
-    Passed(#[from] SocketsError),
+    PassedSockets(#[from] SocketsError),
     #[error("create the admin socket")]
     AdminSocket(#[from] AdminSocketError),
     #[error("use the socket {name}")]
-    Adopt { name: &'static str, source: io::Error },
+    AdoptSocket { name: &'static str, source: io::Error },
     #[error("write this node's identity")]
-    Identity { source: io::Error },
+    WriteIdentity { source: io::Error },
     #[error("start consensus")]
-    Start(#[from] StartError),
+    StartConsensus(#[from] StartError),
     #[error("read the join token {path}")]
-    Token { path: PathBuf, source: TokenFileError },
+    ReadJoinToken { path: PathBuf, source: TokenFileError },
     #[error("read the sealing keys")]
-    Sealing(#[from] SealingError),
+    ReadSealingKeys(#[from] SealingError),
     #[error("read or write the identity of this host")]
     AgentIdentity { source: Box<dyn Error + Send + Sync> },
     #[error("join the cluster")]
-    Join(#[from] EnterError),
+    Join(#[from] InitOrJoinError),
     /// This host has joined a cluster without becoming a member, which needs another start.
     #[error("this host uses a cluster without being a member, and has to start again")]
     JoinedAsAgent,
     /// Metrics, DNS and access control have started with another name of the datacenter.
     #[error("this node has joined the datacenter {name}, and starts again with this name")]
-    JoinedDatacenter { name: String },
+    JoinedOtherDatacenter { name: String },
     #[error("read the name of the datacenter in {path}")]
-    Datacenter { path: PathBuf, source: io::Error },
+    ReadDatacenterFile { path: PathBuf, source: io::Error },
     #[error("stopped before the node was a member")]
-    Stopped,
+    StoppedBeforeJoin,
 }
 
 /// A file with a token cannot be read.
@@ -209,12 +209,12 @@ pub enum TokenFileError {
     #[error(transparent)]
     Read(#[from] io::Error),
     #[error(transparent)]
-    Bad(#[from] BadToken),
+    InvalidToken(#[from] BadToken),
 }
 
 impl NodeError {
     /// Returns whether the only problem is that this version is too old for the data. A restart does not help then.
-    pub fn needs_newer(&self) -> bool {
+    pub fn needs_newer_binary(&self) -> bool {
         storage::newer_version_reason(self).is_some()
     }
 
@@ -226,23 +226,23 @@ impl NodeError {
 
 impl Node {
     /// Opens the storage, verifies it and recovers it. No port is opened yet.
-    pub async fn open(loaded: LoadedConfig, stop: &CancellationToken) -> Result<Node, NodeError> {
-        let mut passed = listen::passed_sockets()?;
+    pub async fn open(loaded_config: LoadedConfig, stop: &CancellationToken) -> Result<Node, NodeError> {
+        let mut passed_sockets = listen::take_passed_sockets()?;
         let started = supervise::start();
-        let (supervisor, conditions) = started.map_err(|source| NodeError::Supervisor { source })?;
-        let mut config = loaded.config().clone();
-        config.learn_datacenter(datacenter::learned(&config)?);
+        let (supervisor, conditions) = started.map_err(|source| NodeError::StartSupervisor { source })?;
+        let mut config = loaded_config.config().clone();
+        config.learn_datacenter(datacenter::load_unless_configured(&config)?);
         let (clock, status_sources) = (Clock::start(), StatusSources::default());
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
-        status_sources.connect(&supervisor, &metrics);
-        let wanted = storage_config(&config, &mut passed)?;
+        status_sources.attach_to_supervisor(&supervisor, &metrics);
+        let wanted = storage_config(&config, &mut passed_sockets)?;
         let left_behind = storage::recovery_exclusion_reason(&wanted.data_dir);
         let left_behind =
-            left_behind.map_err(|source| NodeError::Marker { data_dir: wanted.data_dir.clone(), source })?;
+            left_behind.map_err(|source| NodeError::AccessMarkerFile { data_dir: wanted.data_dir.clone(), source })?;
         if let Some(why) = left_behind {
-            return Err(NodeError::LeftBehind { data_dir: wanted.data_dir, why });
+            return Err(NodeError::ExcludedFromCluster { data_dir: wanted.data_dir, why });
         }
-        rejoin::set_aside_if_due(&wanted)?;
+        rejoin::move_data_if_marked(&wanted)?;
         let space_config = SpaceConfig {
             data_dir: wanted.data_dir.clone(),
             state_dir: wanted.state_dir.clone(),
@@ -250,50 +250,53 @@ impl Node {
             ballast_bytes: config.storage.ballast_bytes,
         };
         let storage = open_storage(&config, &wanted, &metrics, stop).await?;
-        data_dir::warn_if_of_another_user(&wanted.data_dir);
+        data_dir::warn_if_other_owner(&wanted.data_dir);
         if let Some(dir) = storage.open_dir_for_fd_store() {
-            supervisor.store_fd(listen::STATE, dir.map_err(|source| NodeError::Witness { source })?);
+            supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
         if let Some(identity) = &storage.identity
             && identity.name != config.node.name
         {
             let (found, configured) = (identity.name.clone(), config.node.name.clone());
-            return Err(NodeError::Name { found, configured });
+            return Err(NodeError::NameMismatch { found, configured });
         }
         let config = member_config(config, &storage)?;
-        let mut config = if rejoin::token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
-        config.peer.listen =
-            config.peer.listen.map(|listen| local::listener(listen, &build::info(&config).peer_address));
-        let space = SpaceMonitor::open(space_config, metrics.storage.clone());
-        let space = Arc::new(space.map_err(|source| NodeError::Space { source })?);
-        let transport = build::transport(&config, storage.identity.is_some())?;
+        let mut config =
+            if rejoin::load_token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
+        config.peer.listen = config
+            .peer
+            .listen
+            .map(|listen| local::effective_listen_address(listen, &build::node_info(&config).peer_address));
+        let disk_space = SpaceMonitor::open(space_config, metrics.storage.clone());
+        let disk_space = Arc::new(disk_space.map_err(|source| NodeError::MonitorFreeSpace { source })?);
+        let transport = build::peer_transport(&config, storage.identity.is_some())?;
         Ok(Node {
             config,
-            loaded,
+            loaded_config,
             clock,
             metrics,
             storage,
-            space,
+            disk_space,
             transport,
-            passed,
+            passed_sockets,
             supervisor,
-            conditions: Some(conditions),
+            ready_conditions: Some(conditions),
             status_sources,
         })
     }
 
     /// Returns the token with which this node enters a cluster. A member no longer needs one, so a missing file is no error for it.
-    fn token(&self) -> Result<Option<Arc<Token>>, NodeError> {
-        if let Some(token) = rejoin::token(&self.config.storage.data_dir)? {
+    fn read_join_token(&self) -> Result<Option<Arc<Token>>, NodeError> {
+        if let Some(token) = rejoin::load_token(&self.config.storage.data_dir)? {
             return Ok(Some(token));
         }
         let Some(path) = &self.config.cluster.join_token_file else { return Ok(None) };
         if self.storage.identity.is_some() {
             // Members that formed a cluster with a bootstrap token prove their identity with it to nodes that are still joining.
-            let token = token_in(path).filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
+            let token = read_token_file(path).filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
             return Ok(token.map(Arc::new));
         }
-        let failed = |source| NodeError::Token { path: path.clone(), source };
+        let failed = |source| NodeError::ReadJoinToken { path: path.clone(), source };
         let text = text_file::read(path).map_err(|error| failed(error.into()))?;
         warn_if_exposed("the join token", path);
         Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into()))
@@ -302,31 +305,31 @@ impl Node {
     async fn become_member(
         &mut self,
         pool: &Pool,
-        handler: &Handler,
-        lobby: &EntryHandle,
+        handler: &PeerRequestHandler,
+        lobby: &InitOrJoinHandle,
         stop: &CancellationToken,
     ) -> Result<Identity, NodeError> {
-        let seat = build::new_node(&self.config);
+        let seat = build::static_peer_node(&self.config);
         lobby.set_activity("joining the cluster of its static peers, or forming it with them", false);
-        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.promise()));
+        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.founding_promise()));
         let (identity, reported) = tokio::select! {
-            joined = self.report_ready(joined, supervise::LEADER_TIMEOUT) => joined,
-            () = stop.cancelled() => return Err(NodeError::Stopped),
+            joined = self.report_ready_if_slow(joined, supervise::LEADER_TIMEOUT) => joined,
+            () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),
         };
-        let stored = datacenter::store(&self.config, &reported);
-        stored.map_err(|error| NodeError::Identity { source: io::Error::other(error) })?;
+        let stored = datacenter::store_name(&self.config, &reported);
+        stored.map_err(|error| NodeError::WriteIdentity { source: io::Error::other(error) })?;
         let written = self.storage.become_member(identity.clone()).await;
-        written.map_err(|source| NodeError::Identity { source })?;
+        written.map_err(|source| NodeError::WriteIdentity { source })?;
         Ok(identity)
     }
 }
 
-impl Running {
+impl RunningNode {
     /// Waits until there is a reason to stop, and logs it.
-    pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
+    pub async fn wait_for_exit_reason(&self, stop: &CancellationToken) -> ExitReason {
         let rejoins = |reason: String| {
             tracing::warn!(%reason, "this node restarts to join a cluster");
-            ExitReason::Restart
+            ExitReason::RestartToJoin
         };
         tokio::select! {
             () = stop.cancelled() => ExitReason::Requested,
@@ -335,22 +338,22 @@ impl Running {
                     let message_id = events::NEWER_NEEDED;
                     tracing::error!(message_id, %reason, "this binary is too old for its cluster and stops; install \
                                                           the version of the other nodes");
-                    ExitReason::TooOld
+                    ExitReason::BinaryTooOld
                 }
                 None => {
                     tracing::error!(message_id = events::NODE_FAILED, %reason, "the node cannot continue");
                     ExitReason::Failed
                 }
             },
-            reason = self.rejoin.until_due() => rejoins(reason),
-            reason = self.rejoin.until_requested() => rejoins(reason),
-            reason = self.consensus.until_departed() => self.departed(&reason),
+            reason = self.rejoin.wait_for_disk_reset() => rejoins(reason),
+            reason = self.rejoin.wait_for_join_request() => rejoins(reason),
+            reason = self.consensus.until_departed() => self.handle_lost_membership(&reason),
         }
     }
 
     /// Logs why this node is no longer a member. A node that was left behind marks its data so that it does not start again. Otherwise
     /// it could serve again while it cannot reach the recovered cluster.
-    fn departed(&self, reason: &str) -> ExitReason {
+    fn handle_lost_membership(&self, reason: &str) -> ExitReason {
         if self.consensus.is_excluded_by_recovery() {
             if let Err(error) = storage::mark_excluded_by_recovery(&self.rejoin.data_dir, reason) {
                 tracing::error!(%error, "cannot record that the cluster continued without this node");
@@ -371,7 +374,7 @@ impl Running {
         }
         if self.consensus.is_leaving() {
             tracing::info!(%reason, "this node has left its cluster and stops; to join again, start it with an empty data directory");
-            return ExitReason::Left;
+            return ExitReason::LeftCluster;
         }
         let message_id = events::NODE_REMOVED;
         tracing::warn!(message_id, %reason, "this node was removed from the cluster and stops; to join again, \
@@ -382,17 +385,17 @@ impl Running {
     /// Stops the parts of the node in order.
     pub async fn drain(mut self) {
         self.supervisor.report_stopping();
-        supervise::stopping(&self.supervisor, "transferring leadership");
+        supervise::report_shutdown_step(&self.supervisor, "transferring leadership");
         // First, while everything still works: pending writes are then forwarded to the new leader and not lost.
         begin_drain(&self.consensus).await;
         // Blocking queries return with the current index, and other requests are completed.
-        supervise::stopping(&self.supervisor, "completing the requests in progress");
+        supervise::report_shutdown_step(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
         drop(self.admin_socket);
         // Before consensus stops, so that no peer gets a response from a core that is shutting down.
-        supervise::stopping(&self.supervisor, "closing the storage");
+        supervise::report_shutdown_step(&self.supervisor, "closing the storage");
         self.stop_peers.cancel();
-        self.pool.close().await;
+        self.peer_pool.close().await;
         self.tasks.close();
         self.tasks.wait().await;
         // Last: closing the storage when no other part writes to it.
@@ -411,24 +414,24 @@ fn tls_ports(
     stop: &CancellationToken,
 ) -> Result<Vec<TlsPort>, NodeError> {
     let mut ports = Vec::new();
-    for (listeners, serves) in [(https, PortKind::Api), (issuers, PortKind::Issuers)] {
+    for (listeners, kind) in [(https, PortKind::Api), (issuers, PortKind::TokenIssuers)] {
         if listeners.is_empty() {
             continue;
         }
         let mut config = config.http.https.tls.clone();
-        if serves == PortKind::Issuers {
+        if kind == PortKind::TokenIssuers {
             // On this port, clients authenticate with a secret, and the keys are public. So no client certificates are required.
             config.client_ca_file = None;
         }
         let tls = ClientTls::open(config, node.cloned()).map_err(|source| NodeError::ClientTls { source })?;
         tasks.spawn(tls.clone().watch_files(stop.clone()));
-        ports.push(TlsPort { listeners, tls, serves });
+        ports.push(TlsPort { listeners, tls, kind });
     }
     Ok(ports)
 }
 
 /// Returns the token in a file. Reading from a pipe could block forever, so only regular files are read.
-fn token_in(path: &Path) -> Option<Token> {
+fn read_token_file(path: &Path) -> Option<Token> {
     let text = path.is_file().then(|| text_file::read(path).ok())??;
     Token::parse(&text).ok()
 }
@@ -448,7 +451,7 @@ fn member_config(config: Config, storage: &Storage) -> Result<Config, NodeError>
 /// Returns the storage configuration, with the directory that the service manager has kept open since an earlier process of this
 /// node.
 fn storage_config(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
-    let kept = passed.take_stored_fds(listen::STATE)?;
+    let kept = passed.take_stored_fds(listen::STATE_DIR_FD_NAME)?;
     Ok(StorageConfig { held_state_dir_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
 }
 
@@ -461,11 +464,11 @@ async fn open_storage(
 ) -> Result<Storage, NodeError> {
     storage::distrust_after_memory_fault(&wanted.state_dir);
     let open = || Storage::open(wanted, Watches::new(), &metrics.storage);
-    let failed = |source| NodeError::Storage { data_dir: wanted.data_dir.clone(), source };
+    let failed = |source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source };
     let storage = match open() {
         Err(damage) if damage.is_damage() => {
-            let moved = stop.run_until_cancelled(Box::pin(damaged_log::set_aside(config, wanted))).await;
-            let aside = match moved.ok_or(NodeError::Stopped)? {
+            let moved = stop.run_until_cancelled(Box::pin(damaged_log::move_damaged_data(config, wanted))).await;
+            let aside = match moved.ok_or(NodeError::StoppedBeforeJoin)? {
                 Ok(aside) => aside,
                 Err(error) => {
                     tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");

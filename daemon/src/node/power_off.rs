@@ -15,7 +15,7 @@ use tokio::time::timeout;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the path that exists if this host has to leave when it stops.
-pub(super) fn marker_path(config: &Config) -> Option<PathBuf> {
+pub(super) fn leave_marker_path(config: &Config) -> Option<PathBuf> {
     if !config.cluster.leaves_on_shutdown {
         return None;
     }
@@ -28,8 +28,9 @@ pub(super) fn marker_path(config: &Config) -> Option<PathBuf> {
 
 /// Returns whether the cluster has confirmed that this host has left.
 pub(super) async fn leave(upstream: &Upstream) -> bool {
-    let request = upstream::request(Method::POST, "/v1/internal/agent/leave", Vec::new()).expect("the path is valid");
-    let error = match timeout(LEAVE_TIMEOUT, Box::pin(upstream.with_wait(LEAVE_TIMEOUT).call(request))).await {
+    let request =
+        upstream::build_request(Method::POST, "/v1/internal/agent/leave", Vec::new()).expect("the path is valid");
+    let error = match timeout(LEAVE_TIMEOUT, Box::pin(upstream.with_wait(LEAVE_TIMEOUT).send_internal(request))).await {
         Ok(Ok(response)) if response.status().is_success() => return true,
         Ok(Ok(response)) => String::from_utf8_lossy(response.body()).into_owned(),
         Ok(Err(error)) => chain(&error),

@@ -3,9 +3,9 @@
 //! The services of the lost members are kept at the same time, before the leader would remove them with their hosts, and the recovery is
 //! recorded.
 
-use crate::backup::{RestoreError, keep_for_lost_members, leap_index};
-use crate::cluster::audit::{event, origin};
-use crate::cluster::take_over::TakeOver;
+use crate::backup::{RestoreError, first_unseen_index, mark_lost_members_absent};
+use crate::cluster::audit::{event, format_origin};
+use crate::cluster::take_over::QuorumLossRecovery;
 use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
 use crate::telemetry::chain;
 use konsul_state::{AuditEvent, Index, StateError, WriteClusterRecord};
@@ -14,21 +14,21 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The record with the epoch of the last recovery after which the log was moved forward.
-const KEY: &[u8] = b"recovered";
+const RECOVERED_EPOCH_KEY: &[u8] = b"recovered";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A disk with space for a snapshot needs less time. Without that space, operators must be able to reach the node to delete data.
-const LEAP_TIMEOUT: Duration = Duration::from_secs(60);
+const INDEX_JUMP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-enum AdvanceError {
+enum AdvanceLogError {
     #[error("read the state")]
     State(#[from] StateError),
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
-    Leap(#[from] IndexJumpError),
+    IndexJump(#[from] IndexJumpError),
     #[error("keep the services of the lost members")]
-    Services(#[from] RestoreError),
+    PreserveServices(#[from] RestoreError),
     #[error("record the recovery")]
     Propose(#[from] ProposeError),
 }
@@ -46,7 +46,7 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
             0 => {}
             1 => match advance_log(consensus, data_dir).await {
                 Ok(()) => return,
-                Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > LEAP_TIMEOUT => {
+                Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > INDEX_JUMP_TIMEOUT => {
                     let advice = "the log continues with indexes that clients may already have received; solve the \
                                   problem, and restart the node";
                     return tracing::error!(error = chain(&error), "{advice}");
@@ -59,38 +59,44 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
     }
 }
 
-async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), AdvanceError> {
+async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), AdvanceLogError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
     let (applied, before) = {
         let permit = consensus.permit(Consistency::Leader).await?;
         let view = consensus.view(&permit)?;
-        let record = view.cluster_record(KEY)?;
+        let record = view.cluster_record(RECOVERED_EPOCH_KEY)?;
         if record.is_some_and(|(moved, _)| moved == epoch) {
             return Ok(());
         }
         (view.applied_index()?.get(), record.map_or(0, |(_, index)| index.get()))
     };
-    ensure_log_beyond(consensus, Index::new(applied + 1), leap_index(applied)).await?;
-    keep_for_lost_members(consensus).await?;
-    match TakeOver::load(data_dir) {
-        Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => record(consensus, &take_over).await?,
+    ensure_log_beyond(consensus, Index::new(applied + 1), first_unseen_index(applied)).await?;
+    mark_lost_members_absent(consensus).await?;
+    match QuorumLossRecovery::load_file(data_dir) {
+        Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => {
+            record_recovery(consensus, &take_over).await?
+        }
         // An earlier version has recovered the cluster.
         Ok(_) => {}
         Err(error) => {
             tracing::error!(%error, "cannot read the description of the recovery; former members are not watched")
         }
     }
-    consensus.propose(&WriteClusterRecord { key: KEY, value: &epoch, index: before }).await?;
+    consensus.propose(&WriteClusterRecord { key: RECOVERED_EPOCH_KEY, value: &epoch, index: before }).await?;
     Ok(())
 }
 
 /// Writes the record of the recovery, and its row in the audit.
-async fn record(consensus: &Consensus, take_over: &TakeOver) -> Result<(), AdvanceError> {
-    let earlier = consensus.state().view().and_then(|view| TakeOver::read(&view))?;
-    take_over.write(consensus, earlier.map_or(0, |(_, index)| index)).await?;
-    let TakeOver { epoch, time_ms, fork, former } = take_over;
-    let what = format!("epoch {epoch}, after index {}; excluded members: {}", fork.index, former.len());
-    let from = origin("", &consensus.identity().name);
+async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) -> Result<(), AdvanceLogError> {
+    let earlier = consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
+    take_over.write_if_unchanged(consensus, earlier.map_or(0, |(_, index)| index)).await?;
+    let QuorumLossRecovery { epoch, time_ms, last_retained_entry, excluded_members } = take_over;
+    let what = format!(
+        "epoch {epoch}, after index {}; excluded members: {}",
+        last_retained_entry.index,
+        excluded_members.len()
+    );
+    let from = format_origin("", &consensus.identity().name);
     let (time_ms, event) = (*time_ms, event::CLUSTER_RECOVER);
     let row =
         AuditEvent { time_ms, event, client: "offline recovery", client_address: &from, target: &what, outcome: "ok" };

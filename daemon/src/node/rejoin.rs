@@ -8,7 +8,7 @@
 
 use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
-use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, EntryRequests};
+use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact_address};
 use crate::durable::{self, DurableError};
@@ -28,15 +28,15 @@ use tokio::sync::Mutex;
 /// The file with the token in the data directory. It exists until the node is a member again.
 const TOKEN_FILE: &str = "rejoin-token";
 /// The directory with the key that the cluster has admitted before the data was set aside. It is removed with the token.
-const ADMISSION_DIR: &str = "rejoin-admission";
+const ADMITTED_KEY_DIR: &str = "rejoin-admission";
 /// The token is normally used within seconds, but the host may be switched off in between.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Maximum number of members that the token lists.
-const CONTACTS_MAX: usize = 5;
+const TOKEN_CONTACTS_MAX: usize = 5;
 /// Pause between two attempts to reach a leader.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The name of the event in the audit.
-pub(super) const EVENT: &str = "member.rejoin";
+pub(super) const REJOIN_AUDIT_EVENT: &str = "member.rejoin";
 
 /// The reason why the node cannot leave yet.
 #[derive(Debug, thiserror::Error)]
@@ -50,26 +50,26 @@ enum PrepareError {
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
     #[error("create a join token for this node")]
-    NoToken(#[source] NotApplied),
+    CreateJoinToken(#[source] NotApplied),
     #[error("write the token")]
     Store(#[from] DurableError),
 }
 
 /// The parts that a node needs to join again.
-pub(super) struct Rejoin {
+pub(super) struct RejoinMonitor {
     pub(super) consensus: Consensus,
     /// `None`: certificates come from files.
     pub(super) ca: Option<ClusterCa>,
     pub(super) data_dir: PathBuf,
     pub(super) clock: Clock,
     /// Requests to join another cluster. The API makes them only if this node is alone in a cluster without data.
-    pub(super) requests: Mutex<EntryRequests>,
+    pub(super) join_requests: Mutex<InitOrJoinReceiver>,
 }
 
-impl Rejoin {
+impl RejoinMonitor {
     /// Waits until the disk of this node is found to have been reset and the cluster has prepared for its return. Returns the
     /// reason for the restart.
-    pub(super) async fn until_due(&self) -> String {
+    pub(super) async fn wait_for_disk_reset(&self) -> String {
         remove_token(&self.data_dir);
         let how = self.consensus.until_disk_rollback().await;
         if let Err(error) = storage::mark_disk_rollback(&self.data_dir, &how) {
@@ -91,25 +91,26 @@ impl Rejoin {
     }
 
     /// Waits until an operator lets this node join another cluster. Returns the reason for the restart.
-    pub(super) async fn until_requested(&self) -> String {
-        let mut wishes = self.requests.lock().await;
+    pub(super) async fn wait_for_join_request(&self) -> String {
+        let mut wishes = self.join_requests.lock().await;
         loop {
             let mut requested = wishes.next().await;
-            let EntryKind::Join { token, via } = &mut requested.kind else {
-                requested.reply(Err(EnterError::Busy { activity: "serving as a member".to_owned() }));
+            let InitOrJoin::Join { token, preferred_contacts } = &mut requested.kind else {
+                requested.reply(Err(InitOrJoinError::Busy { activity: "serving as a member".to_owned() }));
                 continue;
             };
-            let token = Token::clone(token).prepend_contacts(std::mem::take(via));
+            let token = Token::clone(token).prepend_contacts(std::mem::take(preferred_contacts));
             let why = "it joins another cluster";
             match store_token(&self.data_dir, &token)
                 .and_then(|()| storage::quarantine_at_next_start(&self.data_dir, why))
             {
                 Ok(()) => {
                     let identity = self.consensus.identity();
-                    requested.reply(Ok(EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+                    requested
+                        .reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
                     return why.to_owned();
                 }
-                Err(error) => requested.reply(Err(EnterError::Failed { why: chain(&error) })),
+                Err(error) => requested.reply(Err(InitOrJoinError::Failed { why: chain(&error) })),
             }
         }
     }
@@ -120,7 +121,7 @@ impl Rejoin {
         let what = format!("node {}: its disk was reset to an older state", identity.node_id);
         let row = AuditEvent {
             time_ms: now_ms,
-            event: EVENT,
+            event: REJOIN_AUDIT_EVENT,
             client: name,
             client_address: "",
             target: &what,
@@ -129,7 +130,7 @@ impl Rejoin {
         let written = self.consensus.propose_via_any_member(&vec![row]).await;
         let (leader, _) = written.ok_or(PrepareError::NoLeader)?;
         if let Some(ca) = &self.ca {
-            let token = self.token(ca, &leader, now_ms).await?;
+            let token = self.create_join_token(ca, &leader, now_ms).await?;
             store_token(&self.data_dir, &token)?;
         }
         storage::quarantine_at_next_start(&self.data_dir, how)?;
@@ -137,30 +138,35 @@ impl Rejoin {
     }
 
     /// Creates a token that only one node can use: this one.
-    async fn token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareError> {
-        let ca_pin = ca.pin()?.ok_or(PrepareError::NoCa)?;
+    async fn create_join_token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareError> {
+        let ca_pin = ca.active_ca_pin()?.ok_or(PrepareError::NoCa)?;
         let identity = self.consensus.identity();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.peer_address);
         let token = token::generate(
             Purpose::Join { ca_pin },
-            contacts(&leader.info.peer_address, others),
+            token_contacts(&leader.info.peer_address, others),
             &SystemRandom::new(),
         )?;
-        let create = token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
+        let create = create_token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
         let (_, created) = self.consensus.propose_via_any_member(&create).await.ok_or(PrepareError::NoLeader)?;
-        created.map(|()| token).map_err(PrepareError::NoToken)
+        created.map(|()| token).map_err(PrepareError::CreateJoinToken)
     }
 }
 
 /// Returns the addresses for the token. The leader is the first, because it decides about joins.
-pub(super) fn contacts(leader: &str, others: impl Iterator<Item = String>) -> Vec<String> {
+pub(super) fn token_contacts(leader: &str, others: impl Iterator<Item = String>) -> Vec<String> {
     let all = std::iter::once(leader.to_owned()).chain(others.filter(|rpc| rpc != leader));
-    all.filter(|rpc| is_contact_address(rpc)).take(CONTACTS_MAX).collect()
+    all.filter(|rpc| is_contact_address(rpc)).take(TOKEN_CONTACTS_MAX).collect()
 }
 
 /// Returns the command that makes the token valid for one join of the node with this name.
-pub(super) fn token_command<'a>(token: &Token, name: &'a str, stays_learner: bool, now_ms: u64) -> CreateJoinToken<'a> {
+pub(super) fn create_token_command<'a>(
+    token: &Token,
+    name: &'a str,
+    stays_learner: bool,
+    now_ms: u64,
+) -> CreateJoinToken<'a> {
     CreateJoinToken {
         id: token.id().bytes(),
         public_key: token::public_key(token),
@@ -176,16 +182,16 @@ pub(super) fn token_command<'a>(token: &Token, name: &'a str, stays_learner: boo
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
 pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
-        .map_err(|source| NodeError::Marker { data_dir: data_dir.to_owned(), source })?;
+        .map_err(|source| NodeError::AccessMarkerFile { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.record_own_rollback(how));
     Ok(())
 }
 
 /// Moves the data of this node aside, if an earlier process has marked it.
-pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> {
+pub(super) fn move_data_if_marked(wanted: &StorageConfig) -> Result<(), NodeError> {
     let name = format!("put-back-{}", Clock::start().wall().as_millis());
     let moved = storage::quarantine_if_requested(wanted, &name);
-    let moved = moved.map_err(|source| NodeError::Storage { data_dir: wanted.data_dir.clone(), source })?;
+    let moved = moved.map_err(|source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source })?;
     if let Some((aside, why)) = moved {
         let (message_id, moved_to) = (events::DISK_PUT_BACK, aside.display());
         tracing::warn!(message_id, %why, %moved_to, "the outdated data was moved aside; this node joins the cluster \
@@ -193,22 +199,22 @@ pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> 
     }
     if wanted.data_dir.join(TOKEN_FILE).exists() {
         // The cluster counts the use of a token once for each key, and returns the same membership.
-        let admitted = IdentityFiles::in_data_dir(&admission_dir(&wanted.data_dir));
+        let admitted = IdentityFiles::in_data_dir(&admitted_key_dir(&wanted.data_dir));
         let copied = IdentityFiles::in_data_dir(&wanted.data_dir).copy_joining_key(&admitted);
-        copied.map_err(|error| NodeError::Identity { source: io::Error::other(error) })?;
+        copied.map_err(|error| NodeError::WriteIdentity { source: io::Error::other(error) })?;
     }
     Ok(())
 }
 
 /// Returns the directory in which a stopped node keeps its key while it asks for admission.
-pub(super) fn admission_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(ADMISSION_DIR)
+pub(super) fn admitted_key_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(ADMITTED_KEY_DIR)
 }
 
 /// Returns the token with which this node joins again, if there is one.
-pub(super) fn token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeError> {
+pub(super) fn load_token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeError> {
     let path = data_dir.join(TOKEN_FILE);
-    let failed = |source: TokenFileError| NodeError::Token { path: path.clone(), source };
+    let failed = |source: TokenFileError| NodeError::ReadJoinToken { path: path.clone(), source };
     match std::fs::read_to_string(&path) {
         Ok(text) => Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into())),
         // If the data directory itself is a file, opening the storage explains what helps.
@@ -224,7 +230,7 @@ pub(super) fn store_token(data_dir: &Path, token: &Token) -> Result<(), DurableE
 
 /// Removes the token after the node has joined.
 pub(super) fn remove_token(data_dir: &Path) {
-    let admission = admission_dir(data_dir);
+    let admission = admitted_key_dir(data_dir);
     // Without the token, the key belongs to an interrupted command, which needs it when it is repeated.
     if data_dir.join(TOKEN_FILE).exists()
         && admission.exists()

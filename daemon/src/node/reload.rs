@@ -7,9 +7,9 @@
 use crate::checks::HostChecks;
 use crate::cluster::identity::CertificateFiles;
 use crate::config::{ConfigError, LoadedConfig, ReloadPlan};
-use crate::http::{DefaultTokenError, Host};
+use crate::http::{DefaultTokenError, HostContext};
 use crate::metrics::{ReloadMetrics, ReloadedPart};
-use crate::shutdown::{ReloadRequests, ReloadSignals};
+use crate::shutdown::{ReloadRequester, ReloadSignals};
 use crate::systemd::Supervisor;
 use crate::telemetry::{self, FilterReloadError, chain};
 use crate::tls::TlsError;
@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 
 /// The result of a successful reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reloaded {
+pub(super) struct ReloadOutcome {
     /// Keys whose new values are in force.
-    pub(super) changed: Vec<&'static str>,
+    pub(super) applied_keys: Vec<&'static str>,
     /// Keys whose new values need a restart.
-    pub(super) pending: Vec<&'static str>,
+    pub(super) keys_needing_restart: Vec<&'static str>,
     /// Whether the certificates have changed.
-    pub(super) certificates: bool,
+    pub(super) has_new_certificates: bool,
 }
 
 /// A reload that changed nothing.
@@ -37,17 +37,17 @@ pub(super) enum ReloadError {
     #[error(transparent)]
     DefaultToken(DefaultTokenError),
     #[error("the log")]
-    Log(#[source] FilterReloadError),
+    LogFilter(#[source] FilterReloadError),
 }
 
 /// Connects the agent of this host with the reloader in both directions.
 pub(super) struct ReloadHandle {
-    requests: ReloadRequests,
+    requests: ReloadRequester,
     agent: Arc<OnceLock<HostChecks>>,
 }
 
 impl ReloadHandle {
-    pub(super) fn requests(&self) -> ReloadRequests {
+    pub(super) fn requests(&self) -> ReloadRequester {
         self.requests.clone()
     }
 
@@ -59,8 +59,8 @@ impl ReloadHandle {
 
 /// Reloads the configuration, and holds the parts that a reload changes.
 pub(super) struct Reloader {
-    loaded: LoadedConfig,
-    host: Host,
+    loaded_config: LoadedConfig,
+    host: HostContext,
     /// The certificate files, if the operator provides certificates.
     cert_files: Option<CertificateFiles>,
     metrics: ReloadMetrics,
@@ -71,17 +71,17 @@ pub(super) struct Reloader {
 
 impl Reloader {
     pub(super) fn new(
-        loaded: LoadedConfig,
-        host: &Host,
+        loaded_config: LoadedConfig,
+        host: &HostContext,
         cert_files: Option<CertificateFiles>,
         metrics: ReloadMetrics,
         supervisor: Supervisor,
     ) -> Reloader {
-        Reloader { loaded, host: host.clone(), cert_files, metrics, supervisor, agent: Arc::default() }
+        Reloader { loaded_config, host: host.clone(), cert_files, metrics, supervisor, agent: Arc::default() }
     }
 
     /// Returns a handle for the agent, which is created later.
-    pub(super) fn handle(&self, hangups: &ReloadSignals) -> ReloadHandle {
+    pub(super) fn create_handle(&self, hangups: &ReloadSignals) -> ReloadHandle {
         ReloadHandle { requests: hangups.requests(), agent: Arc::clone(&self.agent) }
     }
 
@@ -93,7 +93,7 @@ impl Reloader {
                 self.supervisor.report_reloading();
                 let reloaded = self.reload();
                 self.report(&reloaded);
-                let mistakes = self.agent.get().map(HostChecks::reload).unwrap_or_default();
+                let mistakes = self.agent.get().map(HostChecks::reload_definitions).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
                 self.supervisor.report_reloaded();
                 if let Some(response) = request {
@@ -110,29 +110,30 @@ impl Reloader {
     }
 
     /// Reads everything again, and applies the settings that may change.
-    pub(super) fn reload(&mut self) -> Result<Reloaded, ReloadError> {
-        let ReloadPlan { loaded, changed, pending } = self.loaded.reread().map_err(ReloadError::Config)?;
-        let config = loaded.config();
+    pub(super) fn reload(&mut self) -> Result<ReloadOutcome, ReloadError> {
+        let ReloadPlan { new_config, changed_keys, keys_needing_restart } =
+            self.loaded_config.reread().map_err(ReloadError::Config)?;
+        let config = new_config.config();
         let files = self.cert_files.as_ref().zip(config.tls.files.as_ref());
         let fresh = files.map(|(cert_files, files)| Ok((cert_files, cert_files.read(files)?))).transpose();
         let fresh = fresh.map_err(ReloadError::Certificates)?;
         let default_token = config.http.default_token().map_err(ReloadError::DefaultToken)?;
         // Everything has been read and is valid. The log filter comes first, because it is the only step that can fail.
-        telemetry::set_filter(&config.log.filter).map_err(ReloadError::Log)?;
-        let certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
+        telemetry::set_filter(&config.log.filter).map_err(ReloadError::LogFilter)?;
+        let has_new_certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
         self.host.default_token.store(default_token.map(Arc::new));
         self.host.limits.set(config.http.limits.clone());
-        self.loaded = loaded;
-        Ok(Reloaded { changed, pending, certificates })
+        self.loaded_config = new_config;
+        Ok(ReloadOutcome { applied_keys: changed_keys, keys_needing_restart, has_new_certificates })
     }
     /// Reports the result to the log and the metrics.
-    fn report(&self, reloaded: &Result<Reloaded, ReloadError>) {
-        self.metrics.reloaded(ReloadedPart::Configuration, reloaded.is_ok());
+    fn report(&self, reloaded: &Result<ReloadOutcome, ReloadError>) {
+        self.metrics.count_reload(ReloadedPart::Configuration, reloaded.is_ok());
         match reloaded {
-            Ok(Reloaded { changed, pending, certificates }) => {
-                tracing::info!(changed = changed.join(" "), certificates, "configuration reloaded");
-                if !pending.is_empty() {
-                    let keys = pending.join(" ");
+            Ok(ReloadOutcome { applied_keys, keys_needing_restart, has_new_certificates: certificates }) => {
+                tracing::info!(changed = applied_keys.join(" "), certificates, "configuration reloaded");
+                if !keys_needing_restart.is_empty() {
+                    let keys = keys_needing_restart.join(" ");
                     tracing::warn!(keys, "these changed keys need a restart");
                 }
             }

@@ -3,14 +3,14 @@
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
 //! change. During an outage the last rows stay in use, so that health checks continue.
 
-use crate::checks::{Catalog, CatalogError, Changes, RowSelection, WriteOutcome, rows_hash};
+use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::local;
 use crate::raft::NotCommitted;
 use crate::telemetry::chain;
-use crate::upstream::{self, Upstream, UpstreamError, lacks_leader};
+use crate::upstream::{self, Upstream, UpstreamError, is_no_leader_error};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
@@ -29,27 +29,27 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// Headers of a response with rows.
-const HASH: &str = "x-konsul-hash";
-const PIN: &str = "x-konsul-pin";
-const SERVERS: &str = "x-konsul-servers";
-const REVOKED: &str = "x-konsul-revoked";
+const ROWS_HASH_HEADER: &str = "x-konsul-hash";
+const CA_PIN_HEADER: &str = "x-konsul-pin";
+const SERVERS_HEADER: &str = "x-konsul-servers";
+const REVOCATION_INDEX_HEADER: &str = "x-konsul-revoked";
 /// Marks a response that only has the rows that have changed.
-const SINCE: &str = "x-konsul-since";
-const DNS_PERMISSIONS: &str = "x-konsul-dns-rights";
-const CONTACTS: &str = "x-konsul-contacts";
-const DATACENTER: &str = "x-konsul-datacenter";
-const EXISTED: &str = "x-konsul-existed";
+const CHANGED_SINCE_HEADER: &str = "x-konsul-since";
+const DNS_ACL_VERSION_HEADER: &str = "x-konsul-dns-rights";
+const CLUSTER_INFO_ID_HEADER: &str = "x-konsul-contacts";
+const DATACENTER_HEADER: &str = "x-konsul-datacenter";
+const ROW_EXISTED_HEADER: &str = "x-konsul-existed";
 /// Pause before the next request after a failure. It doubles with each failure. It stays short, because a host that returns after an outage
 /// is critical until a server hears it.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Silence of all servers that is logged. Changing the server usually takes less time, and is no event.
-const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
+const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The rows of this host, as a server has sent them last.
 pub struct RemoteCatalog {
     /// The name of this host.
-    host: String,
+    host_name: String,
     /// A random number that distinguishes this process from others with the same identity.
     process: u64,
     /// Started with this process.
@@ -57,32 +57,32 @@ pub struct RemoteCatalog {
     upstream: Upstream,
     /// How long a request waits for a server.
     server_wait: Duration,
-    rows: watch::Sender<OwnRows>,
+    rows: watch::Sender<CachedHostRows>,
     /// Identifies what this host knows of the cluster.
-    contacts: AtomicU64,
+    cluster_info_id: AtomicU64,
 }
 
 #[derive(Clone, Default)]
-struct OwnRows {
+struct CachedHostRows {
     rows: Arc<HostRows>,
     /// The hash by which servers recognize these rows; `None`: no server has sent any yet.
     hash: Option<[u8; 16]>,
     /// The index of the last write that these rows contain.
-    written: Index,
+    last_write_index: Index,
 }
 
 /// A server has not answered the request for the rows.
 #[derive(Debug, thiserror::Error)]
 enum PollError {
     #[error("this host was removed from the cluster")]
-    Removed,
+    HostRemoved,
     #[error("this host is a copy of another one")]
-    IsCopy,
+    HostIsClone,
     /// Also if this host has chosen another server meanwhile.
     #[error("the server does not answer")]
-    Silent,
+    NoResponse,
     #[error("create the request")]
-    Path(#[from] InvalidUri),
+    InvalidPath(#[from] InvalidUri),
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
     #[error("the server answered {status}: {text}")]
@@ -95,53 +95,58 @@ enum PollError {
 #[derive(Debug, thiserror::Error)]
 enum RowsError {
     #[error("the response has no valid header {name}")]
-    Header { name: &'static str },
+    InvalidHeader { name: &'static str },
     #[error("read the rows of this host")]
-    Rows(#[from] DecodeError),
+    Decode(#[from] DecodeError),
     /// A row was removed, or this host had other rows than the server assumed.
     #[error("the changed rows do not complete those of this host")]
-    Incomplete,
+    IncompleteDelta,
 }
 
 /// The catalog of this host has only its own rows.
 #[derive(Debug, thiserror::Error)]
 #[error("this host is not a member of the cluster, so its checks can only follow services of the host itself")]
-struct OtherHost;
+struct OtherHostError;
 
 impl RemoteCatalog {
     /// Creates the catalog of this host. `server_wait`: how long a request waits for a server.
     pub fn new(host: &str, clock: Clock, upstream: Upstream, server_wait: Duration) -> RemoteCatalog {
-        let rows = watch::Sender::new(OwnRows::default());
+        let rows = watch::Sender::new(CachedHostRows::default());
         RemoteCatalog {
-            host: host.to_owned(),
+            host_name: host.to_owned(),
             process: rand::random(),
             clock,
             upstream,
             server_wait,
             rows,
-            contacts: AtomicU64::default(),
+            cluster_info_id: AtomicU64::default(),
         }
     }
 
     /// Allows writes at once if this host is new, so that no copy of it can exist.
-    pub(super) fn of_new_host(self, is_new: bool) -> RemoteCatalog {
+    pub(super) fn skip_clone_check_if_new(self, is_new: bool) -> RemoteCatalog {
         if is_new {
-            self.upstream.confirmed_original().set(()).expect("nothing was written yet");
+            self.upstream.confirmed_not_cloned().set(()).expect("nothing was written yet");
         }
         self
     }
 
     /// Keeps the rows current until the cluster refuses this host. Stores the servers and the datacenter when they change. Returns whether this
     /// host is a copy of another one; otherwise it was removed.
-    pub async fn follow(&self, mut identity: AgentIdentity, data_dir: &Path, datacenter: &Datacenter) -> bool {
+    pub async fn sync_until_refused(
+        &self,
+        mut identity: AgentIdentity,
+        data_dir: &Path,
+        datacenter: &Datacenter,
+    ) -> bool {
         let (mut pause, mut is_reported) = (RETRY_DELAY_MIN, false);
         loop {
             let error = match self.poll().await {
                 Ok(headers) => {
                     if headers.get(KNOWN_LEADER).is_some_and(|known| known == "false") {
-                        self.upstream.record_contact();
+                        self.upstream.record_leaderless_contact();
                     } else {
-                        self.upstream.confirm();
+                        self.upstream.record_leader_contact();
                     }
                     let has_other_servers = self.update_identity(&headers, &mut identity);
                     let has_other_name = learn_datacenter(&headers, &mut identity, datacenter);
@@ -159,14 +164,14 @@ impl RemoteCatalog {
                     pause = RETRY_DELAY_MIN;
                     continue;
                 }
-                Err(PollError::Removed) => return false,
-                Err(PollError::IsCopy) => return true,
+                Err(PollError::HostRemoved) => return false,
+                Err(PollError::HostIsClone) => return true,
                 Err(error) => error,
             };
             if let PollError::Rows(_) = error {
                 self.upstream.leave_server();
             }
-            let is_outage = self.upstream.silence().is_none_or(|silence| silence >= OUTAGE_THRESHOLD);
+            let is_outage = self.upstream.leader_contact_age().is_none_or(|silence| silence >= OUTAGE_LOG_THRESHOLD);
             if is_outage && !is_reported {
                 let error = chain(&error);
                 tracing::warn!(error, "no server answers this host; it continues with the last known state");
@@ -180,37 +185,41 @@ impl RemoteCatalog {
     /// Waits for a change of the rows, and returns the headers of the response.
     async fn poll(&self) -> Result<HeaderMap, PollError> {
         let known = self.rows.borrow().clone();
-        let response = self.upstream.long_poll(self.rows_request(&known)?).await.ok_or(PollError::Silent)??;
+        let response = self.upstream.long_poll(self.rows_request(&known)?).await.ok_or(PollError::NoResponse)??;
         match response.status() {
             StatusCode::OK => {
-                let written = known.written;
-                let rows = OwnRows { written, ..self.complete(&known, &response).await? };
+                let last_write_index = known.last_write_index;
+                let rows = CachedHostRows { last_write_index, ..self.resolve_full_rows(&known, &response).await? };
                 // After a write in the meantime, these rows may be older than those that the response to the write had.
-                adopt(&self.rows, rows, |known| known == written);
+                replace_rows_if_newer(&self.rows, rows, |known| known == last_write_index);
             }
             StatusCode::NO_CONTENT => {}
-            StatusCode::GONE => return Err(PollError::Removed),
-            StatusCode::CONFLICT => return Err(PollError::IsCopy),
-            status => return Err(PollError::Refused { status, text: text(&response) }),
+            StatusCode::GONE => return Err(PollError::HostRemoved),
+            StatusCode::CONFLICT => return Err(PollError::HostIsClone),
+            status => return Err(PollError::Refused { status, text: body_text(&response) }),
         }
         Ok(response.into_parts().0.headers)
     }
 
     /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
-    fn rows_request(&self, known: &OwnRows) -> Result<hyper::Request<upstream::Body>, PollError> {
+    fn rows_request(&self, known: &CachedHostRows) -> Result<hyper::Request<upstream::Body>, PollError> {
         let hash = known.hash.map(|hash| hex(&hash)).unwrap_or_default();
-        let (since, contacts) = (known.since("&")?, self.contacts.load(Ordering::Relaxed));
+        let (since, contacts) = (known.changed_since_param("&")?, self.cluster_info_id.load(Ordering::Relaxed));
         let path = format!("/v1/internal/agent/rows?hash={hash}{since}&contacts={contacts}&{}", self.process());
-        Ok(upstream::request(Method::GET, &path, Bytes::new())?)
+        Ok(upstream::build_request(Method::GET, &path, Bytes::new())?)
     }
 
     /// Returns the rows in a response, which may only contain what has changed since the known ones. If rows were removed, asks for all.
-    async fn complete(&self, known: &OwnRows, response: &Response<Bytes>) -> Result<OwnRows, PollError> {
+    async fn resolve_full_rows(
+        &self,
+        known: &CachedHostRows,
+        response: &Response<Bytes>,
+    ) -> Result<CachedHostRows, PollError> {
         match decode_rows(response, &known.rows) {
-            Err(RowsError::Incomplete) => {
-                let response = self.upstream.call(self.rows_request(&OwnRows::default())?).await?;
+            Err(RowsError::IncompleteDelta) => {
+                let response = self.upstream.send_internal(self.rows_request(&CachedHostRows::default())?).await?;
                 if response.status() != StatusCode::OK {
-                    return Err(PollError::Refused { status: response.status(), text: text(&response) });
+                    return Err(PollError::Refused { status: response.status(), text: body_text(&response) });
                 }
                 Ok(decode_rows(&response, &known.rows)?)
             }
@@ -221,20 +230,21 @@ impl RemoteCatalog {
     /// Returns whether the identity has changed.
     fn update_identity(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
         let header = |name: &'static str| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some(revoked) = header(REVOKED).and_then(|index| index.parse().ok()) {
+        if let Some(revoked) = header(REVOCATION_INDEX_HEADER).and_then(|index| index.parse().ok()) {
             let revoked = Index::new(revoked);
-            if revoked > self.upstream.revoked() {
-                self.upstream.learn_revoked(revoked);
+            if revoked > self.upstream.revocation_index() {
+                self.upstream.record_revocation_index(revoked);
                 // Clients that wait for a change of a service may have lost the permission to read it.
                 self.rows.send_modify(|_| ());
             }
         }
-        let contacts = header(CONTACTS).and_then(|number| number.parse().ok());
-        self.contacts.store(contacts.unwrap_or_default(), Ordering::Relaxed);
-        self.upstream.set_dns_acl_version(header(DNS_PERMISSIONS).and_then(|permissions| permissions.parse().ok()));
-        let Some(pin) = header(PIN).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
+        let contacts = header(CLUSTER_INFO_ID_HEADER).and_then(|number| number.parse().ok());
+        self.cluster_info_id.store(contacts.unwrap_or_default(), Ordering::Relaxed);
+        self.upstream
+            .set_dns_acl_version(header(DNS_ACL_VERSION_HEADER).and_then(|permissions| permissions.parse().ok()));
+        let Some(pin) = header(CA_PIN_HEADER).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
         let servers: Vec<String> =
-            header(SERVERS).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+            header(SERVERS_HEADER).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
         if servers.is_empty() || !self.upstream.set_servers(pin, servers.clone()) {
             return false;
         }
@@ -255,13 +265,13 @@ impl RemoteCatalog {
         name: &str,
         read: impl FnOnce(&HostRows) -> Result<HostRows, DecodeError>,
     ) -> Result<HostRows, CatalogError> {
-        if !name.eq_ignore_ascii_case(&self.host) {
-            return Err(CatalogError::Failed(OtherHost.into()));
+        if !name.eq_ignore_ascii_case(&self.host_name) {
+            return Err(CatalogError::Unavailable(OtherHostError.into()));
         }
         if timeout(self.server_wait, self.wait_for_rows()).await.is_err() {
-            return Err(no_leader(self.server_wait));
+            return Err(no_leader_error(self.server_wait));
         }
-        read(&self.rows.borrow().rows).map_err(|error| CatalogError::Failed(error.into()))
+        read(&self.rows.borrow().rows).map_err(|error| CatalogError::Unavailable(error.into()))
     }
 
     /// Describes this process to servers, as parameters of a request.
@@ -272,24 +282,27 @@ impl RemoteCatalog {
     /// Sends a request to a server, and returns its response if that is a success.
     async fn call(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Response<Bytes>, CatalogError> {
         let began = Instant::now();
-        let request =
-            upstream::request(method, path, body).map_err(|too_long| CatalogError::Failed(too_long.into()))?;
-        let response = self.upstream.with_wait(self.server_wait).call(request).await.map_err(|error| match error {
-            UpstreamError::NoServer { .. } | UpstreamError::Full { .. } => no_leader(began.elapsed()),
-            UpstreamError::Lost => outcome_unknown(began.elapsed()),
-        })?;
-        if response.status() == StatusCode::OK { Ok(response) } else { Err(refused(&response, began.elapsed())) }
+        let request = upstream::build_request(method, path, body)
+            .map_err(|too_long| CatalogError::Unavailable(too_long.into()))?;
+        let response =
+            self.upstream.with_wait(self.server_wait).send_internal(request).await.map_err(|error| match error {
+                UpstreamError::NoServer { .. } | UpstreamError::TooManyRequests { .. } => {
+                    no_leader_error(began.elapsed())
+                }
+                UpstreamError::LostAfterSend => unknown_outcome_error(began.elapsed()),
+            })?;
+        if response.status() == StatusCode::OK { Ok(response) } else { Err(refusal_error(&response, began.elapsed())) }
     }
 
     /// Waits until a server confirms that this host is no copy of another one.
-    async fn confirm_no_copy(&self) -> Result<(), CatalogError> {
+    async fn confirm_not_cloned(&self) -> Result<(), CatalogError> {
         let path = format!("/v1/internal/agent/first?{}", self.process());
         self.call(Method::POST, &path, Vec::new()).await.map(drop)
     }
 
     /// Writes the row of this host with an address that need not be that of its connection. The new row arrives like a change of the leader.
     pub(super) async fn write_chosen_address(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
-        self.upstream.confirmed_original().get_or_try_init(|| self.confirm_no_copy()).await?;
+        self.upstream.confirmed_not_cloned().get_or_try_init(|| self.confirm_not_cloned()).await?;
         let mut command = Vec::new();
         write.encode(&mut command);
         self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
@@ -300,7 +313,7 @@ impl RemoteCatalog {
         rows.node().ok().flatten().is_some_and(|node| is_reached_at(node.value.address, &local::permanent_addresses()))
     }
 
-    fn subscribe(&self) -> Box<dyn Changes> {
+    fn subscribe(&self) -> Box<dyn CatalogSubscription> {
         Box::new(RowChanges(self.rows.subscribe()))
     }
 }
@@ -312,15 +325,15 @@ fn is_reached_at(address: &str, own: &[(String, IpAddr)]) -> bool {
 
 /// Adopts the name of the datacenter that a server uses. Returns whether the identity has changed.
 fn learn_datacenter(headers: &HeaderMap, identity: &mut AgentIdentity, datacenter: &Datacenter) -> bool {
-    let reported = headers.get(DATACENTER).and_then(|name| name.to_str().ok());
+    let reported = headers.get(DATACENTER_HEADER).and_then(|name| name.to_str().ok());
     let Some(name) = reported.filter(|name| identity.datacenter.as_deref() != Some(name)) else { return false };
-    datacenter.learn(name);
+    datacenter.set_name_in_cluster(name);
     identity.datacenter = Some(name.to_owned());
     true
 }
 
 impl Catalog for RemoteCatalog {
-    fn has_all_hosts(&self) -> bool {
+    fn can_read_other_hosts(&self) -> bool {
         false
     }
 
@@ -340,10 +353,10 @@ impl Catalog for RemoteCatalog {
         Box::pin(async move {
             // A copy would change the services of the first host before the servers notice it. But the checks of a host that clients
             // reach at the address in the catalog are the ones that count, and after a power cut their results are urgent.
-            let no_copy = self.upstream.confirmed_original();
+            let no_copy = self.upstream.confirmed_not_cloned();
             let is_urgent = || matches!(write, CatalogWrite::ReportCheck(_)) && self.has_catalog_address();
             if !no_copy.initialized() && !is_urgent() {
-                no_copy.get_or_try_init(|| self.confirm_no_copy()).await?;
+                no_copy.get_or_try_init(|| self.confirm_not_cloned()).await?;
             }
             let mut command = Vec::new();
             write.encode(&mut command);
@@ -352,33 +365,36 @@ impl Catalog for RemoteCatalog {
                 // Only all rows show which ones are gone.
                 CatalogWrite::Deregister(_) => String::new(),
                 CatalogWrite::Register(_) | CatalogWrite::ReportCheck(_) => {
-                    known.since("?").map_err(|error| CatalogError::Failed(error.into()))?
+                    known.changed_since_param("?").map_err(|error| CatalogError::Unavailable(error.into()))?
                 }
             };
             let began = Instant::now();
             let response = self.call(Method::PUT, &format!("/v1/internal/agent/write{since}"), command).await?;
-            let index = index(&response).map_err(|error| CatalogError::Failed(error.into()))?;
+            let index = index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // The change was made, but this host cannot show it yet.
-            let rows = self.complete(&known, &response).await.map_err(|_error| outcome_unknown(began.elapsed()))?;
-            let rows = OwnRows { written: index, ..rows };
-            adopt(&self.rows, rows, |known| known < index);
-            let existed = response.headers().get(EXISTED).is_some_and(|value| value == "true");
-            Ok(WriteOutcome { existed, index })
+            let rows = self
+                .resolve_full_rows(&known, &response)
+                .await
+                .map_err(|_error| unknown_outcome_error(began.elapsed()))?;
+            let rows = CachedHostRows { last_write_index: index, ..rows };
+            replace_rows_if_newer(&self.rows, rows, |known| known < index);
+            let row_existed = response.headers().get(ROW_EXISTED_HEADER).is_some_and(|value| value == "true");
+            Ok(WriteOutcome { row_existed, index })
         })
     }
 
-    fn changes(&self, _own: &str) -> Box<dyn Changes> {
+    fn watch_host(&self, _own: &str) -> Box<dyn CatalogSubscription> {
         self.subscribe()
     }
 
-    fn health_changes(&self, _own: &str, _service: Option<&str>) -> Box<dyn Changes> {
+    fn watch_health(&self, _own: &str, _service: Option<&str>) -> Box<dyn CatalogSubscription> {
         self.subscribe()
     }
 }
 
-impl OwnRows {
+impl CachedHostRows {
     /// Returns the parameter with which a server only sends the rows that have changed.
-    fn since(&self, before: &str) -> Result<String, RowsError> {
+    fn changed_since_param(&self, before: &str) -> Result<String, RowsError> {
         if self.hash.is_none() {
             return Ok(String::new());
         }
@@ -386,9 +402,9 @@ impl OwnRows {
     }
 }
 
-struct RowChanges(watch::Receiver<OwnRows>);
+struct RowChanges(watch::Receiver<CachedHostRows>);
 
-impl Changes for RowChanges {
+impl CatalogSubscription for RowChanges {
     fn next(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.0.changed().await.is_err() {
@@ -401,9 +417,13 @@ impl Changes for RowChanges {
 
 /// Replaces the rows if they are newer. `is_newer` receives the index of the last write that the present rows contain. Returns whether the
 /// rows have changed.
-fn adopt(rows: &watch::Sender<OwnRows>, new: OwnRows, is_newer: impl FnOnce(Index) -> bool) -> bool {
+fn replace_rows_if_newer(
+    rows: &watch::Sender<CachedHostRows>,
+    new: CachedHostRows,
+    is_newer: impl FnOnce(Index) -> bool,
+) -> bool {
     rows.send_if_modified(|known| {
-        if !is_newer(known.written) {
+        if !is_newer(known.last_write_index) {
             return false;
         }
         let has_changed = known.hash != new.hash;
@@ -413,50 +433,50 @@ fn adopt(rows: &watch::Sender<OwnRows>, new: OwnRows, is_newer: impl FnOnce(Inde
 }
 
 /// Returns the rows in a response. `known`: the rows of this host when it sent the request.
-fn decode_rows(response: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, RowsError> {
-    let hash = response.headers().get(HASH).and_then(|value| from_hex(value.as_bytes()));
-    let hash = hash.ok_or(RowsError::Header { name: HASH })?;
+fn decode_rows(response: &Response<Bytes>, known: &HostRows) -> Result<CachedHostRows, RowsError> {
+    let hash = response.headers().get(ROWS_HASH_HEADER).and_then(|value| from_hex(value.as_bytes()));
+    let hash = hash.ok_or(RowsError::InvalidHeader { name: ROWS_HASH_HEADER })?;
     let mut rows = HostRows::decode(response.body())?;
-    if response.headers().contains_key(SINCE) {
+    if response.headers().contains_key(CHANGED_SINCE_HEADER) {
         rows = known.with_changed_rows(rows)?;
         if rows_hash(&rows.encode()) != hash {
-            return Err(RowsError::Incomplete);
+            return Err(RowsError::IncompleteDelta);
         }
     }
-    Ok(OwnRows { rows: Arc::new(rows), hash: Some(hash), written: Index::ZERO })
+    Ok(CachedHostRows { rows: Arc::new(rows), hash: Some(hash), last_write_index: Index::ZERO })
 }
 
 /// Returns the index of a write.
 fn index(response: &Response<Bytes>) -> Result<Index, RowsError> {
     let index = response.headers().get(INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
-    index.map(Index::new).ok_or(RowsError::Header { name: INDEX })
+    index.map(Index::new).ok_or(RowsError::InvalidHeader { name: INDEX })
 }
 
-fn text(response: &Response<Bytes>) -> String {
+fn body_text(response: &Response<Bytes>) -> String {
     String::from_utf8_lossy(response.body()).into_owned()
 }
 
 /// Returns the error of a write that a server has refused.
-fn refused(response: &Response<Bytes>, waited: Duration) -> CatalogError {
-    match (response.status(), text(response)) {
-        (StatusCode::GATEWAY_TIMEOUT, _) => outcome_unknown(waited),
-        (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader(waited),
-        _ if lacks_leader(response) => no_leader(waited),
+fn refusal_error(response: &Response<Bytes>, waited: Duration) -> CatalogError {
+    match (response.status(), body_text(response)) {
+        (StatusCode::GATEWAY_TIMEOUT, _) => unknown_outcome_error(waited),
+        (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader_error(waited),
+        _ if is_no_leader_error(response) => no_leader_error(waited),
         (StatusCode::FORBIDDEN, text) => {
-            let missing =
+            let missing_permission =
                 response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
-            CatalogError::Denied { text, missing }
+            CatalogError::PermissionDenied { text, missing_permission }
         }
         (_, text) => CatalogError::Refused(NotApplied::Refused(text)),
     }
 }
 
-fn no_leader(waited: Duration) -> CatalogError {
-    CatalogError::Failed(NotCommitted::NoLeader { waited_ms: millis(waited) }.into())
+fn no_leader_error(waited: Duration) -> CatalogError {
+    CatalogError::Unavailable(NotCommitted::NoLeader { waited_ms: millis(waited) }.into())
 }
 
-fn outcome_unknown(waited: Duration) -> CatalogError {
-    CatalogError::Failed(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) }.into())
+fn unknown_outcome_error(waited: Duration) -> CatalogError {
+    CatalogError::Unavailable(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) }.into())
 }
 
 #[cfg(test)]
@@ -478,8 +498,9 @@ mod tests {
 
     #[test]
     fn only_a_refusal_of_the_cluster_is_final() {
-        let is_final =
-            |status, body| !matches!(refused(&response(status, body), Duration::ZERO), CatalogError::Failed(_));
+        let is_final = |status, body| {
+            !matches!(refusal_error(&response(status, body), Duration::ZERO), CatalogError::Unavailable(_))
+        };
         assert!(is_final(StatusCode::CONFLICT, "the check has too many bytes"));
         assert!(is_final(StatusCode::FORBIDDEN, "not your row"));
         assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
@@ -490,24 +511,33 @@ mod tests {
     #[test]
     fn a_refusal_names_the_missing_permission() {
         let mut denied = response(StatusCode::FORBIDDEN, "not this service");
-        let missing = |reply: &Response<Bytes>| match refused(reply, Duration::ZERO) {
-            CatalogError::Denied { text, missing } if text == "not this service" => missing,
+        let missing_permission = |reply: &Response<Bytes>| match refusal_error(reply, Duration::ZERO) {
+            CatalogError::PermissionDenied { text, missing_permission } if text == "not this service" => {
+                missing_permission
+            }
             other => panic!("{other:?}"),
         };
-        assert_eq!(missing(&denied), None);
+        assert_eq!(missing_permission(&denied), None);
         denied.headers_mut().insert("x-konsul-missing", HeaderValue::from_static("service:write db"));
-        assert_eq!(missing(&denied).as_deref(), Some("service:write db"));
+        assert_eq!(missing_permission(&denied).as_deref(), Some("service:write db"));
     }
 
     #[test]
     fn rows_never_become_older_than_a_write_of_this_host() {
-        let rows = watch::Sender::new(OwnRows::default());
+        let rows = watch::Sender::new(CachedHostRows::default());
         let (none, tenth, twentieth) = (Index::ZERO, Index::new(10), Index::new(20));
-        let own = |hash: u8, written| OwnRows { hash: Some([hash; 16]), written, ..OwnRows::default() };
-        assert!(adopt(&rows, own(2, twentieth), |known| known < twentieth));
-        assert!(!adopt(&rows, own(1, tenth), |known| known < tenth), "the answer to an earlier write came later");
-        assert!(!adopt(&rows, own(0, none), |known| known == none), "the poll began before the writes");
-        assert!(adopt(&rows, own(3, twentieth), |known| known == twentieth));
+        let own = |hash: u8, last_write_index| CachedHostRows {
+            hash: Some([hash; 16]),
+            last_write_index,
+            ..CachedHostRows::default()
+        };
+        assert!(replace_rows_if_newer(&rows, own(2, twentieth), |known| known < twentieth));
+        assert!(
+            !replace_rows_if_newer(&rows, own(1, tenth), |known| known < tenth),
+            "the answer to an earlier write came later"
+        );
+        assert!(!replace_rows_if_newer(&rows, own(0, none), |known| known == none), "the poll began before the writes");
+        assert!(replace_rows_if_newer(&rows, own(3, twentieth), |known| known == twentieth));
         assert_eq!(rows.borrow().hash, Some([3; 16]));
     }
 }

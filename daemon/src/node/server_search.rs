@@ -1,10 +1,10 @@
 //! Finds the servers of an agent again, after none of those that it knows answers: by discovery, by the token in its file, or by one
 //! that an operator gives.
 
-use super::{rejoin, token_in};
+use super::{read_token_file, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, EntryRequests};
+use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::telemetry::chain;
@@ -35,12 +35,12 @@ impl ServerSearch {
     }
 
     /// Searches whenever no server can be reached. Returns when this host has joined another cluster.
-    pub(super) async fn run(self, mut requests: EntryRequests) {
+    pub(super) async fn run(self, mut requests: InitOrJoinReceiver) {
         loop {
             tokio::select! {
                 request = requests.next() => {
-                    let EntryKind::Join { token, via } = &request.kind else { continue };
-                    let joined = self.join(Token::clone(token).prepend_contacts(via.clone())).await;
+                    let InitOrJoin::Join { token, preferred_contacts } = &request.kind else { continue };
+                    let joined = self.join(Token::clone(token).prepend_contacts(preferred_contacts.clone())).await;
                     let has_moved = joined.as_ref().is_ok_and(|joined| joined.cluster_id != self.identity.cluster_id);
                     request.reply(joined);
                     if has_moved {
@@ -48,8 +48,8 @@ impl ServerSearch {
                     }
                 }
                 () = tokio::time::sleep(SEARCH_INTERVAL) => {
-                    if self.upstream.unconnected().is_some() {
-                        self.upstream.add_servers(self.contacts().await);
+                    if self.upstream.servers_if_unreachable().is_some() {
+                        self.upstream.add_servers(self.candidate_addresses().await);
                     }
                 }
             }
@@ -57,27 +57,27 @@ impl ServerSearch {
     }
 
     /// Returns addresses that may belong to servers. They prove themselves by the key of the cluster's CA.
-    async fn contacts(&self) -> Vec<String> {
-        let found = self.discovery.round().await.into_iter().map(|point| point.address);
-        let token = self.token_file.as_deref().and_then(token_in);
+    async fn candidate_addresses(&self) -> Vec<String> {
+        let found = self.discovery.find_contact_points().await.into_iter().map(|point| point.address);
+        let token = self.token_file.as_deref().and_then(read_token_file);
         found.chain(token.iter().flat_map(|token| token.contacts().iter().cloned())).collect()
     }
 
     /// Joins with a token for agents. In the same cluster, this host keeps its services, because it proves the same key. A token for members is
     /// kept for the next start, because this process cannot be one.
-    async fn join(&self, token: Token) -> Result<EntryOutcome, EnterError> {
-        let failed = |error: &(dyn std::error::Error + 'static)| EnterError::Failed { why: chain(error) };
+    async fn join(&self, token: Token) -> Result<InitOrJoinOutcome, InitOrJoinError> {
+        let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
         if !matches!(token.purpose(), Purpose::Agent { .. }) {
             rejoin::store_token(&self.data_dir, &token).map_err(|error| failed(&error))?;
-            return Ok(EntryOutcome { cluster_id: self.identity.cluster_id, node_id: 0 });
+            return Ok(InitOrJoinOutcome { cluster_id: self.identity.cluster_id, node_id: 0 });
         }
-        let mut joined = agent_entry::join_again(&token, self.contacts().await, &self.identity).await?;
+        let mut joined = agent_entry::join_again(&token, self.candidate_addresses().await, &self.identity).await?;
         // In the same cluster, a copy of this host may use the same key.
         joined.is_unused = joined.cluster_id != self.identity.cluster_id;
         joined.store(&self.data_dir).map_err(|error| failed(&error))?;
         if joined.cluster_id == self.identity.cluster_id {
             self.upstream.set_servers(joined.pin, joined.servers);
         }
-        Ok(EntryOutcome { cluster_id: joined.cluster_id, node_id: 0 })
+        Ok(InitOrJoinOutcome { cluster_id: joined.cluster_id, node_id: 0 })
     }
 }

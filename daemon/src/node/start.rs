@@ -4,20 +4,20 @@
 use super::build;
 use super::catalog::LocalCatalog;
 use super::client_gate::{self, ClientGate};
-use super::former_members::FormerMembers;
-use super::handler::{Handler, Services};
-use super::listen::{Ports, SocketFile};
-use super::rejoin::{self, Rejoin};
+use super::former_members::FormerMemberMonitor;
+use super::handler::{PeerRequestHandler, PeerServices};
+use super::listen::{BoundSockets, SocketFileGuard};
+use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, Running, ca_setup, complete_formation, datacenter, duties,
+    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation, datacenter, duties,
     enter, recovered, supervise, tls_ports,
 };
-use crate::acl::Access;
+use crate::acl::AclResolver;
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
-use crate::cluster::enrol::{Enroller, EnrollerParts};
-use crate::cluster::entry_requests::{self, EntryHandle, EntryRequest, EntryRequests, Requester};
+use crate::cluster::enrol::{Enroller, EnrollerDeps};
+use crate::cluster::entry_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest, Requester};
 use crate::cluster::identity::{
     CertificateFiles, CertificateStatus, ClusterCa, IdentityFiles, IdentityRenewer, PeerPort,
 };
@@ -26,7 +26,7 @@ use crate::cluster::local;
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::dns::{self, AgentDns};
-use crate::http::{self, Cluster, Host, Joined, Listeners, LiveLimits, WaitingNode};
+use crate::http::{self, BecomeMember, ClusterHandles, HostContext, Listeners, LiveLimits, WaitingNode};
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
@@ -48,38 +48,38 @@ use tokio_util::task::TaskTracker;
 struct TaskContext {
     tasks: TaskTracker,
     /// Stops answering peers.
-    stop: CancellationToken,
+    stop_peers: CancellationToken,
     /// The HTTP runtime.
-    http: Handle,
+    http_runtime: Handle,
 }
 
 /// A node with open ports, which reports the phase of its start to clients.
 struct ListeningNode {
     /// The access control of clients.
-    access: Access,
-    pool: Pool,
-    handler: Arc<Handler>,
-    token: Option<Arc<Token>>,
-    entry_handle: EntryHandle,
-    requests: EntryRequests,
+    acl: AclResolver,
+    peer_pool: Pool,
+    peer_handler: Arc<PeerRequestHandler>,
+    join_token: Option<Arc<Token>>,
+    entry_handle: InitOrJoinHandle,
+    entry_requests: InitOrJoinReceiver,
     peer_port: PeerPort,
-    host: Host,
+    host: HostContext,
     http: HttpServer,
     /// Reports to the HTTP server that the node is a member.
-    joined: oneshot::Sender<Joined>,
+    joined_sender: oneshot::Sender<BecomeMember>,
     /// Taken when DNS has a state to answer from.
-    dns: Option<oneshot::Sender<Consensus>>,
-    admin_socket: Option<SocketFile>,
+    dns_state_sender: Option<oneshot::Sender<Consensus>>,
+    admin_socket: Option<SocketFileGuard>,
 }
 
 /// Files that are read again while the node runs.
-struct Files {
+struct ReloadableFiles {
     cert_files: Option<CertificateFiles>,
     reload: ReloadHandle,
 }
 
 /// A member of its cluster.
-struct Member {
+struct StartingMember {
     config: Config,
     clock: Clock,
     metrics: Metrics,
@@ -89,7 +89,7 @@ struct Member {
     audit: Audit,
     ca: Option<ClusterCa>,
     issuer: Issuer,
-    liveness: AgentLiveness,
+    agent_liveness: AgentLiveness,
 }
 
 impl Node {
@@ -100,88 +100,93 @@ impl Node {
         http_runtime: &Handle,
         stop: &CancellationToken,
         hangups: ReloadSignals,
-    ) -> Result<Running, NodeError> {
-        let conditions = self.conditions.take().expect("a node starts once");
+    ) -> Result<RunningNode, NodeError> {
+        let conditions = self.ready_conditions.take().expect("a node starts once");
         conditions.storage_verified.mark_met();
-        let work =
-            TaskContext { tasks: TaskTracker::new(), stop: CancellationToken::new(), http: http_runtime.clone() };
+        let work = TaskContext {
+            tasks: TaskTracker::new(),
+            stop_peers: CancellationToken::new(),
+            http_runtime: http_runtime.clone(),
+        };
         let mut open = self.open_ports(&work).await?;
         conditions.listening.mark_met();
         supervise::monitor_runtimes(
             &work.tasks,
             http_runtime,
             &self.metrics.supervision,
-            supervise::SERVER_LAG_INTERVAL,
-            &work.stop,
+            supervise::SERVER_LAG_PROBE_INTERVAL,
+            &work.stop_peers,
         );
         self.status_sources.entry_handle(&open.entry_handle);
-        let files = self.follow_files(&open.host, hangups, &work);
-        let identified = self.identify(&mut open, stop).await;
-        if let Err(NodeError::JoinedAsAgent | NodeError::JoinedDatacenter { .. }) = &identified {
+        let files = self.spawn_file_reloaders(&open.host, hangups, &work);
+        let identified = self.identity_or_enter_cluster(&mut open, stop).await;
+        if let Err(NodeError::JoinedAsAgent | NodeError::JoinedOtherDatacenter { .. }) = &identified {
             // The client that requested it receives its response before this process ends.
             open.http.close().await;
         }
         let (identity, requested) = identified?;
-        conditions.member.mark_met();
+        conditions.joined_cluster.mark_met();
         // Boxed because this future is large, which keeps the future of `start` small.
         let member = Box::pin(self.begin_consensus(&mut open, identity, stop)).await?;
-        let unblock = supervise::end_start_without_leader(member.consensus.clone(), member.supervisor.clone());
-        work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(unblock));
-        member.admit_others(&open, &work, stop).await;
+        let unblock = supervise::report_started_if_leaderless(member.consensus.clone(), member.supervisor.clone());
+        work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(unblock));
+        member.start_admitting_nodes(&open, &work, stop).await;
         member.serve_clients(open, files, work, (requested, conditions.caught_up), stop).await
     }
 
     /// Opens the ports before the node is in a cluster. Clients can then see the state of the node and request a join.
     async fn open_ports(&mut self, work: &TaskContext) -> Result<ListeningNode, NodeError> {
         let myself = build::local_identity(&self.config, self.storage.identity.as_ref());
-        let pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http);
-        rejoin::restore_fence(&self.config.storage.data_dir, pool.disk_states())?;
+        let peer_pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http_runtime);
+        rejoin::restore_fence(&self.config.storage.data_dir, peer_pool.disk_states())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
-        let promise = build::promise(&self.config, self.clock);
-        let handler = Arc::new(Handler::new(nobody, snapshots, promise, agents, work.http.clone()));
-        let token = self.token()?;
-        if let Some(token) = &token {
-            handler.set_token(Arc::clone(token));
+        let promise = build::founding_promise(&self.config, self.clock);
+        let peer_handler =
+            Arc::new(PeerRequestHandler::new(nobody, snapshots, promise, agents, work.http_runtime.clone()));
+        let join_token = self.read_join_token()?;
+        if let Some(join_token) = &join_token {
+            peer_handler.set_join_token(Arc::clone(join_token));
         }
-        let ports = Ports::open(&self.config, std::mem::take(&mut self.passed))?;
-        let peer_port = self.serve_peers(ports.rpc, ports.unserved_rpc, &handler, work)?;
-        let (entry_handle, requests) = entry_requests::entry_channel();
-        let (stop, (joined, member)) = (CancellationToken::new(), oneshot::channel());
+        let ports = BoundSockets::open(&self.config, std::mem::take(&mut self.passed_sockets))?;
+        let peer_port = self.serve_peers(ports.rpc, ports.unused_rpc_socket, &peer_handler, work)?;
+        let (entry_handle, entry_requests) = entry_requests::init_or_join_channel();
+        let (stop, (joined_sender, member)) = (CancellationToken::new(), oneshot::channel());
         let limits = LiveLimits::new(self.config.http.limits.clone());
         let was_member = self.storage.identity.is_some();
-        let host = build::host(&self.config, &limits, &self.metrics, self.clock, ports.list)?;
-        let hold_timeout = was_member.then_some(self.config.raft.hold);
-        let waiting = WaitingNode { host: host.clone(), entry_handle: entry_handle.clone(), hold_timeout };
+        let host = build::api_host(&self.config, &limits, &self.metrics, self.clock, ports.listen_addresses)?;
+        let membership_wait_max = was_member.then_some(self.config.raft.hold);
+        let waiting = WaitingNode { host: host.clone(), entry_handle: entry_handle.clone(), membership_wait_max };
         let own = self.transport.tls();
-        let tls = tls_ports(&self.config, own, ports.https, ports.issuers, &work.tasks, &work.stop)?;
+        let tls = tls_ports(&self.config, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
-        let task = work.http.spawn(http::serve(listeners, waiting, member, stop.clone()));
-        let access = Access::new(&self.config.http.datacenter, self.clock);
-        let (dns, state) = oneshot::channel();
-        let parts = dns::Parts {
-            access: access.clone(),
+        let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
+        let acl = AclResolver::new(&self.config.http.datacenter, self.clock);
+        let (dns_state_sender, state) = oneshot::channel();
+        let parts = dns::DnsResources {
+            acl: acl.clone(),
             sockets: ports.dns,
             config: self.config.dns.clone(),
             metrics: self.metrics.dns.clone(),
             was_member,
         };
-        let answering = dns::start(parts, state, work.stop.clone());
-        work.tasks.spawn(answering.map_err(|source| NodeError::Dns { source })?);
-        let (http, dns, admin_socket) = (HttpServer { task, stop }, Some(dns), ports.admin_file);
+        let answering = dns::start(parts, state, work.stop_peers.clone());
+        work.tasks.spawn(answering.map_err(|source| NodeError::StartDnsThread { source })?);
+        let (http, dns_state_sender, admin_socket) =
+            (HttpServer { task, stop }, Some(dns_state_sender), ports.admin_socket_file);
         Ok(ListeningNode {
-            access,
-            pool,
-            handler,
-            token,
+            acl,
+            peer_pool,
+            peer_handler,
+            join_token,
             entry_handle,
-            requests,
+            entry_requests,
             peer_port,
             host,
             http,
-            joined,
-            dns,
+            joined_sender,
+            dns_state_sender,
             admin_socket,
         })
     }
@@ -191,16 +196,16 @@ impl Node {
         &mut self,
         listeners: Vec<TcpListener>,
         unserved: Option<TcpListener>,
-        handler: &Arc<Handler>,
+        handler: &Arc<PeerRequestHandler>,
         work: &TaskContext,
     ) -> Result<PeerPort, NodeError> {
         if let Some(listener) = listeners.first() {
             // A passed socket may be bound to another address than the configured one.
-            let bound = listener.local_addr().map_err(|source| NodeError::Adopt { name: "rpc", source })?;
+            let bound = listener.local_addr().map_err(|source| NodeError::AdoptSocket { name: "rpc", source })?;
             self.config.peer.listen = Some(bound);
         }
         let (tasks, served, transport) = (work.tasks.clone(), Arc::clone(handler), self.transport.clone());
-        let (counted, stop) = (self.metrics.peer.clone(), work.stop.clone());
+        let (counted, stop) = (self.metrics.peer.clone(), work.stop_peers.clone());
         let serve = move |listener| {
             let limits = Limits { connections_max: PEER_CONNECTIONS_MAX };
             let (served, transport) = (Arc::clone(&served), transport.clone());
@@ -210,48 +215,53 @@ impl Node {
         Ok(match self.config.peer.listen {
             Some(bound) => PeerPort::Open(bound),
             None => PeerPort::Closed {
-                listen: local::listener(self.config.peer.address, &build::info(&self.config).peer_address),
-                passed: unserved,
+                listen: local::effective_listen_address(
+                    self.config.peer.address,
+                    &build::node_info(&self.config).peer_address,
+                ),
+                inherited_listener: unserved,
                 serve: Box::new(serve),
             },
         })
     }
 
-    fn follow_files(&self, host: &Host, hangups: ReloadSignals, work: &TaskContext) -> Files {
-        let cert_files = self.transport.tls().and_then(|tls| CertificateFiles::of(tls, &self.metrics));
+    fn spawn_file_reloaders(&self, host: &HostContext, hangups: ReloadSignals, work: &TaskContext) -> ReloadableFiles {
+        let cert_files = self.transport.tls().and_then(|tls| CertificateFiles::if_configured(tls, &self.metrics));
         if let Some(cert_files) = &cert_files {
-            work.tasks.spawn(cert_files.clone().run(work.stop.clone()));
+            work.tasks.spawn(cert_files.clone().run(work.stop_peers.clone()));
         }
-        let (loaded, counted) = (self.loaded.clone(), self.metrics.supervision.reload.clone());
+        let (loaded, counted) = (self.loaded_config.clone(), self.metrics.supervision.reload.clone());
         let reloader = Reloader::new(loaded, host, cert_files.clone(), counted, self.supervisor.clone());
-        let reload = reloader.handle(&hangups);
-        work.tasks.spawn(reloader.run(hangups, work.stop.clone()));
-        Files { cert_files, reload }
+        let reload = reloader.create_handle(&hangups);
+        work.tasks.spawn(reloader.run(hangups, work.stop_peers.clone()));
+        ReloadableFiles { cert_files, reload }
     }
 
     /// Returns the identity of this node. If it is in no cluster, it enters one. A client that requested this is answered when the
     /// node serves.
-    async fn identify(
+    async fn identity_or_enter_cluster(
         &mut self,
         open: &mut ListeningNode,
         stop: &CancellationToken,
-    ) -> Result<(Identity, Option<EntryRequest>), NodeError> {
+    ) -> Result<(Identity, Option<InitOrJoinRequest>), NodeError> {
         if let Some(identity) = self.storage.identity.clone() {
             return Ok((identity, None));
         }
         let (identity, requested) = if self.config.cluster.uses_init_or_join() {
-            let asking = (&open.entry_handle, &mut open.requests);
-            self.enter(&open.handler, asking, open.token.as_ref(), stop).await?
+            let asking = (&open.entry_handle, &mut open.entry_requests);
+            self.enter_cluster(&open.peer_handler, asking, open.join_token.as_ref(), stop).await?
         } else {
-            (self.become_member(&open.pool, &open.handler, &open.entry_handle, stop).await?, None)
+            (self.become_member(&open.peer_pool, &open.peer_handler, &open.entry_handle, stop).await?, None)
         };
-        let Some(name) = datacenter::learned(&self.config)?.filter(|name| *name != self.config.http.datacenter) else {
+        let Some(name) =
+            datacenter::load_unless_configured(&self.config)?.filter(|name| *name != self.config.http.datacenter)
+        else {
             return Ok((identity, requested));
         };
         // The next start must not look like a start that has failed.
         self.supervisor.force_ready_for_operator();
-        enter::reply_entered(requested, &identity);
-        Err(NodeError::JoinedDatacenter { name })
+        enter::reply_to_entry_request(requested, &identity);
+        Err(NodeError::JoinedOtherDatacenter { name })
     }
 
     async fn begin_consensus(
@@ -259,31 +269,31 @@ impl Node {
         open: &mut ListeningNode,
         identity: Identity,
         stop: &CancellationToken,
-    ) -> Result<Member, NodeError> {
-        let Node { config, clock, metrics, storage, space, transport, supervisor, status_sources, .. } = self;
+    ) -> Result<StartingMember, NodeError> {
+        let Node { config, clock, metrics, storage, disk_space, transport, supervisor, status_sources, .. } = self;
         let known = build::local_identity(&config, Some(&identity));
-        open.pool.set_member_identity(known.clone());
+        open.peer_pool.set_member_identity(known.clone());
         metrics.cluster.recovery_epoch.set(u64::from(recovery_count(identity.epoch)));
         let form = identity.is_founder && storage.is_empty();
         let parts = ConsensusInputs {
-            config: build::raft(&config),
+            config: build::raft_config(&config),
             storage,
             identity,
-            info: build::info(&config),
-            pool: open.pool.clone(),
-            space,
-            metrics: metrics.of_replication(),
+            info: build::node_info(&config),
+            pool: open.peer_pool.clone(),
+            space: disk_space,
+            metrics: metrics.for_replication(),
             clock,
         };
         // Committed entries are applied first, which waits while the disk is full.
         let starting = Consensus::start(parts, form);
-        let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::Stopped)??;
-        status_sources.member(&consensus);
+        let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::StoppedBeforeJoin)??;
+        status_sources.set_consensus(&consensus);
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
-        open.handler.set_member(known, consensus.clone());
-        if form || client_gate::has_state(&consensus) {
+        open.peer_handler.set_member(known, consensus.clone());
+        if form || client_gate::has_applied_own_join(&consensus) {
             // Sending fails if DNS is off.
-            open.dns.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
+            open.dns_state_sender.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
         }
         complete_formation(&consensus, stop).await;
         recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
@@ -295,8 +305,19 @@ impl Node {
         }
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
-        let liveness = AgentLiveness::new(clock);
-        Ok(Member { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness })
+        let agent_liveness = AgentLiveness::new(clock);
+        Ok(StartingMember {
+            config,
+            clock,
+            metrics,
+            transport,
+            supervisor,
+            consensus,
+            audit,
+            ca,
+            issuer,
+            agent_liveness,
+        })
     }
 }
 
@@ -305,9 +326,9 @@ impl ListeningNode {
     /// has requested the cluster.
     fn has_local_admin_only(&self, by: Option<&Requester>) -> bool {
         match by {
-            Some(by) => by.has_admin_socket,
+            Some(by) => by.used_admin_socket,
             None => {
-                self.token.as_deref().is_some_and(Token::is_local_admin_only)
+                self.join_token.as_deref().is_some_and(Token::is_local_admin_only)
                     && self.host.admin_sockets().next().is_some()
             }
         }
@@ -322,46 +343,46 @@ async fn restrict_admin(consensus: &Consensus, is_hosts_only: bool) {
     }
 }
 
-impl Member {
+impl StartingMember {
     /// Starts the services for other members, and admits joining nodes.
-    async fn admit_others(&self, open: &ListeningNode, work: &TaskContext, stop: &CancellationToken) {
-        let Member { config, clock, metrics, consensus, audit, ca, issuer, liveness, .. } = self;
-        let parts = EnrollerParts {
+    async fn start_admitting_nodes(&self, open: &ListeningNode, work: &TaskContext, stop: &CancellationToken) {
+        let StartingMember { config, clock, metrics, consensus, audit, ca, issuer, agent_liveness, .. } = self;
+        let parts = EnrollerDeps {
             consensus: consensus.clone(),
             ca: ca.clone(),
             audit: audit.clone(),
             clock: *clock,
-            token: open.handler.token().map(|token| Token::clone(&token)),
-            rate: config.cluster.join_rate.clone(),
+            bootstrap_token: open.peer_handler.join_token().map(|token| Token::clone(&token)),
+            rate_limit: config.cluster.join_rate.clone(),
             epoch: consensus.identity().epoch,
-            agents: liveness.clone(),
+            agent_liveness: agent_liveness.clone(),
             datacenter: config.http.datacenter.clone(),
         };
-        let duties = build::duties(config, &parts, metrics, issuer, liveness);
-        let address = duties.address.clone();
-        duties::begin(duties, config, &work.tasks, &work.stop);
+        let duties = build::leader_deps(config, &parts, metrics, issuer, agent_liveness);
+        let address_resolver = duties.address_resolver.clone();
+        duties::spawn_all(duties, config, &work.tasks, &work.stop_peers);
         if consensus.identity().epoch > 0 {
             let local = build::local_identity(config, Some(consensus.identity()));
-            let former = FormerMembers::new(consensus.clone(), self.transport.clone(), local, *clock);
-            work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(Box::pin(former.watch())));
+            let former = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
+            work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(Box::pin(former.watch())));
         }
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
-        let services = Services {
+        let services = PeerServices {
             ca: ca.clone(),
             issuer: issuer.clone(),
-            agents: liveness.clone(),
-            refusals: open.access.refusals().clone(),
-            address,
+            agent_liveness: agent_liveness.clone(),
+            acl_refusals: open.acl.refusals().clone(),
+            address_resolver,
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
-        open.handler.admit_others(services, Enroller::new(parts));
+        open.peer_handler.start_admitting_nodes(services, Enroller::new(parts));
         if let Some(ca) = ca {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
             let keeper = IdentityRenewer::new(ca.clone(), files, metrics.identity.clone());
-            work.tasks.spawn(keeper.run(work.stop.clone()));
-            ca_setup::wait_for_ca(consensus, ca, open.handler.token().as_deref(), *clock, stop).await;
+            work.tasks.spawn(keeper.run(work.stop_peers.clone()));
+            ca_setup::wait_for_ca(consensus, ca, open.peer_handler.join_token().as_deref(), *clock, stop).await;
         }
     }
 
@@ -369,60 +390,76 @@ impl Member {
     async fn serve_clients(
         self,
         open: ListeningNode,
-        files: Files,
+        files: ReloadableFiles,
         work: TaskContext,
-        (join_request, caught_up): (Option<EntryRequest>, ReadyCondition),
+        (join_request, caught_up): (Option<InitOrJoinRequest>, ReadyCondition),
         stop: &CancellationToken,
-    ) -> Result<Running, NodeError> {
-        let Member { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness } = self;
+    ) -> Result<RunningNode, NodeError> {
+        let StartingMember {
+            config,
+            clock,
+            metrics,
+            transport,
+            supervisor,
+            consensus,
+            audit,
+            ca,
+            issuer,
+            agent_liveness,
+        } = self;
         let ListeningNode {
-            access,
-            pool,
+            acl,
+            peer_pool,
             peer_port,
             entry_handle,
-            requests: wishes,
+            entry_requests: wishes,
             http,
-            joined,
-            dns,
+            joined_sender,
+            dns_state_sender,
             admin_socket,
             ..
         } = open;
-        let TaskContext { tasks, stop: stop_peers, http: threads } = work;
+        let TaskContext { tasks, stop_peers, http_runtime: runtime } = work;
         let data_dir = config.storage.data_dir.clone();
-        let rejoin =
-            Rejoin { consensus: consensus.clone(), ca: ca.clone(), data_dir, clock, requests: Mutex::new(wishes) };
-        let join_setup = ca_setup::join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
-        let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
-        let certificates = CertificateStatus { tls, ca, cert_files, join_setup, pool: pool.clone(), clock };
-        let catalog = Arc::new(LocalCatalog(consensus.clone()));
-        let (agent, checks) = build::agent(&config, catalog, &metrics, &files.reload);
-        let started = AgentDns::start(config.dns.clone(), access.clone(), consensus.clone(), stop_peers.clone());
-        let (agent_dns, answering) = started.map_err(|source| NodeError::Dns { source })?;
-        tasks.spawn(answering);
-        let cluster = Cluster {
+        let rejoin = RejoinMonitor {
             consensus: consensus.clone(),
-            access,
+            ca: ca.clone(),
+            data_dir,
+            clock,
+            join_requests: Mutex::new(wishes),
+        };
+        let join_setup = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
+        let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
+        let certificates = CertificateStatus { tls, ca, cert_files, join_setup, pool: peer_pool.clone(), clock };
+        let catalog = Arc::new(LocalCatalog(consensus.clone()));
+        let (agent, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
+        let started = AgentDns::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
+        let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
+        tasks.spawn(answering);
+        let cluster = ClusterHandles {
+            consensus: consensus.clone(),
+            acl,
             audit,
             issuer,
             certificates,
-            liveness,
+            liveness: agent_liveness,
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
-            pending: build::pending(&config, &agent),
+            pending_changes: build::load_pending_changes(&config, &agent),
             entry_handle: entry_handle.clone(),
         };
-        let requests = client_gate::Http { start: joined, agent, cluster, threads, stop: http.stop.clone() };
+        let requests = client_gate::HttpStartup { joined_sender, agent, cluster, runtime, stop: http.stop.clone() };
         let opening = ClientGate {
             consensus: consensus.clone(),
             http: requests,
-            dns,
+            dns_state_sender,
             checks,
             entry_handle,
             join_request,
             caught_up,
         };
         // Boxed for the same reason as above.
-        Box::pin(opening.start(&tasks, &stop_peers)).await;
-        Ok(Running { consensus, pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin })
+        Box::pin(opening.open_when_ready(&tasks, &stop_peers)).await;
+        Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin })
     }
 }

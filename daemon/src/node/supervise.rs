@@ -1,6 +1,6 @@
 //! Reports the state of this node to the service manager, and determines when the node is ready.
 
-use crate::cluster::entry_requests::EntryHandle;
+use crate::cluster::entry_requests::InitOrJoinHandle;
 use crate::cluster::restart_permit;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
@@ -16,41 +16,41 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Pause between two checks whether this node has caught up, if the leader answers at once.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the service manager waits for a node that reaches no leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval for measuring the delay of a runtime. On a server, a short delay can cause an election.
-pub(super) const SERVER_LAG_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const SERVER_LAG_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// On an agent, only seconds matter, and the measurement would be most of its work.
-pub(super) const AGENT_LAG_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const AGENT_LAG_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The metric shows the longest delay in two such windows.
-const LAG_WINDOW: Duration = Duration::from_secs(10);
+const RUNTIME_LAG_WINDOW: Duration = Duration::from_secs(10);
 
 /// The conditions for a ready node.
-pub(super) struct Conditions {
+pub(super) struct ReadyConditions {
     pub(super) storage_verified: ReadyCondition,
     pub(super) listening: ReadyCondition,
-    pub(super) member: ReadyCondition,
+    pub(super) joined_cluster: ReadyCondition,
     pub(super) caught_up: ReadyCondition,
 }
 
 /// The sources for the description of the node, which are set during the start.
 #[derive(Clone, Default)]
 pub(super) struct StatusSources {
-    entry_handle: Arc<OnceLock<EntryHandle>>,
+    entry_handle: Arc<OnceLock<InitOrJoinHandle>>,
     consensus: Arc<OnceLock<Consensus>>,
 }
 
-pub(super) fn start() -> io::Result<(Supervisor, Conditions)> {
+pub(super) fn start() -> io::Result<(Supervisor, ReadyConditions)> {
     let names = ["storage verified", "listening", "member of a cluster", "caught up with the leader"];
-    let (supervisor, [storage_verified, listening, member, caught_up]) = Supervisor::start(names)?;
-    Ok((supervisor, Conditions { storage_verified, listening, member, caught_up }))
+    let (supervisor, [storage_verified, listening, joined_cluster, caught_up]) = Supervisor::start(names)?;
+    Ok((supervisor, ReadyConditions { storage_verified, listening, joined_cluster, caught_up }))
 }
 
 /// Logs that the state of a thread has changed.
-fn log(thread: &'static str, verdict: ThreadHealth) {
+fn log_thread_state(thread: &'static str, verdict: ThreadHealth) {
     match verdict {
         ThreadHealth::Stalled { duration } => {
             let (message_id, waiting_s) = (events::STALLED, duration.as_secs());
@@ -68,28 +68,28 @@ fn log(thread: &'static str, verdict: ThreadHealth) {
 
 impl StatusSources {
     /// Connects the supervisor with the description of this node, the log and the metrics.
-    pub(super) fn connect(&self, supervisor: &Supervisor, metrics: &Metrics) {
+    pub(super) fn attach_to_supervisor(&self, supervisor: &Supervisor, metrics: &Metrics) {
         let (sight, storage, of_threads) = (self.clone(), metrics.storage.clone(), metrics.supervision.clone());
         supervisor.set_status_provider(move || sight.describe(&storage));
         let mut reported = BTreeMap::new();
         supervisor.set_health_observer(move |thread, verdict| {
             let before = reported.insert(thread, verdict).unwrap_or(ThreadHealth::Alive);
             if discriminant(&before) != discriminant(&verdict) {
-                log(thread, verdict);
+                log_thread_state(thread, verdict);
             }
             let waiting = match verdict {
                 ThreadHealth::Alive => Duration::ZERO,
                 ThreadHealth::WaitingForDisk { duration } | ThreadHealth::Stalled { duration } => duration,
             };
-            of_threads.waiting_seconds.get_or_create(&[("thread", thread)]).set(waiting.as_secs_f64());
+            of_threads.thread_waiting_seconds.get_or_create(&[("thread", thread)]).set(waiting.as_secs_f64());
         });
     }
 
-    pub(super) fn entry_handle(&self, lobby: &EntryHandle) {
+    pub(super) fn entry_handle(&self, lobby: &InitOrJoinHandle) {
         self.entry_handle.get_or_init(|| lobby.clone());
     }
 
-    pub(super) fn member(&self, consensus: &Consensus) {
+    pub(super) fn set_consensus(&self, consensus: &Consensus) {
         self.consensus.get_or_init(|| consensus.clone());
     }
 
@@ -119,14 +119,14 @@ pub(super) async fn sync_with_leader(consensus: &Consensus, stop: &CancellationT
             Some(Ok(_)) => return true,
             Some(Err(error)) => tracing::debug!(%error, "not caught up yet"),
         }
-        if stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
+        if stop.run_until_cancelled(tokio::time::sleep(CATCH_UP_POLL_INTERVAL)).await.is_none() {
             return false;
         }
     }
 }
 
 /// Waits until this node has caught up with its leader, and then reports it as ready.
-pub(super) async fn catch_up(consensus: Consensus, latch: ReadyCondition, stop: CancellationToken) {
+pub(super) async fn report_when_caught_up(consensus: Consensus, latch: ReadyCondition, stop: CancellationToken) {
     if !sync_with_leader(&consensus, &stop).await {
         return;
     }
@@ -143,7 +143,7 @@ pub(super) async fn catch_up(consensus: Consensus, latch: ReadyCondition, stop: 
 
 /// Reports the start as complete if this node stays without a leader, or fenced. That can last for ever, and the boot of the host waits
 /// for the start. `/health/ready` continues to fail.
-pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: Supervisor) {
+pub(super) async fn report_started_if_leaderless(consensus: Consensus, supervisor: Supervisor) {
     let mut last_contact = Instant::now();
     while !supervisor.is_ready() {
         if consensus.leader().is_some() && consensus.fence_reason().is_none() {
@@ -154,7 +154,7 @@ pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: S
             );
             supervisor.force_ready_for_operator();
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
@@ -177,7 +177,7 @@ async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interva
     let mut before = Duration::ZERO;
     loop {
         let mut worst = Duration::ZERO;
-        for _ in 0..LAG_WINDOW.as_millis() / interval.as_millis() {
+        for _ in 0..RUNTIME_LAG_WINDOW.as_millis() / interval.as_millis() {
             let asleep = Instant::now();
             if stop.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
                 return;
@@ -190,6 +190,6 @@ async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interva
 }
 
 /// Shows the current step of the shutdown in the status of the service.
-pub(super) fn stopping(supervisor: &Supervisor, step: &'static str) {
+pub(super) fn report_shutdown_step(supervisor: &Supervisor, step: &'static str) {
     supervisor.set_status_provider(move || UnitStatus { text: format!("stopping: {step}"), ..UnitStatus::default() });
 }

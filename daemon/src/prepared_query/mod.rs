@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The prefix of a hashed token in a stored query. The state contains only the hash, not the secret.
-const HASH_PREFIX: &str = "sha256:";
+const TOKEN_HASH_PREFIX: &str = "sha256:";
 
 /// The reason why a query cannot be run.
 #[derive(Debug, thiserror::Error)]
@@ -22,43 +22,43 @@ pub(crate) enum QueryError {
     #[error("{0}")]
     Template(String),
     #[error("the definition of prepared query {id}")]
-    Damaged { id: Uuid, source: serde_json::Error },
+    DamagedDefinition { id: Uuid, source: serde_json::Error },
     #[error(transparent)]
     State(#[from] StateError),
 }
 
 /// Returns a stored query with its id and its indexes.
-pub(crate) fn stored(row: &Row<konsul_state::PreparedQuery<'_>>) -> Result<PreparedQuery, QueryError> {
+pub(crate) fn decode_stored(row: &Row<konsul_state::PreparedQuery<'_>>) -> Result<PreparedQuery, QueryError> {
     let id = Uuid::from_bytes(row.value.id);
     let query: PreparedQuery =
-        serde_json::from_str(row.value.definition).map_err(|source| QueryError::Damaged { id, source })?;
+        serde_json::from_str(row.value.definition).map_err(|source| QueryError::DamagedDefinition { id, source })?;
     let (create_index, modify_index) = (row.create_index.get(), row.modify_index.get());
     Ok(PreparedQuery { id: id.to_string(), create_index, modify_index, ..query })
 }
 
 /// Finds the query with this id or name, and renders it if it is a template.
-pub(crate) fn resolved(name: &str, view: &View) -> Result<PreparedQuery, QueryError> {
+pub(crate) fn find_and_render(name: &str, view: &View) -> Result<PreparedQuery, QueryError> {
     let row = match name.parse::<Uuid>() {
         Ok(id) => view.prepared_query(id.into_bytes())?,
         Err(_) => view.prepared_query_matching(name)?,
     };
-    let query = stored(&row.ok_or(QueryError::NotFound)?)?;
+    let query = decode_stored(&row.ok_or(QueryError::NotFound)?)?;
     template::rendered(&query, name).map_err(QueryError::Template)
 }
 
 /// Returns the stored form of a token, given the hash of its secret.
-pub(crate) fn token(hash: [u8; 32]) -> String {
-    format!("{HASH_PREFIX}{}", STANDARD.encode(hash))
+pub(crate) fn format_token_hash(hash: [u8; 32]) -> String {
+    format!("{TOKEN_HASH_PREFIX}{}", STANDARD.encode(hash))
 }
 
 /// Returns the holder of the token with which a query runs, or `None` if the query runs with the permissions of its client.
 pub(crate) fn token_holder(query: &PreparedQuery) -> Option<Caller> {
-    let hash = STANDARD.decode(query.token.strip_prefix(HASH_PREFIX)?).ok()?;
-    Some(Caller::of(Principal::Bearer(hash.try_into().ok()?)))
+    let hash = STANDARD.decode(query.token.strip_prefix(TOKEN_HASH_PREFIX)?).ok()?;
+    Some(Caller::without_address(Principal::Bearer(hash.try_into().ok()?)))
 }
 
 /// Returns whether the query selects this instance. `checks`: those of the instance and of its host.
-pub(crate) fn selects(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[Row<Check<'_>>]) -> bool {
+pub(crate) fn selects_instance(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[Row<Check<'_>>]) -> bool {
     let ignored = wanted.ignore_check_ids.as_deref().unwrap_or_default();
     let counts = |check: &&Row<Check<'_>>| !ignored.iter().any(|id| id == check.value.id);
     let status = checks.iter().filter(counts).map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
@@ -86,7 +86,10 @@ mod tests {
     #[test]
     fn a_stored_query_has_the_hash_of_its_token_and_runs_for_its_holder() {
         let query = |token: String| PreparedQuery { token, ..PreparedQuery::default() };
-        assert_eq!(token_holder(&query(token([0xa5; 32]))), Some(Caller::of(Principal::Bearer([0xa5; 32]))));
+        assert_eq!(
+            token_holder(&query(format_token_hash([0xa5; 32]))),
+            Some(Caller::without_address(Principal::Bearer([0xa5; 32])))
+        );
         for other in ["", "secret", "sha256:", "sha256:AAAA"] {
             assert_eq!(token_holder(&query(other.to_owned())), None, "{other}");
         }

@@ -5,17 +5,17 @@ use rand::seq::SliceRandom as _;
 use std::net::IpAddr;
 
 /// Selects the host that answers the query.
-const AGENT: &str = "_agent";
+const NEAR_AGENT_KEYWORD: &str = "_agent";
 /// Selects the host with the address of the client.
-const CLIENT: &str = "_ip";
+const NEAR_CLIENT_IP_KEYWORD: &str = "_ip";
 
 /// The location of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ClientLocation {
     /// The host that answers the query.
-    pub(crate) host: Box<str>,
+    pub(crate) agent_name: Box<str>,
     /// The address of the client, if it has one.
-    pub(crate) client: Option<IpAddr>,
+    pub(crate) ip: Option<IpAddr>,
 }
 
 /// The host whose instances come first.
@@ -26,28 +26,28 @@ pub(crate) enum Near {
     /// The host with this address.
     Address(IpAddr),
     /// No host is preferred.
-    Nowhere,
+    NoPreference,
 }
 
 impl Near {
     /// Parses the value that a client sends: the name of a host, `_agent` or `_ip`.
-    pub(crate) fn of(text: &str, from: &ClientLocation) -> Near {
+    pub(crate) fn parse(text: &str, from: &ClientLocation) -> Near {
         match text {
-            "" => Near::Nowhere,
-            AGENT => Near::Host(from.host.clone()),
-            CLIENT => from.client.map_or(Near::Nowhere, |client| Near::Address(client.to_canonical())),
+            "" => Near::NoPreference,
+            NEAR_AGENT_KEYWORD => Near::Host(from.agent_name.clone()),
+            NEAR_CLIENT_IP_KEYWORD => from.ip.map_or(Near::NoPreference, |client| Near::Address(client.to_canonical())),
             name => Near::Host(name.into()),
         }
     }
 
     /// Shuffles the elements, then moves those on the near host to the front. `host` returns the name and the address of an
     /// element's host.
-    pub(crate) fn arrange<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
+    pub(crate) fn shuffle_near_first<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
         elements.shuffle(&mut rand::rng());
         let is_near = |(name, address): (&str, &str)| match self {
             Near::Host(near) => near.eq_ignore_ascii_case(name),
             Near::Address(near) => address.parse() == Ok(*near),
-            Near::Nowhere => false,
+            Near::NoPreference => false,
         };
         elements.sort_by_key(|element| !is_near(host(element)));
     }
@@ -60,13 +60,13 @@ mod tests {
 
     #[test]
     fn the_own_host_comes_first_and_the_others_in_any_order() {
-        let from = ClientLocation { host: "n3".into(), client: Some([10, 0, 0, 2].into()) };
+        let from = ClientLocation { agent_name: "n3".into(), ip: Some([10, 0, 0, 2].into()) };
         let hosts = [("n1", "10.0.0.1"), ("n2", "10.0.0.2"), ("N3", "10.0.0.3"), ("n4", "n4.example")];
         let orders = |near: &str| -> BTreeSet<Vec<&str>> {
-            let near = Near::of(near, &from);
+            let near = Near::parse(near, &from);
             let arranged = |_| {
                 let mut elements = hosts;
-                near.arrange(&mut elements, |host| *host);
+                near.shuffle_near_first(&mut elements, |host| *host);
                 elements.iter().map(|(name, _)| *name).collect()
             };
             (0..300).map(arranged).collect()

@@ -6,9 +6,9 @@ use konsul_api::prepared_query::PreparedQuery;
 use regex::Regex;
 
 /// The only type of template: it matches all names that begin with the name of the query.
-pub(crate) const PREFIX_MATCH: &str = "name_prefix_match";
+pub(crate) const PREFIX_MATCH_TYPE: &str = "name_prefix_match";
 /// The maximum size of a compiled regular expression.
-const EXPRESSION_BYTES_MAX: usize = 256 << 10;
+const COMPILED_REGEX_BYTES_MAX: usize = 256 << 10;
 /// The longest name for which a template is rendered. Each `${…}` may copy all of it.
 const RENDERED_NAME_BYTES_MAX: usize = 1 << 10;
 
@@ -26,64 +26,64 @@ pub(crate) fn rendered(query: &PreparedQuery, name: &str) -> Result<PreparedQuer
     if name.len() > RENDERED_NAME_BYTES_MAX {
         return Err(format!("the name has {} bytes; at most {RENDERED_NAME_BYTES_MAX} are accepted", name.len()));
     }
-    let expression = expression(&query.template.regexp)?;
+    let expression = compile_regex(&query.template.regexp)?;
     let captures = expression.as_ref().and_then(|expression| expression.captures(name));
-    let parts = Parts {
-        full: name,
+    let parts = TemplateVariables {
+        full_name: name,
         // The prefix matches in any case, and names are ASCII, so the lengths are equal.
         prefix: name.get(..query.name.len()).unwrap_or(name),
         suffix: name.get(query.name.len()..).unwrap_or_default(),
-        matches: captures
+        regex_captures: captures
             .iter()
             .flat_map(|found| found.iter().map(|part| part.map_or("", |part| part.as_str())))
             .collect(),
     };
     let service = &mut query.service;
-    service.service = parts.replaced(&service.service)?;
-    service.near = parts.replaced(&service.near)?;
+    service.service = parts.interpolate(&service.service)?;
+    service.near = parts.interpolate(&service.near)?;
     for text in service.tags.iter_mut().chain(&mut service.ignore_check_ids).flatten() {
-        *text = parts.replaced(text)?;
+        *text = parts.interpolate(text)?;
     }
     let removes_empty = query.template.remove_empty_tags;
     service.tags =
         service.tags.take().map(|tags| tags.into_iter().filter(|tag| !removes_empty || !tag.is_empty()).collect());
     for value in service.node_meta.iter_mut().chain(&mut service.service_meta).flat_map(|meta| meta.values_mut()) {
-        *value = parts.replaced(value)?;
+        *value = parts.interpolate(value)?;
     }
     Ok(query)
 }
 
-fn expression(text: &str) -> Result<Option<Regex>, String> {
+fn compile_regex(text: &str) -> Result<Option<Regex>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    Compiler::new(EXPRESSION_BYTES_MAX).compile(text).map(Some).map_err(|why| format!("Bad Regexp: {why}"))
+    Compiler::new(COMPILED_REGEX_BYTES_MAX).compile(text).map(Some).map_err(|why| format!("Bad Regexp: {why}"))
 }
 
 /// The values that `${…}` can refer to.
-struct Parts<'n> {
-    full: &'n str,
+struct TemplateVariables<'n> {
+    full_name: &'n str,
     prefix: &'n str,
     suffix: &'n str,
-    matches: Vec<&'n str>,
+    regex_captures: Vec<&'n str>,
 }
 
-impl Parts<'_> {
-    fn replaced(&self, text: &str) -> Result<String, String> {
+impl TemplateVariables<'_> {
+    fn interpolate(&self, text: &str) -> Result<String, String> {
         let (mut out, mut rest) = (String::new(), text);
         while let Some((before, behind)) = rest.split_once("${") {
             let (inside, behind) = behind.split_once('}').ok_or_else(|| format!("no }} behind ${{ in '{text}'"))?;
             out.push_str(before);
-            out.push_str(self.part(inside.trim())?);
+            out.push_str(self.value_of(inside.trim())?);
             rest = behind;
         }
         out.push_str(rest);
         Ok(out)
     }
 
-    fn part(&self, what: &str) -> Result<&str, String> {
+    fn value_of(&self, what: &str) -> Result<&str, String> {
         match what {
-            "name.full" => return Ok(self.full),
+            "name.full" => return Ok(self.full_name),
             "name.prefix" => return Ok(self.prefix),
             "name.suffix" => return Ok(self.suffix),
             // Network segments do not exist here.
@@ -94,7 +94,7 @@ impl Parts<'_> {
         let number: Option<usize> = number.and_then(|number| number.parse().ok());
         let unknown =
             || format!("${{{what}}} is not supported; there are name.full, name.prefix, name.suffix and match(N)");
-        number.map(|number| self.matches.get(number).copied().unwrap_or_default()).ok_or_else(unknown)
+        number.map(|number| self.regex_captures.get(number).copied().unwrap_or_default()).ok_or_else(unknown)
     }
 }
 
@@ -106,7 +106,11 @@ mod tests {
     fn query(regexp: &str, service: &str) -> PreparedQuery {
         PreparedQuery {
             name: "geo-".to_owned(),
-            template: Template { kind: PREFIX_MATCH.to_owned(), regexp: regexp.to_owned(), remove_empty_tags: true },
+            template: Template {
+                kind: PREFIX_MATCH_TYPE.to_owned(),
+                regexp: regexp.to_owned(),
+                remove_empty_tags: true,
+            },
             service: ServiceQuery {
                 service: service.to_owned(),
                 tags: Some(vec!["${match(2)}".to_owned(), "v1".to_owned()]),

@@ -1,6 +1,8 @@
 //! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
-use crate::backup::{FORMER_SERVER, Failure, cluster_destination, former_destination, with_settings};
+use crate::backup::{
+    FORMER_SERVER_LABEL, Failure, cluster_destination, former_member_destination, members_with_settings,
+};
 use konsul_api::archive::{BackupDestination, BackupOperation, MemberBackupSettings};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
@@ -10,15 +12,16 @@ use konsul_state::{StateError, View};
 pub(super) fn failed_jobs(failures: Vec<(BackupOperation, Failure)>, members: &[Member]) -> Vec<Problem> {
     let of_member = |(kind, failure): (BackupOperation, Failure)| {
         if let Some(member) = members.iter().find(|member| member.id == failure.node_id) {
-            return Some(problem(kind, failure, &member.name));
+            return Some(failed_job_problem(kind, failure, &member.name));
         }
-        let of_former = failure.outlasts_its_server(kind).then(|| problem(kind, failure, FORMER_SERVER))?;
+        let of_former =
+            failure.outlasts_its_server(kind).then(|| failed_job_problem(kind, failure, FORMER_SERVER_LABEL))?;
         Some(Problem { name: String::new(), hosts: Vec::new(), ..of_former })
     };
     failures.into_iter().filter_map(of_member).collect()
 }
 
-fn problem(kind: BackupOperation, failure: Failure, host: &str) -> Problem {
+fn failed_job_problem(kind: BackupOperation, failure: Failure, host: &str) -> Problem {
     let text = match kind {
         BackupOperation::Saved => format!("the backup on {host} has failed"),
         BackupOperation::Verified => format!("the test restore of a backup on {host} has failed"),
@@ -35,23 +38,23 @@ fn problem(kind: BackupOperation, failure: Failure, host: &str) -> Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],
         output: failure.cause.clone(),
-        since: Some(failure.since_ms),
+        since: Some(failure.first_reported_ms),
         explanation: Explanation { cause: failure.cause, ..Explanation::default() },
         ..Problem::new(format!("backup-{}/{host}", kind.as_str()), reason, Severity::Warning, text)
     }
 }
 
 /// Compares the settings that the hosts of the members have reported.
-pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
+pub(super) fn settings_problems(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
     let server = |member: &Member| MemberBackupSettings {
         id: member.id,
         node: member.name.clone(),
         voter: member.voter,
         ..MemberBackupSettings::default()
     };
-    let servers = with_settings(view, members.iter().map(server))?;
-    let lost = former_destination(view, &servers)?.and_then(|former| lost_destination(&former, &servers));
-    Ok(differences(&servers).into_iter().chain(lost).collect())
+    let servers = members_with_settings(view, members.iter().map(server))?;
+    let lost = former_member_destination(view, &servers)?.and_then(|former| lost_destination(&former, &servers));
+    Ok(differing_settings(&servers).into_iter().chain(lost).collect())
 }
 
 /// Returns a problem if the last voter with a configured destination was replaced by voters without one.
@@ -65,13 +68,18 @@ fn lost_destination(former: &BackupDestination, servers: &[MemberBackupSettings]
     Some(server_problem(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
 }
 
-fn differences(servers: &[MemberBackupSettings]) -> Vec<Problem> {
-    let of_server =
-        |server| [other_destination(server, servers), outdated_log(server), other_receiver(server, servers)];
+fn differing_settings(servers: &[MemberBackupSettings]) -> Vec<Problem> {
+    let of_server = |server| {
+        [
+            destination_mismatch(server, servers),
+            outdated_log_destination(server),
+            notify_receiver_mismatch(server, servers),
+        ]
+    };
     servers.iter().flat_map(of_server).flatten().collect()
 }
 
-fn other_destination(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
+fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
     let (wanted, model) = cluster_destination(servers).filter(|_| server.voter && !server.settings.own_copy)?;
     let own = match &server.settings.destination {
         Some(own) if own != wanted => format!("saves to {own}"),
@@ -85,7 +93,7 @@ fn other_destination(server: &MemberBackupSettings, servers: &[MemberBackupSetti
     Some(server_problem(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
 }
 
-fn outdated_log(server: &MemberBackupSettings) -> Option<Problem> {
+fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
     let both = server.settings.log.as_ref().zip(server.settings.destination.as_ref());
     let (log, daily) = both.filter(|(log, daily)| log != daily)?;
     let text = format!("{} archives the log with earlier settings", server.node);
@@ -93,7 +101,7 @@ fn outdated_log(server: &MemberBackupSettings) -> Option<Problem> {
     Some(server_problem(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
 }
 
-fn other_receiver(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
+fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
     let has_one =
         |one: &&MemberBackupSettings| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
     let users = |one: &&MemberBackupSettings| {
@@ -156,7 +164,7 @@ mod tests {
                 }
                 serde_json::from_value::<MemberBackupSettings>(server).unwrap()
             });
-            let found: Vec<String> = differences(&servers).into_iter().map(|problem| problem.id).collect();
+            let found: Vec<String> = differing_settings(&servers).into_iter().map(|problem| problem.id).collect();
             let of_host = |host| expected.iter().map(move |subject| format!("{subject}/{host}"));
             assert_eq!(found, of_host("n1").chain(of_host("n2")).collect::<Vec<_>>(), "{change}");
         }
@@ -177,7 +185,8 @@ mod tests {
 
     #[test]
     fn a_failed_test_of_the_destination_outlasts_the_server_that_ran_it() {
-        let failure = |is_leader_job| Failure { node_id: 9, since_ms: 7, cause: "damaged".to_owned(), is_leader_job };
+        let failure =
+            |is_leader_job| Failure { node_id: 9, first_reported_ms: 7, cause: "damaged".to_owned(), is_leader_job };
         let failures = vec![(BackupOperation::Verified, failure(true)), (BackupOperation::Verified, failure(false))];
         let found = failed_jobs(failures, &status(&["alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };
@@ -186,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_failed_job_is_a_problem_while_its_host_is_a_member() {
-        let failure = |node_id| Failure { node_id, since_ms: 7, cause: "full".to_owned(), is_leader_job: true };
+        let failure =
+            |node_id| Failure { node_id, first_reported_ms: 7, cause: "full".to_owned(), is_leader_job: true };
         let failures = vec![(BackupOperation::Saved, failure(2)), (BackupOperation::Log, failure(3))];
         let found = failed_jobs(failures, &status(&["alive", "alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };

@@ -1,6 +1,6 @@
 //! Services and hosts that do not work. Reads the critical checks, and only the services that they concern.
 
-use super::cluster::member_id;
+use super::cluster::member_problem_id;
 use crate::checks::is_maintenance;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
@@ -9,73 +9,73 @@ use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most hosts that a problem names.
-const HOSTS_MAX: usize = 10;
+const HOSTS_PER_PROBLEM_MAX: usize = 10;
 /// The longest output of a check that a problem contains.
 const OUTPUT_CHARS_MAX: usize = 1_000;
 /// The longest cause.
 const CAUSE_CHARS_MAX: usize = 300;
 /// The end of the text that stands for a missing reason of a maintenance, as in Consul.
-const NO_REASON: &str = "no reason was provided. This is a default message.";
+const DEFAULT_REASON_SUFFIX: &str = "no reason was provided. This is a default message.";
 
 pub(super) struct CatalogProblems {
     pub(super) problems: Vec<Problem>,
     /// The hosts in maintenance, in lower case.
-    pub(super) maintained: BTreeSet<String>,
+    pub(super) hosts_in_maintenance: BTreeSet<String>,
 }
 
 /// The reason why an instance does not work. If there are several, the greatest one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause<'v> {
+enum FailureCause<'v> {
     /// A check of its host, with its output.
-    Host(&'v str),
+    HostCheck(&'v str),
     /// Its own check, with its output.
-    Own(&'v str),
+    InstanceCheck(&'v str),
     /// An operator has put it or its host into maintenance.
     Maintenance,
 }
 
 /// An instance that does not work.
 #[derive(Debug, Clone)]
-struct Instance<'v> {
+struct FailingInstance<'v> {
     host: &'v str,
-    cause: Cause<'v>,
+    cause: FailureCause<'v>,
     /// The id of the problem that is the cause; `None`: the instance fails its own check.
-    explained_by: Option<String>,
+    cause_problem_id: Option<String>,
     /// When its check became critical, in milliseconds since 1970, if it is known.
-    since: Option<u64>,
+    critical_since_ms: Option<u64>,
 }
 
-impl<'v> Instance<'v> {
+impl<'v> FailingInstance<'v> {
     /// Returns the output of the check that fails.
-    fn output(&self) -> Option<&'v str> {
+    fn check_output(&self) -> Option<&'v str> {
         match self.cause {
-            Cause::Own(output) | Cause::Host(output) => Some(output),
-            Cause::Maintenance => None,
+            FailureCause::InstanceCheck(output) | FailureCause::HostCheck(output) => Some(output),
+            FailureCause::Maintenance => None,
         }
     }
 }
 
 /// A service with the instances that do not work, by host and id in lower case.
-struct Service<'v> {
+struct FailingService<'v> {
     name: &'v str,
-    failing: BTreeMap<[String; 2], Instance<'v>>,
+    instances: BTreeMap<[String; 2], FailingInstance<'v>>,
 }
 
 /// All services with such instances, by name in lower case.
 #[derive(Default)]
-struct Services<'v>(BTreeMap<String, Service<'v>>);
+struct FailingServices<'v>(BTreeMap<String, FailingService<'v>>);
 
-impl<'v> Services<'v> {
-    fn add(&mut self, name: &'v str, id: &str, instance: Instance<'v>) {
+impl<'v> FailingServices<'v> {
+    fn add(&mut self, name: &'v str, id: &str, instance: FailingInstance<'v>) {
         let service = self.0.entry(name.to_ascii_lowercase());
-        let service = service.or_insert_with(|| Service { name, failing: BTreeMap::new() });
+        let service = service.or_insert_with(|| FailingService { name, instances: BTreeMap::new() });
         let place = [instance.host, id].map(str::to_ascii_lowercase);
-        let known = service.failing.entry(place).or_insert_with(|| instance.clone());
-        let since = known.since.min(instance.since);
+        let known = service.instances.entry(place).or_insert_with(|| instance.clone());
+        let since = known.critical_since_ms.min(instance.critical_since_ms);
         if instance.cause > known.cause {
             *known = instance;
         }
-        known.since = since;
+        known.critical_since_ms = since;
     }
 }
 
@@ -84,43 +84,50 @@ impl<'v> Services<'v> {
 /// member.
 pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, StateError> {
     let critical = view.critical_checks()?;
-    let mut services = Services::default();
+    let mut services = FailingServices::default();
     let mut hosts: BTreeMap<String, Vec<&Check<'_>>> = BTreeMap::new();
-    let mut found = CatalogProblems { problems: Vec::new(), maintained: BTreeSet::new() };
+    let mut found = CatalogProblems { problems: Vec::new(), hosts_in_maintenance: BTreeSet::new() };
     for Row { value: check, .. } in &critical {
         if check.service_id.is_empty() {
             hosts.entry(check.node.to_ascii_lowercase()).or_default().push(check);
             continue;
         }
-        let since = view.status_changed_ms(check)?;
-        let maintenance = is_maintenance(check).then(|| Problem { since, ..maintenance_problem(check) });
-        let cause = if maintenance.is_some() { Cause::Maintenance } else { Cause::Own(check.output) };
-        let explained_by = maintenance.as_ref().map(|problem| problem.id.clone());
-        services.add(check.service_name, check.service_id, Instance { host: check.node, cause, explained_by, since });
+        let critical_since_ms = view.status_changed_ms(check)?;
+        let maintenance =
+            is_maintenance(check).then(|| Problem { since: critical_since_ms, ..maintenance_problem(check) });
+        let cause =
+            if maintenance.is_some() { FailureCause::Maintenance } else { FailureCause::InstanceCheck(check.output) };
+        let cause_problem_id = maintenance.as_ref().map(|problem| problem.id.clone());
+        services.add(
+            check.service_name,
+            check.service_id,
+            FailingInstance { host: check.node, cause, cause_problem_id, critical_since_ms },
+        );
         found.problems.extend(maintenance);
     }
     for (name, checks) in hosts {
         let maintenance = checks.iter().find(|check| is_maintenance(check));
         let first = maintenance.unwrap_or(&checks[0]);
         let host = first.node;
-        let since = view.status_changed_ms(first)?;
+        let critical_since_ms = view.status_changed_ms(first)?;
         let on_host = view.services_of_node(host)?;
         let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
         let is_silent_member = is_member && checks.iter().any(|check| check.id == SERF_HEALTH);
         let (cause, problem) = if maintenance.is_some() {
-            found.maintained.insert(name);
-            (Cause::Maintenance, Some(maintenance_problem(first)))
+            found.hosts_in_maintenance.insert(name);
+            (FailureCause::Maintenance, Some(maintenance_problem(first)))
         } else {
             let own = checks.iter().copied().filter(|check| !is_member || check.id != SERF_HEALTH);
-            (Cause::Host(first.output), host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
+            (FailureCause::HostCheck(first.output), host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
         };
-        let of_member = (is_silent_member && maintenance.is_none()).then(|| member_id(host));
-        let explained_by = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
+        let of_member = (is_silent_member && maintenance.is_none()).then(|| member_problem_id(host));
+        let cause_problem_id = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
         for Row { value: service, .. } in &on_host {
-            let instance = Instance { host, cause, explained_by: explained_by.clone(), since };
+            let instance =
+                FailingInstance { host, cause, cause_problem_id: cause_problem_id.clone(), critical_since_ms };
             services.add(service.name, service.id, instance);
         }
-        found.problems.extend(problem.map(|problem| Problem { since, ..problem }));
+        found.problems.extend(problem.map(|problem| Problem { since: critical_since_ms, ..problem }));
     }
     for service in services.0.values() {
         found.problems.extend(service_problem(service, view.instance_count(service.name)?));
@@ -138,7 +145,7 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
         (check.service_name, format!("maintenance/{host}/{}", check.service_id), text)
     };
     let reason = if check.service_id.is_empty() { Reason::HostMaintenance } else { Reason::ServiceMaintenance };
-    let cause = if check.notes.ends_with(NO_REASON) { "" } else { check.notes };
+    let cause = if check.notes.ends_with(DEFAULT_REASON_SUFFIX) { "" } else { check.notes };
     Problem {
         name: name.to_owned(),
         hosts: vec![host.to_owned()],
@@ -159,33 +166,34 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
     };
     let reason = if silence.is_some() { Reason::HostSilent } else { Reason::HostCheckFailing };
     // That of a silent host only repeats that it is silent.
-    let cause = if silence.is_some() { String::new() } else { cause(worst.output) };
+    let cause = if silence.is_some() { String::new() } else { cause_from_output(worst.output) };
     Some(Problem {
         name: name.to_owned(),
         hosts: vec![name.to_owned()],
         count: services,
         total: services,
-        output: shortened(worst.output),
+        output: truncate_output(worst.output),
         explanation: Explanation { cause, ..Explanation::default() },
         ..Problem::new(format!("host/{name}"), reason, Severity::Warning, text)
     })
 }
 
-fn service_problem(service: &Service<'_>, total: u64) -> Option<Problem> {
-    let Service { name, failing } = service;
-    let count = to_u64(failing.len());
+fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> {
+    let FailingService { name, instances } = service;
+    let count = to_u64(instances.len());
     let is_down = count >= total;
-    let fails_itself = |instance: &&Instance<'_>| matches!(instance.cause, Cause::Own(_));
-    let first = failing.values().find(fails_itself);
-    let other = || failing.values().find(|instance| instance.output().is_some()).or_else(|| failing.values().next());
+    let fails_itself = |instance: &&FailingInstance<'_>| matches!(instance.cause, FailureCause::InstanceCheck(_));
+    let first = instances.values().find(fails_itself);
+    let other =
+        || instances.values().find(|instance| instance.check_output().is_some()).or_else(|| instances.values().next());
     let first = first.or_else(|| other().filter(|_| is_down))?;
     let mut hosts = vec![first.host.to_owned()];
-    for instance in failing.values().filter(|instance| is_down || instance.output().is_some()) {
-        if hosts.len() < HOSTS_MAX && !hosts.iter().any(|host| host.eq_ignore_ascii_case(instance.host)) {
+    for instance in instances.values().filter(|instance| is_down || instance.check_output().is_some()) {
+        if hosts.len() < HOSTS_PER_PROBLEM_MAX && !hosts.iter().any(|host| host.eq_ignore_ascii_case(instance.host)) {
             hosts.push(instance.host.to_owned());
         }
     }
-    let cause = first.output().map(cause).unwrap_or_default();
+    let cause = first.check_output().map(cause_from_output).unwrap_or_default();
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
     let text = match is_down {
         true => format!("{name} has no instance that works"),
@@ -196,15 +204,15 @@ fn service_problem(service: &Service<'_>, total: u64) -> Option<Problem> {
         hosts,
         count,
         total,
-        output: first.output().map(shortened).unwrap_or_default(),
-        since: first.since,
-        explanation: Explanation { cause, explained_by: first.explained_by.clone(), ..Explanation::default() },
+        output: first.check_output().map(truncate_output).unwrap_or_default(),
+        since: first.critical_since_ms,
+        explanation: Explanation { cause, explained_by: first.cause_problem_id.clone(), ..Explanation::default() },
         ..Problem::new(format!("service/{name}"), Reason::ServiceFailing, severity, text)
     })
 }
 
 /// Returns the line of a check's output that names the reason: the last one, or the status of an HTTP check that received a web page.
-fn cause(output: &str) -> String {
+fn cause_from_output(output: &str) -> String {
     let (status, body) = output.split_once(" Output: ").unwrap_or(("", output));
     let last = body.lines().rev().map(str::trim).find(|line| !line.is_empty());
     let line = last.filter(|_| status.is_empty() || !body.trim_start().starts_with('<')).unwrap_or(status).trim();
@@ -214,7 +222,7 @@ fn cause(output: &str) -> String {
     format!("…{}", rest.find(' ').map_or(rest, |space| &rest[space..]))
 }
 
-fn shortened(output: &str) -> String {
+fn truncate_output(output: &str) -> String {
     output.trim().chars().take(OUTPUT_CHARS_MAX).collect()
 }
 
@@ -229,7 +237,7 @@ pub(super) mod tests {
 
     /// A critical check.
     #[derive(Debug, Clone, Copy)]
-    pub(in crate::problems) struct Failing<'a> {
+    pub(in crate::problems) struct CriticalCheck<'a> {
         pub(in crate::problems) host: &'a str,
         /// The id of the service; empty: it is a check of the host.
         pub(in crate::problems) service: &'a str,
@@ -239,9 +247,9 @@ pub(super) mod tests {
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.
-    pub(in crate::problems) fn state(
+    pub(in crate::problems) fn state_with_checks(
         instances: &[(&str, &str)],
-        critical: &[Failing<'_>],
+        critical: &[CriticalCheck<'_>],
         since_ms: u64,
     ) -> ScratchState {
         let scratch = ScratchState::create(&std::env::temp_dir()).unwrap();
@@ -251,7 +259,7 @@ pub(super) mod tests {
             let registration = Registration { service: Some(service), ..Registration::default() };
             commands.push(register(host, registration));
         }
-        for Failing { host, service, id, output } in critical {
+        for CriticalCheck { host, service, id, output } in critical {
             let status = CheckStatus::Critical;
             let check = Check { id, service_id: service, output, notes: output, status, ..Check::default() };
             commands.push(register(host, Registration { checks: vec![check], ..Registration::default() }));
@@ -285,13 +293,13 @@ pub(super) mod tests {
     /// The id of a problem, its severity, and the numbers of instances that do not work and of all.
     type ProblemRow = (String, Severity, u64, u64);
 
-    const NOTHING: [ProblemRow; 0] = [];
+    const NO_PROBLEMS: [ProblemRow; 0] = [];
 
     /// `critical`: checks, given as host, id of the service and id of the check.
-    fn found<'c>(instances: &[(&str, &str)], critical: &[(&'c str, &'c str, &'c str)]) -> Vec<ProblemRow> {
+    fn find_problem_rows<'c>(instances: &[(&str, &str)], critical: &[(&'c str, &'c str, &'c str)]) -> Vec<ProblemRow> {
         let failing =
-            |(host, service, id): &(&'c str, &'c str, &'c str)| Failing { host, service, id, output: "refused" };
-        let state = state(instances, &critical.iter().map(failing).collect::<Vec<_>>(), 0);
+            |(host, service, id): &(&'c str, &'c str, &'c str)| CriticalCheck { host, service, id, output: "refused" };
+        let state = state_with_checks(instances, &critical.iter().map(failing).collect::<Vec<_>>(), 0);
         let found = find(&state.store().view().unwrap(), &[]).unwrap();
         found.problems.into_iter().map(|problem| (problem.id, problem.severity, problem.count, problem.total)).collect()
     }
@@ -299,11 +307,11 @@ pub(super) mod tests {
     #[test]
     fn a_service_is_critical_without_an_instance_that_works_and_otherwise_a_warning() {
         let on_two = [("a", "web"), ("b", "web"), ("b", "db")];
-        assert_eq!(found(&on_two, &[]), NOTHING);
+        assert_eq!(find_problem_rows(&on_two, &[]), NO_PROBLEMS);
         let one = ("service/web".to_owned(), Severity::Warning, 1, 2);
-        assert_eq!(found(&on_two, &[("a", "web", "http"), ("a", "web", "tcp")]), [one]);
+        assert_eq!(find_problem_rows(&on_two, &[("a", "web", "http"), ("a", "web", "tcp")]), [one]);
         let both = ("service/web".to_owned(), Severity::Critical, 2, 2);
-        assert_eq!(found(&on_two, &[("a", "web", "http"), ("b", "web", "http")]), [both]);
+        assert_eq!(find_problem_rows(&on_two, &[("a", "web", "http"), ("b", "web", "http")]), [both]);
     }
 
     #[test]
@@ -311,7 +319,7 @@ pub(super) mod tests {
         let services = [("a", "web"), ("a", "db"), ("b", "web")];
         let host = ("host/a".to_owned(), Severity::Warning, 2, 2);
         let db = ("service/db".to_owned(), Severity::Critical, 1, 1);
-        assert_eq!(found(&services, &[("a", "", SERF_HEALTH)]), [host, db]);
+        assert_eq!(find_problem_rows(&services, &[("a", "", SERF_HEALTH)]), [host, db]);
     }
 
     #[test]
@@ -319,11 +327,14 @@ pub(super) mod tests {
         let services = [("a", "web"), ("b", "web")];
         let maintained = ("a", "", "_node_maintenance");
         let on_a = ("maintenance/a".to_owned(), Severity::Warning, 0, 0);
-        assert_eq!(found(&services, &[maintained, ("a", "", SERF_HEALTH)]), std::slice::from_ref(&on_a));
+        assert_eq!(find_problem_rows(&services, &[maintained, ("a", "", SERF_HEALTH)]), std::slice::from_ref(&on_a));
         let both = ("service/web".to_owned(), Severity::Critical, 2, 2);
-        assert_eq!(found(&services, &[maintained, ("b", "web", "http")]), [on_a.clone(), both.clone()]);
+        assert_eq!(find_problem_rows(&services, &[maintained, ("b", "web", "http")]), [on_a.clone(), both.clone()]);
         let on_b = ("maintenance/b/web".to_owned(), Severity::Warning, 0, 0);
-        assert_eq!(found(&services, &[maintained, ("b", "web", "_service_maintenance:web")]), [on_b, on_a, both]);
+        assert_eq!(
+            find_problem_rows(&services, &[maintained, ("b", "web", "_service_maintenance:web")]),
+            [on_b, on_a, both]
+        );
     }
 
     #[test]
@@ -336,9 +347,9 @@ pub(super) mod tests {
             ("Traceback:\n  File x\nKeyError: 'db'\n\n".to_owned(), "KeyError: 'db'".to_owned()),
             (String::new(), String::new()),
         ] {
-            assert_eq!(cause(&output), expected, "{output}");
+            assert_eq!(cause_from_output(&output), expected, "{output}");
         }
-        let long = cause(&format!("{} too many connections", "word ".repeat(200)));
+        let long = cause_from_output(&format!("{} too many connections", "word ".repeat(200)));
         assert!(long.starts_with("… word") && long.ends_with("too many connections"), "{long}");
     }
 }

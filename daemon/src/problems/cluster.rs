@@ -1,7 +1,7 @@
 //! Members, backups and certificates that need an operator. The limits are those of the alerts in `grafana/alerts`.
 
 use crate::backup::{BackupRun, LastReports};
-use crate::cluster::ca::Stage;
+use crate::cluster::ca::RotationStage;
 use crate::cluster::identity::CertificateStatus;
 use crate::tls::CertInfo;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
@@ -11,25 +11,25 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 
 /// A message that waits longer was refused several times.
-const MESSAGE_MS_MAX: u64 = 5 * 60_000;
+const NOTIFICATION_AGE_MS_MAX: u64 = 5 * 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The id of the problem that the cluster has no leader, or too few members.
-const QUORUM: &str = "quorum";
+const QUORUM_PROBLEM_ID: &str = "quorum";
 /// As the alerts KonsulBackupStale and KonsulBackupNever.
-const BACKUP_MS_MAX: u64 = 2 * DAY_MS;
+const BACKUP_AGE_MS_MAX: u64 = 2 * DAY_MS;
 /// As the alert KonsulBackupUnverified.
-const BACKUP_TEST_MS_MAX: u64 = 7 * DAY_MS;
+const BACKUP_TEST_AGE_MS_MAX: u64 = 7 * DAY_MS;
 /// As the alert KonsulCertExpiring. The node should have renewed its certificate before.
-const CERTIFICATE_MS_MIN: u64 = 20 * HOUR_MS;
+const CERT_EXPIRY_WARNING_MS: u64 = 20 * HOUR_MS;
 /// As the alert KonsulCertExpiresSoon.
-const CERTIFICATE_CRITICAL_MS: u64 = 8 * HOUR_MS;
+const CERT_EXPIRY_CRITICAL_MS: u64 = 8 * HOUR_MS;
 /// As the alert KonsulAuthorityExpiring.
-const CA_MS_MIN: u64 = 30 * DAY_MS;
+const CA_EXPIRY_WARNING_MS: u64 = 30 * DAY_MS;
 
 /// Returns the members that do not work, and the danger for the cluster. `maintained`: the hosts in maintenance, in lower case.
 /// `learners`: the ids of members that are not meant to vote.
-pub(super) fn members(
+pub(super) fn member_problems(
     status: &ClusterStatus,
     maintained: &BTreeSet<String>,
     learners: &BTreeSet<u64>,
@@ -54,27 +54,27 @@ pub(super) fn members(
             output: member.problem.clone().unwrap_or_default(),
             explanation: Explanation { cause, ..Explanation::default() },
             since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
-            ..Problem::new(member_id(name), reason, Severity::Warning, format!("the member {name} {what}"))
+            ..Problem::new(member_problem_id(name), reason, Severity::Warning, format!("the member {name} {what}"))
         }
     };
     let mut found: Vec<Problem> = missed.iter().map(one).collect();
     if status.leader.is_none() {
         // One problem in all: the missing members are why no other one can lead.
-        found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM.to_owned()));
+        found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM_PROBLEM_ID.to_owned()));
     }
-    found.extend(quorum(status, learners, missed.first().copied()));
+    found.extend(quorum_problem(status, learners, missed.first().copied()));
     found
 }
 
 /// The id of the problem that a member does not work.
-pub(super) fn member_id(name: &str) -> String {
+pub(super) fn member_problem_id(name: &str) -> String {
     format!("member/{name}")
 }
 
 /// `missed`: a member that should work and does not.
-fn quorum(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
+fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
     let reason = if status.leader.is_none() { Reason::NoLeader } else { Reason::ToleranceReduced };
-    let found = |severity, text| Some(Problem::new(QUORUM.to_owned(), reason, severity, text));
+    let found = |severity, text| Some(Problem::new(QUORUM_PROBLEM_ID.to_owned(), reason, severity, text));
     if status.leader.is_none() {
         let voters = status.members.iter().filter(|member| member.voter);
         let reached = voters.clone().filter(|voter| voter.state.is_none_or(|state| state != MemberState::Down)).count();
@@ -101,23 +101,24 @@ fn quorum(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Memb
         0 => found(Severity::Critical, "the next failure stops the cluster".to_owned()),
         _ => found(Severity::Warning, format!("the cluster survives {left} more failures, fewer than intended")),
     };
-    let explained_by = Some(member_id(&missed.name));
+    let explained_by = Some(member_problem_id(&missed.name));
     reserve.map(|reserve| Problem { explanation: Explanation { explained_by, ..reserve.explanation }, ..reserve })
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
+pub(super) struct NowAndClusterAge {
     pub(super) now_ms: u64,
     /// How long the cluster has existed.
     pub(super) cluster_age_ms: u64,
 }
 
-pub(super) fn backups(reported: &LastReports, times: Times) -> Vec<Problem> {
-    let Times { now_ms, cluster_age_ms } = times;
-    let age_ms = |done: Option<BackupRun>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.time_ms));
+pub(super) fn overdue_backups(reported: &LastReports, times: NowAndClusterAge) -> Vec<Problem> {
+    let NowAndClusterAge { now_ms, cluster_age_ms } = times;
+    let age_ms =
+        |done: Option<BackupRun>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.reported_at_ms));
     let found = |id: &str, reason, text| Problem::new(id.to_owned(), reason, Severity::Warning, text);
     // Its age would hide for a long time that later backups are missing.
-    if reported.saved.is_some_and(|done| done.time_ms > now_ms + DAY_MS) {
+    if reported.saved.is_some_and(|done| done.reported_at_ms > now_ms + DAY_MS) {
         return vec![found(
             "backup",
             Reason::BackupOverdue,
@@ -125,14 +126,14 @@ pub(super) fn backups(reported: &LastReports, times: Times) -> Vec<Problem> {
         )];
     }
     let saved_ms = age_ms(reported.saved);
-    if saved_ms > BACKUP_MS_MAX {
+    if saved_ms > BACKUP_AGE_MS_MAX {
         let text = match reported.saved {
             Some(_) => format!("the last backup is {} days old", saved_ms / DAY_MS),
             None => "the cluster has no backup".to_owned(),
         };
         return vec![found("backup", Reason::BackupOverdue, text)];
     }
-    let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_MS_MAX;
+    let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_AGE_MS_MAX;
     is_untested
         .then(|| found("backup-test", Reason::BackupUntested, "no backup was tested for a week".to_owned()))
         .into_iter()
@@ -143,19 +144,19 @@ pub(super) fn backups(reported: &LastReports, times: Times) -> Vec<Problem> {
 #[derive(Debug, Deserialize)]
 struct NotifierQueue {
     #[serde(default)]
-    queue: Vec<Message>,
+    queue: Vec<QueuedNotification>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Message {
+struct QueuedNotification {
     /// When it was written, in milliseconds since 1970.
     time: u64,
 }
 
 /// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS_KEY`]. The notifier itself reports a value that it cannot read.
-pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
+pub(super) fn undelivered_notifications(record: &[u8], now_ms: u64) -> Option<Problem> {
     let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
-    let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > MESSAGE_MS_MAX)?;
+    let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > NOTIFICATION_AGE_MS_MAX)?;
     let text = "the receiver of notifications does not accept them".to_owned();
     let found = Problem::new("notifications".to_owned(), Reason::NotificationsRefused, Severity::Warning, text);
     Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
@@ -163,20 +164,21 @@ pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
 
 /// When the certificates end that this node knows, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Certificates {
-    pub(super) own_ms: Option<u64>,
+pub(crate) struct CertificateExpiries {
+    pub(super) node_cert_ms: Option<u64>,
     pub(super) ca_ms: Option<u64>,
 }
 
-impl Certificates {
-    pub(crate) fn of(status: &CertificateStatus) -> Certificates {
-        let stored = status.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
+impl CertificateExpiries {
+    pub(crate) fn from_status(status: &CertificateStatus) -> CertificateExpiries {
+        let stored = status.ca.as_ref().and_then(|ca| ca.read_record().ok().flatten());
         let ca_ms = stored.and_then(|stored| {
-            let active = stored.record.generations().iter().find(|generation| generation.stage == Stage::Active)?;
+            let active =
+                stored.record.generations().iter().find(|generation| generation.stage == RotationStage::Active)?;
             CertInfo::parse(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
         });
-        let own_ms = status.certificate().map(|own| own.facts.validity.not_after_ms);
-        Certificates { own_ms, ca_ms }
+        let node_cert_ms = status.certificate().map(|own| own.info.validity.not_after_ms);
+        CertificateExpiries { node_cert_ms, ca_ms }
     }
 
     /// `node`: the name of this node.
@@ -184,8 +186,8 @@ impl Certificates {
         let left = |end_ms: Option<u64>, min_ms: u64| {
             end_ms.map(|end_ms| end_ms.saturating_sub(now_ms)).filter(|left_ms| *left_ms < min_ms)
         };
-        let own = left(self.own_ms, CERTIFICATE_MS_MIN).map(|left_ms| {
-            let severity = if left_ms < CERTIFICATE_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
+        let own = left(self.node_cert_ms, CERT_EXPIRY_WARNING_MS).map(|left_ms| {
+            let severity = if left_ms < CERT_EXPIRY_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
             let text = match left_ms {
                 0 => format!("the certificate of {node} has expired"),
                 _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
@@ -193,7 +195,7 @@ impl Certificates {
             let found = Problem::new(format!("certificate/{node}"), Reason::CertificateExpiring, severity, text);
             Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
         });
-        let ca = left(self.ca_ms, CA_MS_MIN).map(|left_ms| {
+        let ca = left(self.ca_ms, CA_EXPIRY_WARNING_MS).map(|left_ms| {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
             Problem::new("authority".to_owned(), Reason::CaExpiring, Severity::Warning, text)
         });
@@ -234,7 +236,7 @@ pub(super) mod tests {
     fn a_missing_member_and_reduced_failure_tolerance_are_problems() {
         let none = BTreeSet::new();
         let found = |states: &[&str], left, has_leader| {
-            members(&status(states, left, has_leader), &none, &BTreeSet::new(), NOW_MS)
+            member_problems(&status(states, left, has_leader), &none, &BTreeSet::new(), NOW_MS)
         };
         assert_eq!(texts(&found(&["alive", "alive", "alive"], 1, true)), [""; 0]);
         let one = found(&["alive", "alive", "down"], 0, true);
@@ -255,24 +257,27 @@ pub(super) mod tests {
     fn silent_learners_reduce_tolerance_only_if_meant_to_vote() {
         let mut status = status(&["alive", "alive", "alive", "down", "down"], 1, true);
         status.members.iter_mut().for_each(|member| member.voter = member.id <= 3);
-        let count =
-            |learners: &[u64]| members(&status, &BTreeSet::new(), &learners.iter().copied().collect(), NOW_MS).len();
+        let count = |learners: &[u64]| {
+            member_problems(&status, &BTreeSet::new(), &learners.iter().copied().collect(), NOW_MS).len()
+        };
         assert_eq!((count(&[4, 5]), count(&[])), (2, 3));
     }
 
     #[test]
     fn a_member_in_maintenance_may_be_away() {
         let maintained = BTreeSet::from(["n3".to_owned()]);
-        let found = members(&status(&["alive", "alive", "down"], 0, true), &maintained, &BTreeSet::new(), NOW_MS);
+        let found =
+            member_problems(&status(&["alive", "alive", "down"], 0, true), &maintained, &BTreeSet::new(), NOW_MS);
         assert_eq!(texts(&found), [""; 0]);
     }
 
     #[test]
     fn backups_are_overdue_after_the_times_of_the_alerts() {
-        let done = |days: u64| Some(BackupRun { time_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
+        let done =
+            |days: u64| Some(BackupRun { reported_at_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
         let found = |saved, verified, age_days: u64| {
-            let times = Times { now_ms: NOW_MS, cluster_age_ms: age_days * DAY_MS + 1 };
-            backups(&LastReports { saved, verified, in_destination: None }, times)
+            let times = NowAndClusterAge { now_ms: NOW_MS, cluster_age_ms: age_days * DAY_MS + 1 };
+            overdue_backups(&LastReports { saved, verified, saved_in_destination: None }, times)
         };
         assert_eq!(texts(&found(None, None, 1)), [""; 0]);
         assert_eq!(texts(&found(None, None, 2)), ["the cluster has no backup"]);
@@ -280,7 +285,7 @@ pub(super) mod tests {
         assert_eq!(texts(&found(done(1), done(6), 9)), [""; 0]);
         assert_eq!(texts(&found(done(1), done(7), 9)), ["no backup was tested for a week"]);
         assert_eq!(texts(&found(done(1), None, 9)), ["no backup was tested for a week"]);
-        let ahead = BackupRun { time_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
+        let ahead = BackupRun { reported_at_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
         let future = "the last backup has a time in the future; save one with the correct time";
         assert_eq!(texts(&found(Some(ahead), Some(ahead), 9)), [future]);
     }
@@ -291,20 +296,20 @@ pub(super) mod tests {
             let time = NOW_MS - minutes * 60_000;
             let record =
                 json!({ "announced": {}, "queue": [{ "id": "a", "time": time }, { "id": "b", "time": NOW_MS }] });
-            messages(record.to_string().as_bytes(), NOW_MS)
+            undelivered_notifications(record.to_string().as_bytes(), NOW_MS)
         };
         assert_eq!(waiting(5), None);
         let found = waiting(6).unwrap();
         assert_eq!((found.since, found.count), (Some(NOW_MS - 360_000), 2));
-        assert_eq!(messages(br#"{"queue":[]}"#, NOW_MS), None);
-        assert_eq!(messages(b"hello", NOW_MS), None);
+        assert_eq!(undelivered_notifications(br#"{"queue":[]}"#, NOW_MS), None);
+        assert_eq!(undelivered_notifications(b"hello", NOW_MS), None);
     }
 
     #[test]
     fn a_certificate_that_was_not_renewed_is_a_problem() {
         let found = |hours: u64, days: u64| {
-            let (own_ms, ca_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
-            Certificates { own_ms, ca_ms }.problems("n1", NOW_MS)
+            let (node_cert_ms, ca_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
+            CertificateExpiries { node_cert_ms, ca_ms }.problems("n1", NOW_MS)
         };
         assert_eq!(texts(&found(24, 30)), [""; 0]);
         let both = found(7, 29);

@@ -1,6 +1,6 @@
 //! Members without progress, the disks that explain that, and a state that has reached its size limit.
 
-use super::cluster::member_id;
+use super::cluster::member_problem_id;
 use crate::raft::MemberFault;
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
@@ -30,7 +30,7 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
                 (format!("the member {name} does not keep up"), "wait", cause, Reason::NoProgress)
             }
         };
-        let id = member_id(name);
+        let id = member_problem_id(name);
         let silent = found.iter().position(|problem| problem.id == id).map(|at| found.remove(at));
         let (severity, text) = if status.leader.as_ref().is_some_and(|leader| leader.name == *name) {
             (Severity::Critical, format!("{text}, so writes {writes}"))
@@ -49,21 +49,21 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
 }
 
 /// `why`: the message with which writes are refused.
-pub(super) fn full_state(why: &str) -> Problem {
+pub(super) fn state_full_problem(why: &str) -> Problem {
     let text = "the state is full: writes fail".to_owned();
     Problem { output: why.to_owned(), ..Problem::new("state".to_owned(), Reason::StateFull, Severity::Critical, text) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::members;
+    use super::super::cluster::member_problems;
     use super::super::cluster::tests::status;
     use super::*;
     use std::collections::BTreeSet;
 
-    fn found(states: &[&str], left: u32, member: &str, disk: MemberFault) -> Vec<Problem> {
+    fn problems_with_fault(states: &[&str], left: u32, member: &str, disk: MemberFault) -> Vec<Problem> {
         let status = status(states, left, true);
-        let mut found = members(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
+        let mut found = member_problems(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
         name(&mut found, &status, &BTreeMap::from([(member.to_owned(), disk)]));
         found
     }
@@ -75,9 +75,9 @@ mod tests {
     #[test]
     fn a_stalled_disk_is_named_whether_or_not_its_member_answers() {
         let stalled = || MemberFault::DiskStalled("a write waits".to_owned());
-        let of_leader = found(&["alive"], 0, "n1", stalled());
+        let of_leader = problems_with_fault(&["alive"], 0, "n1", stalled());
         assert_eq!(texts(&of_leader), [("the disk of n1 is stalled, so writes wait", Severity::Critical)]);
-        let of_silent = found(&["alive", "alive", "down"], 0, "n3", stalled());
+        let of_silent = problems_with_fault(&["alive", "alive", "down"], 0, "n3", stalled());
         let reserve = ("the next failure stops the cluster", Severity::Critical);
         assert_eq!(texts(&of_silent), [reserve, ("the disk of n3 is stalled", Severity::Warning)]);
         assert_eq!(of_silent[0].explanation.explained_by.as_ref(), Some(&of_silent[1].id));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_critical_only_on_the_leader() {
-        let full = |member| found(&["alive"; 3], 1, member, MemberFault::DiskFull);
+        let full = |member| problems_with_fault(&["alive"; 3], 1, member, MemberFault::DiskFull);
         assert_eq!(texts(&full("n1")), [("the disk of n1 is full, so writes fail", Severity::Critical)]);
         assert_eq!(texts(&full("n2")), [("the disk of n2 is full", Severity::Warning)]);
     }

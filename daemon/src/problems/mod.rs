@@ -17,34 +17,34 @@ mod tests;
 mod two_voters;
 
 use crate::acl::{Guard, Visibility, api_mode};
-use crate::backup::{BackupRun, LastReports, failures};
+use crate::backup::{BackupRun, LastReports, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::raft::MemberFault;
-use cluster::Times;
+use cluster::NowAndClusterAge;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS_KEY;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, HiddenScope, Problem, ProblemKind, Problems, Reason};
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
-use summary::{Gaps, SERVICES, Summary};
+use summary::{ALL_SERVICES_SCOPE, MissingInformation, Summary};
 
-pub(crate) use cluster::Certificates;
+pub(crate) use cluster::CertificateExpiries;
 pub(crate) use two_voters::record_two_voters;
 
 /// The most problems in a response without `?all`.
 pub(crate) const PROBLEMS_MAX: usize = 100;
 
 /// What the response depends on besides the replicated state.
-pub(crate) struct Facts {
+pub(crate) struct ProblemInputs {
     pub(crate) status: ClusterStatus,
     /// The members with a full or stalled disk, by name.
-    pub(crate) disks: BTreeMap<String, MemberFault>,
+    pub(crate) disk_faults_by_member: BTreeMap<String, MemberFault>,
     /// The description of a state that has reached its size limit.
-    pub(crate) full_state: Option<String>,
-    pub(crate) certificates: Certificates,
+    pub(crate) state_full_message: Option<String>,
+    pub(crate) cert_expiries: CertificateExpiries,
     /// The ids of the silent members that are meant to stay learners.
-    pub(crate) learners: BTreeSet<u64>,
+    pub(crate) permanent_learner_ids: BTreeSet<u64>,
     pub(crate) datacenter: String,
     /// The names of the datacenter that the members use, the oldest member first.
     pub(crate) datacenters: Vec<MemberDatacenter>,
@@ -57,21 +57,24 @@ pub(crate) struct Facts {
 pub(crate) fn visible_problems(
     view: &View,
     guard: &Guard,
-    facts: &Facts,
+    facts: &ProblemInputs,
     reported: &LastReports,
 ) -> Result<Problems, StateError> {
-    let Facts { status, datacenter, now_ms, .. } = facts;
+    let ProblemInputs { status, datacenter, now_ms, .. } = facts;
     let mut found = all_problems(view, facts, reported)?;
     let is_operator = guard.require(Resource::Operator, b"", Level::Read).is_ok();
     if !is_operator {
         found = found.into_iter().filter_map(|problem| redacted(problem, guard)).collect();
         guard.mark_filtered();
     }
-    let gaps = Gaps { hidden: if is_operator { Vec::new() } else { hidden(guard) }, unknown: unknown(status) };
-    let Summary { headline, mut problems, planned } = Summary::of(found, &gaps, *now_ms);
+    let gaps = MissingInformation {
+        hidden: if is_operator { Vec::new() } else { hidden_scopes(guard) },
+        unknown: unavailable_information(status),
+    };
+    let Summary { headline, mut problems, planned_maintenance } = Summary::from_problems(found, &gaps, *now_ms);
     let count = to_u64(problems.len());
     problems.truncate(facts.problems_max);
-    let time = |done: Option<BackupRun>| done.filter(|_| is_operator).map(|done| done.time_ms);
+    let time = |done: Option<BackupRun>| done.filter(|_| is_operator).map(|done| done.reported_at_ms);
     let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
     let cluster = ClusterSummary {
         id: is_operator.then(|| status.cluster_id.clone()),
@@ -84,56 +87,69 @@ pub(crate) fn visible_problems(
         last_backup_test: time(reported.verified),
         acl: api_mode(view.acl_mode()?),
     };
-    let Gaps { hidden, unknown } = gaps;
-    Ok(Problems { headline, count, problems, planned, hidden, unknown, cluster, changes: Vec::new() })
+    let MissingInformation { hidden, unknown } = gaps;
+    Ok(Problems {
+        headline,
+        count,
+        problems,
+        planned: planned_maintenance,
+        hidden,
+        unknown,
+        cluster,
+        changes: Vec::new(),
+    })
 }
 
 /// Returns the reason of each problem that an operator sees.
-pub(crate) fn reasons(view: &View, facts: &Facts) -> Result<Vec<Reason>, StateError> {
-    let found = all_problems(view, facts, &LastReports::of(view)?)?;
-    let Summary { problems, .. } = Summary::of(found, &Gaps::default(), facts.now_ms);
+pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<Reason>, StateError> {
+    let found = all_problems(view, facts, &LastReports::read(view)?)?;
+    let Summary { problems, .. } = Summary::from_problems(found, &MissingInformation::default(), facts.now_ms);
     Ok(problems.iter().filter_map(|problem| problem.reason).collect())
 }
 
-fn all_problems(view: &View, facts: &Facts, reported: &LastReports) -> Result<Vec<Problem>, StateError> {
-    let Facts { status, certificates, now_ms, .. } = facts;
+fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastReports) -> Result<Vec<Problem>, StateError> {
+    let ProblemInputs { status, cert_expiries, now_ms, .. } = facts;
     let catalog = catalog::find(view, &status.members)?;
-    let times = Times { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
+    let times = NowAndClusterAge { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
     let (notifications, _) = view.kv_get(NOTIFICATIONS_KEY.as_bytes())?;
     let mut found = catalog.problems;
-    found.extend(cluster::members(status, &catalog.maintained, &facts.learners, *now_ms));
-    disks::name(&mut found, status, &facts.disks);
-    found.extend(facts.full_state.as_deref().map(disks::full_state));
-    found.extend(settings::ignored_files(view)?);
-    found.extend(two_voters::find(two_voters::recorded(view)?.0, status));
-    found.extend(split::find(view)?);
-    found.extend(settings::other_datacenters(&facts.datacenters));
-    found.extend(cluster::backups(reported, times));
-    found.extend(backups::failed_jobs(failures(view)?, &status.members));
-    found.extend(backups::settings(view, &status.members)?);
-    found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
-    found.extend(certificates.problems(&status.node.name, *now_ms));
+    found.extend(cluster::member_problems(
+        status,
+        &catalog.hosts_in_maintenance,
+        &facts.permanent_learner_ids,
+        *now_ms,
+    ));
+    disks::name(&mut found, status, &facts.disk_faults_by_member);
+    found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
+    found.extend(settings::ignored_file_problems(view)?);
+    found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
+    found.extend(split::find_problem(view)?);
+    found.extend(settings::datacenter_mismatches(&facts.datacenters));
+    found.extend(cluster::overdue_backups(reported, times));
+    found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
+    found.extend(backups::settings_problems(view, &status.members)?);
+    found.extend(notifications.and_then(|record| cluster::undelivered_notifications(record.value, *now_ms)));
+    found.extend(cert_expiries.problems(&status.node.name, *now_ms));
     Ok(found)
 }
 
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
 fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
     match problem.kind {
-        ProblemKind::Service if guard.shows_service(&problem.name) => {
+        ProblemKind::Service if guard.may_see_service(&problem.name) => {
             // The output is that of the first host.
-            if problem.hosts.first().is_some_and(|host| !guard.shows_node(host)) {
+            if problem.hosts.first().is_some_and(|host| !guard.may_see_node(host)) {
                 problem.output.clear();
                 problem.explanation.cause.clear();
             }
-            problem.hosts.retain(|host| guard.shows_node(host));
+            problem.hosts.retain(|host| guard.may_see_node(host));
             Some(problem)
         }
-        ProblemKind::Host | ProblemKind::Member => guard.shows_node(&problem.name).then_some(problem),
+        ProblemKind::Host | ProblemKind::Member => guard.may_see_node(&problem.name).then_some(problem),
         ProblemKind::Maintenance => {
-            let is_shown = problem
-                .hosts
-                .iter()
-                .all(|host| guard.shows_node(host) && (*host == problem.name || guard.shows_service(&problem.name)));
+            let is_shown = problem.hosts.iter().all(|host| {
+                guard.may_see_node(host) && (*host == problem.name || guard.may_see_service(&problem.name))
+            });
             is_shown.then_some(problem)
         }
         ProblemKind::Service
@@ -145,7 +161,7 @@ fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
 }
 
 /// Lists what a client may not see without the permission to read everything about the cluster.
-fn hidden(guard: &Guard) -> Vec<HiddenScope> {
+fn hidden_scopes(guard: &Guard) -> Vec<HiddenScope> {
     let of = |resource, all: &str| {
         let what = match guard.visibility(resource) {
             Visibility::Everything => return None,
@@ -155,11 +171,11 @@ fn hidden(guard: &Guard) -> Vec<HiddenScope> {
         Some(HiddenScope { what, right: format!("{}:read", resource.keyword()) })
     };
     let cluster = of(Resource::Operator, "backups, certificates and the leader");
-    of(Resource::Service, SERVICES).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()
+    of(Resource::Service, ALL_SERVICES_SCOPE).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()
 }
 
 /// Lists what this node cannot know at the moment.
-fn unknown(status: &ClusterStatus) -> Vec<String> {
+fn unavailable_information(status: &ClusterStatus) -> Vec<String> {
     let why = match (&status.leader, status.healthy) {
         (None, _) => "without a leader, changes of services and hosts are not recorded",
         (Some(_), None) => "the leader has not reported yet which members work",

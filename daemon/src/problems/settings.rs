@@ -6,7 +6,7 @@ use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{Origin, StateError, View};
 
 /// Returns one problem for each host that ignores files with definitions. The host reports them in a check that passes.
-pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
+pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateError> {
     let mut found = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;
@@ -31,7 +31,7 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
 }
 
 /// Returns one problem for each member that uses another name of the datacenter than most members do. In a tie, the first member decides.
-pub(super) fn other_datacenters(members: &[MemberDatacenter]) -> Vec<Problem> {
+pub(super) fn datacenter_mismatches(members: &[MemberDatacenter]) -> Vec<Problem> {
     let users = |one: &&MemberDatacenter| members.iter().filter(|other| other.name == one.name).count();
     // Of several maxima, the last one is returned.
     let Some(MemberDatacenter { name: usual, .. }) = members.iter().rev().max_by_key(users) else { return Vec::new() };
@@ -74,7 +74,7 @@ mod tests {
             let member =
                 |(id, name): (u8, &&str)| MemberDatacenter { member: format!("n{id}"), name: (*name).to_owned() };
             let members: Vec<MemberDatacenter> = (1..).zip(names).map(member).collect();
-            let found: Vec<String> = other_datacenters(&members).into_iter().map(|problem| problem.text).collect();
+            let found: Vec<String> = datacenter_mismatches(&members).into_iter().map(|problem| problem.text).collect();
             assert_eq!(found, expected, "{names:?}");
         }
     }

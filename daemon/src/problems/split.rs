@@ -1,15 +1,20 @@
 //! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
 
-use crate::cluster::take_over::TakeOver;
+use crate::cluster::take_over::QuorumLossRecovery;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for all of them.
-pub(super) fn find(view: &View) -> Result<Option<Problem>, StateError> {
-    let Some((TakeOver { mut former, epoch, .. }, _)) = TakeOver::read(view)? else { return Ok(None) };
-    former.retain(|member| member.separate_since_ms.is_some());
-    let Some(since_ms) = former.iter().filter_map(|member| member.separate_since_ms).min() else { return Ok(None) };
-    let hosts: Vec<String> = former.into_iter().map(|member| member.name).collect();
+pub(super) fn find_problem(view: &View) -> Result<Option<Problem>, StateError> {
+    let Some((QuorumLossRecovery { mut excluded_members, epoch, .. }, _)) = QuorumLossRecovery::read_record(view)?
+    else {
+        return Ok(None);
+    };
+    excluded_members.retain(|member| member.split_brain_since_ms.is_some());
+    let Some(since_ms) = excluded_members.iter().filter_map(|member| member.split_brain_since_ms).min() else {
+        return Ok(None);
+    };
+    let hosts: Vec<String> = excluded_members.into_iter().map(|member| member.name).collect();
     let text = format!("the cluster also continues on {}: both sides may accept writes", hosts.join(", "));
     let explanation = Explanation {
         cause: format!("this side has epoch {epoch} since its take-over, and the other side runs in another epoch"),

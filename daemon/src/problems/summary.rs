@@ -8,35 +8,35 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maintenance that lasts longer was probably forgotten, and is a problem.
 const MAINTENANCE_MS_MAX: u64 = 24 * 3_600_000;
 /// The most names in a sentence.
-const NAMES_MAX: usize = 3;
+const NAMES_PER_SENTENCE_MAX: usize = 3;
 
 /// What the client learns.
 pub(super) struct Summary {
     pub(super) headline: String,
     pub(super) problems: Vec<Problem>,
-    pub(super) planned: Vec<Problem>,
+    pub(super) planned_maintenance: Vec<Problem>,
 }
 
 /// What the response cannot contain.
 #[derive(Debug, Default)]
-pub(super) struct Gaps {
+pub(super) struct MissingInformation {
     pub(super) hidden: Vec<HiddenScope>,
     pub(super) unknown: Vec<String>,
 }
 
 /// What a problem explains.
 #[derive(Default)]
-struct Effects {
+struct CausedProblems {
     count: u64,
-    worst: Option<Severity>,
+    worst_severity: Option<Severity>,
     /// The services without an instance that works.
-    down: Vec<String>,
-    others: Vec<String>,
+    down_services: Vec<String>,
+    other_descriptions: Vec<String>,
 }
 
 impl Summary {
     /// `found`: the problems that the client may see.
-    pub(super) fn of(mut found: Vec<Problem>, gaps: &Gaps, now_ms: u64) -> Summary {
+    pub(super) fn from_problems(mut found: Vec<Problem>, gaps: &MissingInformation, now_ms: u64) -> Summary {
         link_causes(&mut found);
         let is_planned = |problem: &Problem| {
             let lasts_ms = problem.since.map_or(0, |since| now_ms.saturating_sub(since));
@@ -44,38 +44,40 @@ impl Summary {
                 && problem.explanation.explains == 0
                 && lasts_ms < MAINTENANCE_MS_MAX
         };
-        let (planned, mut problems): (Vec<_>, Vec<_>) = found.into_iter().partition(is_planned);
+        let (planned_maintenance, mut problems): (Vec<_>, Vec<_>) = found.into_iter().partition(is_planned);
         let order = |problem: &Problem| {
             let Explanation { explained_by, explains, .. } = &problem.explanation;
             (explained_by.is_some(), problem.severity, Reverse(*explains), problem.kind)
         };
         problems.sort_by(|a, b| order(a).cmp(&order(b)).then_with(|| a.id.cmp(&b.id)));
-        Summary { headline: headline(&problems, &planned, gaps), problems, planned }
+        Summary { headline: headline(&problems, &planned_maintenance, gaps), problems, planned_maintenance }
     }
 }
 
 /// Connects each problem with its cause, and completes its words. A cause is as severe as the worst problem that it explains.
 fn link_causes(problems: &mut [Problem]) {
     let ids: BTreeSet<String> = problems.iter().map(|problem| problem.id.clone()).collect();
-    let mut effects: BTreeMap<String, Effects> = BTreeMap::new();
+    let mut effects: BTreeMap<String, CausedProblems> = BTreeMap::new();
     for problem in problems.iter_mut() {
         // The client may not see the cause, or the cause has ended a moment ago.
         problem.explanation.explained_by = problem.explanation.explained_by.take().filter(|id| ids.contains(id));
         let Some(cause) = &problem.explanation.explained_by else { continue };
         let known = effects.entry(cause.clone()).or_default();
         known.count += 1;
-        known.worst = known.worst.into_iter().chain([problem.severity]).min();
+        known.worst_severity = known.worst_severity.into_iter().chain([problem.severity]).min();
         match problem.kind {
-            ProblemKind::Service if problem.severity == Severity::Critical => known.down.push(problem.name.clone()),
-            _ => known.others.push(describe(problem)),
+            ProblemKind::Service if problem.severity == Severity::Critical => {
+                known.down_services.push(problem.name.clone())
+            }
+            _ => known.other_descriptions.push(describe(problem)),
         }
     }
     for problem in problems {
         let effects = effects.remove(&problem.id).unwrap_or_default();
         problem.explanation.explains = effects.count;
-        problem.severity = problem.severity.min(effects.worst.unwrap_or(problem.severity));
-        let down = (!effects.down.is_empty()).then(|| are_down(&effects.down));
-        let consequences: Vec<String> = down.into_iter().chain(effects.others).collect();
+        problem.severity = problem.severity.min(effects.worst_severity.unwrap_or(problem.severity));
+        let down = (!effects.down_services.is_empty()).then(|| services_down_text(&effects.down_services));
+        let consequences: Vec<String> = down.into_iter().chain(effects.other_descriptions).collect();
         problem.explanation.title = describe(problem);
         if !consequences.is_empty() {
             problem.explanation.title = format!("{}: {}", problem.explanation.title, consequences.join(", "));
@@ -90,10 +92,10 @@ fn link_causes(problems: &mut [Problem]) {
 }
 
 /// Returns "web is down", "db and web are down", or "30 services are down".
-fn are_down(services: &[String]) -> String {
+fn services_down_text(services: &[String]) -> String {
     match services {
         [one] => format!("{one} is down"),
-        _ if services.len() > NAMES_MAX => format!("{} services are down", services.len()),
+        _ if services.len() > NAMES_PER_SENTENCE_MAX => format!("{} services are down", services.len()),
         _ => format!("{} are down", join_names(services)),
     }
 }
@@ -103,7 +105,9 @@ fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [one] => one.clone(),
-        _ if names.len() > NAMES_MAX => format!("{} and others", names[..NAMES_MAX].join(", ")),
+        _ if names.len() > NAMES_PER_SENTENCE_MAX => {
+            format!("{} and others", names[..NAMES_PER_SENTENCE_MAX].join(", "))
+        }
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
 }
@@ -132,13 +136,13 @@ fn describe(problem: &Problem) -> String {
 }
 
 /// Returns the response in one sentence: the worst problem, or how much the client can rely on the absence of problems.
-fn headline(problems: &[Problem], planned: &[Problem], gaps: &Gaps) -> String {
+fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation) -> String {
     let causes: Vec<&Problem> = problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
-    let Some(first) = causes.first() else { return without_problem(planned, gaps) };
+    let Some(first) = causes.first() else { return no_problem_headline(planned, gaps) };
     let is_down = |problem: &&&Problem| (problem.kind, problem.severity) == (ProblemKind::Service, Severity::Critical);
     let down: Vec<String> = causes.iter().filter(is_down).map(|problem| problem.name.clone()).collect();
     let (text, reported) = if is_down(&first) && down.len() > 1 {
-        (are_down(&down), down.len())
+        (services_down_text(&down), down.len())
     } else {
         (first.explanation.title.clone(), 1)
     };
@@ -150,8 +154,8 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &Gaps) -> String {
     }
 }
 
-fn without_problem(planned: &[Problem], gaps: &Gaps) -> String {
-    let sees_no_service = gaps.hidden.iter().find(|hidden| hidden.what == SERVICES);
+fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String {
+    let sees_no_service = gaps.hidden.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
     let text = match (sees_no_service, gaps.unknown.is_empty(), gaps.hidden.is_empty()) {
         (Some(_), _, _) => return "You may not see services".to_owned(),
         (None, false, _) => "No failure is known",
@@ -166,4 +170,4 @@ fn without_problem(planned: &[Problem], gaps: &Gaps) -> String {
 }
 
 /// The word for all services in [`HiddenScope::what`].
-pub(super) const SERVICES: &str = "services";
+pub(super) const ALL_SERVICES_SCOPE: &str = "services";

@@ -1,7 +1,7 @@
 //! Tests the responses in everyday situations with a golden file, from which `konsulctl` also tests its messages. `UPDATE=1` rewrites it,
 //! and the diff shows the effect of a changed rule.
 
-use super::catalog::tests::{Failing, put, state};
+use super::catalog::tests::{CriticalCheck, put, state_with_checks};
 use super::cluster::tests::status;
 use super::*;
 use konsul_api::acl::{AgentPermissions, AgentRule};
@@ -25,7 +25,7 @@ struct Situation<'a> {
     may_fail: u32,
     has_leader: bool,
     instances: &'a [(&'a str, &'a str)],
-    failing: &'a [Failing<'a>],
+    failing: &'a [CriticalCheck<'a>],
     /// How long the checks have been failing.
     lasts_ms: u64,
     backup_age_ms: u64,
@@ -50,22 +50,22 @@ const HEALTHY: Situation<'_> = Situation {
     reads: None,
 };
 
-fn failing<'a>(host: &'a str, service: &'a str) -> Failing<'a> {
-    Failing { host, service, id: service, output: REFUSED }
+fn failing<'a>(host: &'a str, service: &'a str) -> CriticalCheck<'a> {
+    CriticalCheck { host, service, id: service, output: REFUSED }
 }
 
-fn silent(host: &str) -> Failing<'_> {
-    Failing { host, service: "", id: "serfHealth", output: "Agent not live or unreachable" }
+fn silent(host: &str) -> CriticalCheck<'_> {
+    CriticalCheck { host, service: "", id: "serfHealth", output: "Agent not live or unreachable" }
 }
 
-fn maintained(host: &str) -> Failing<'_> {
-    Failing { host, service: "", id: "_node_maintenance", output: "new kernel" }
+fn maintained(host: &str) -> CriticalCheck<'_> {
+    CriticalCheck { host, service: "", id: "_node_maintenance", output: "new kernel" }
 }
 
 fn response_to(situation: &Situation<'_>) -> Problems {
     let Situation { members, may_fail, has_leader, instances, failing, .. } = *situation;
     let since_ms = NOW_MS - situation.lasts_ms;
-    let state = state(instances, failing, since_ms);
+    let state = state_with_checks(instances, failing, since_ms);
     if let Some(age_ms) = situation.message_age_ms {
         let record = serde_json::json!({ "queue": [{ "id": "1", "time": NOW_MS - age_ms }] });
         put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
@@ -81,19 +81,19 @@ fn response_to(situation: &Situation<'_>) -> Problems {
         let rules = reads.iter().map(rule).collect();
         Guard::from_agent_permissions(&AgentPermissions { rules, ..AgentPermissions::default() })
     });
-    let facts = Facts {
+    let facts = ProblemInputs {
         status: status(members, may_fail, has_leader),
-        disks: BTreeMap::new(),
-        full_state: None,
-        certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
-        learners: BTreeSet::new(),
+        disk_faults_by_member: BTreeMap::new(),
+        state_full_message: None,
+        cert_expiries: CertificateExpiries { node_cert_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
+        permanent_learner_ids: BTreeSet::new(),
         datacenter: "dc1".to_owned(),
         datacenters: Vec::new(),
         now_ms: NOW_MS,
         problems_max: PROBLEMS_MAX,
     };
-    let done = Some(BackupRun { time_ms: NOW_MS - situation.backup_age_ms, index: 1, bytes: 1, took_ms: 1 });
-    let reported = LastReports { saved: done, verified: done, in_destination: None };
+    let done = Some(BackupRun { reported_at_ms: NOW_MS - situation.backup_age_ms, index: 1, bytes: 1, took_ms: 1 });
+    let reported = LastReports { saved: done, verified: done, saved_in_destination: None };
     visible_problems(&view, &guard, &facts, &reported).unwrap()
 }
 
@@ -141,7 +141,7 @@ fn everyday_situations_have_the_answers_of_the_golden_file() {
         },
         Situation {
             about: "a check of a host fails",
-            failing: &[Failing { host: "n2", service: "", id: "disk", output: "DISK CRITICAL\n/var is full" }],
+            failing: &[CriticalCheck { host: "n2", service: "", id: "disk", output: "DISK CRITICAL\n/var is full" }],
             ..HEALTHY
         },
         Situation {

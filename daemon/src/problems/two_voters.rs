@@ -13,8 +13,8 @@ use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encod
 use std::time::{Duration, Instant};
 
 /// The record has the time since which there are two voters, in milliseconds since 1970. Otherwise it is empty or absent.
-const KEY: &[u8] = b"two-voters";
-const VERSION: u8 = 1;
+const RECORD_KEY: &[u8] = b"two-voters";
+const RECORD_VERSION: u8 = 1;
 /// As the alert KonsulNoToleranceLeft.
 const GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,14 +28,14 @@ enum RecordError {
 }
 
 /// Returns the recorded time, and the index of the record.
-pub(super) fn recorded(view: &View) -> Result<(Option<u64>, u64), StateError> {
-    let Some((record, index)) = view.cluster_record(KEY)? else { return Ok((None, 0)) };
-    let since_ms = (!record.is_empty()).then(|| decode_versioned(VERSION, "two voters", record)).transpose();
+pub(super) fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64), StateError> {
+    let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok((None, 0)) };
+    let since_ms = (!record.is_empty()).then(|| decode_versioned(RECORD_VERSION, "two voters", record)).transpose();
     Ok((since_ms.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
 }
 
 /// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
-pub(super) fn find(since: Option<u64>, status: &ClusterStatus) -> Option<Problem> {
+pub(super) fn find_problem(since: Option<u64>, status: &ClusterStatus) -> Option<Problem> {
     let is_lasting = since.is_some() && status.members.iter().filter(|member| member.voter).count() == 2;
     let text = "the cluster has only two voters: the next failure stops it".to_owned();
     is_lasting
@@ -51,25 +51,25 @@ pub(crate) async fn record_two_voters(consensus: Consensus, clock: Clock) {
         two_since = (voters == 2).then(|| two_since.unwrap_or_else(Instant::now));
         let observed = two_since.map(|since| since.elapsed());
         if consensus.leading_term().is_some()
-            && let Err(error) = update(&consensus, observed, clock.wall().as_millis()).await
+            && let Err(error) = update_record(&consensus, observed, clock.wall().as_millis()).await
         {
             tracing::warn!(error = chain(&error), "cannot record whether the cluster has two voters");
         }
     }
 }
 
-async fn update(consensus: &Consensus, observed: Option<Duration>, now_ms: u64) -> Result<(), RecordError> {
-    let (before, index) = consensus.state().view().and_then(|view| recorded(&view))?;
-    let after = since_ms(before, observed, now_ms);
+async fn update_record(consensus: &Consensus, observed: Option<Duration>, now_ms: u64) -> Result<(), RecordError> {
+    let (before, index) = consensus.state().view().and_then(|view| read_since_ms_and_index(&view))?;
+    let after = since_ms_to_record(before, observed, now_ms);
     if after != before {
-        let value = after.map(|since_ms| encode_versioned(VERSION, &since_ms)).unwrap_or_default();
-        consensus.propose(&WriteClusterRecord { key: KEY, value: &value, index }).await?;
+        let value = after.map(|since_ms| encode_versioned(RECORD_VERSION, &since_ms)).unwrap_or_default();
+        consensus.propose(&WriteClusterRecord { key: RECORD_KEY, value: &value, index }).await?;
     }
     Ok(())
 }
 
 /// Returns the time to record. `observed`: how long this node has seen two voters; `None`: it sees another number.
-fn since_ms(recorded: Option<u64>, observed: Option<Duration>, now_ms: u64) -> Option<u64> {
+fn since_ms_to_record(recorded: Option<u64>, observed: Option<Duration>, now_ms: u64) -> Option<u64> {
     let observed = observed?;
     recorded.or_else(|| (observed >= GRACE_PERIOD).then(|| now_ms.saturating_sub(millis(observed))))
 }
@@ -81,12 +81,14 @@ mod tests {
 
     #[test]
     fn two_voters_are_a_problem_once_they_stay_two() {
-        let after = |recorded, seconds: Option<u64>| since_ms(recorded, seconds.map(Duration::from_secs), 1_000_000);
+        let after =
+            |recorded, seconds: Option<u64>| since_ms_to_record(recorded, seconds.map(Duration::from_secs), 1_000_000);
         assert_eq!(after(None, Some(299)), None, "a server may be joining");
         assert_eq!(after(None, Some(300)), Some(700_000));
         assert_eq!(after(Some(7), Some(0)), Some(7), "a restart does not end it");
         assert_eq!(after(Some(7), None), None);
-        let reason = |since, states: &[&str]| find(since, &status(states, 0, true)).and_then(|found| found.reason);
+        let reason =
+            |since, states: &[&str]| find_problem(since, &status(states, 0, true)).and_then(|found| found.reason);
         assert_eq!(reason(Some(7), &["alive"; 2]), Some(Reason::TwoVoters));
         assert_eq!([reason(None, &["alive"; 2]), reason(Some(7), &["alive"; 3])], [None, None]);
     }

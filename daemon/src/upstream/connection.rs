@@ -4,7 +4,7 @@
 //! time than another request.
 
 use super::reach::CONTACT_TIMEOUT;
-use super::{Body, since_boot};
+use super::{Body, time_since_boot};
 use hyper::Request;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::SendRequest;
@@ -25,11 +25,11 @@ use tokio::time::{sleep, timeout};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts show it at the next multiple of this time. So a server hears many of them in succession, which takes less time for each: the code
 /// and its data are still in the caches.
-const ALIGNMENT_PERIOD: Duration = Duration::from_millis(500);
+const HEARTBEAT_ALIGNMENT_PERIOD: Duration = Duration::from_millis(500);
 /// The server confirms it within this time.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_750);
 
-pub(super) struct Connection {
+pub(super) struct Http1Connection {
     pub(super) requests: SendRequest<Body>,
     pub(super) stream: HeartbeatStream,
 }
@@ -39,9 +39,9 @@ pub(super) enum SendFailure {
     /// The link is broken, and this request has not left the host.
     Unsent(Box<Request<Body>>),
     /// The link broke after the request was sent.
-    Lost,
+    LostAfterSend,
     /// Only this request failed, for example because its client disconnected during an upload.
-    Reset,
+    StreamReset,
 }
 
 impl From<TrySendError<Request<Body>>> for SendFailure {
@@ -51,15 +51,15 @@ impl From<TrySendError<Request<Body>>> for SendFailure {
         }
         let error = failed.into_error();
         let is_reset = error.source().and_then(|cause| cause.downcast_ref()).is_some_and(h2::Error::is_reset);
-        if is_reset || error.is_user() { SendFailure::Reset } else { SendFailure::Lost }
+        if is_reset || error.is_user() { SendFailure::StreamReset } else { SendFailure::LostAfterSend }
     }
 }
 
 /// The reason why heartbeats are no longer confirmed.
 pub(super) enum SilenceCause {
-    Server,
+    ServerUnresponsive,
     /// This host was paused. The server may be well.
-    OwnPause,
+    LocalHostPaused,
 }
 
 /// A stream in both directions.
@@ -88,16 +88,16 @@ impl HeartbeatStream {
         on_informational(request, move |_| confirm.notify_one());
         async move {
             loop {
-                let began = since_boot();
-                let was_paused = || since_boot() - began > CONTACT_TIMEOUT;
+                let began = time_since_boot();
+                let was_paused = || time_since_boot() - began > CONTACT_TIMEOUT;
                 sleep(next_heartbeat_delay()).await;
                 if was_paused() {
-                    return SilenceCause::OwnPause;
+                    return SilenceCause::LocalHostPaused;
                 }
                 // If the connection has ended, the library returns an error for the request.
                 drop(self.send(b"\r\n").await);
                 if timeout(HEARTBEAT_TIMEOUT, confirmed.notified()).await.is_err() || was_paused() {
-                    return if was_paused() { SilenceCause::OwnPause } else { SilenceCause::Server };
+                    return if was_paused() { SilenceCause::LocalHostPaused } else { SilenceCause::ServerUnresponsive };
                 }
                 heard();
             }
@@ -123,7 +123,7 @@ impl HeartbeatStream {
 fn next_heartbeat_delay() -> Duration {
     let due = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + HEARTBEAT_INTERVAL;
     let early = Duration::from_micros(u64::from(due.subsec_micros()) % 500_000);
-    HEARTBEAT_INTERVAL + ALIGNMENT_PERIOD - early
+    HEARTBEAT_INTERVAL + HEARTBEAT_ALIGNMENT_PERIOD - early
 }
 
 impl AsyncRead for HeartbeatStream {

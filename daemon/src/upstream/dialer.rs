@@ -1,7 +1,7 @@
 //! Opens connections to one server.
 
 use super::CONNECT_TIMEOUT;
-use super::connection::{Connection, HeartbeatStream};
+use super::connection::{HeartbeatStream, Http1Connection};
 use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
 use hyper::rt::Executor;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// A connection is lost if the server acknowledges no data for this time.
-const SILENCE_MS_MAX: u32 = 4_000;
+const UNACKED_DATA_MS_MAX: u32 = 4_000;
 /// The server has to confirm an idle connection after this time, and then once per second.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,17 +38,17 @@ pub(super) struct Dialer {
     pub(super) server: String,
     pub(super) tls: AgentTls,
     /// SHA-256 of the public key of the cluster's CA.
-    pub(super) pin: [u8; 32],
+    pub(super) ca_pin: [u8; 32],
     pub(super) tasks: ConnectionTasks,
 }
 
 impl Dialer {
     /// Opens a connection with HTTP/1.1 within this time.
-    pub(super) async fn connect(&self, limit: Duration) -> io::Result<Connection> {
+    pub(super) async fn connect(&self, limit: Duration) -> io::Result<Http1Connection> {
         let stream = HeartbeatStream::new(self.handshake(AgentProtocol::Http1, limit).await?);
         let (requests, connection) = http1::handshake(TokioIo::new(stream.clone())).await.map_err(io::Error::other)?;
         self.tasks.execute(connection);
-        Ok(Connection { requests, stream })
+        Ok(Http1Connection { requests, stream })
     }
 
     pub(super) async fn handshake(&self, protocol: AgentProtocol, limit: Duration) -> io::Result<TlsStream<TcpStream>> {
@@ -56,19 +56,19 @@ impl Dialer {
         let connected = Box::pin(async {
             // The kernel of the server accepts at once, however busy the server is.
             let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.server)).await??;
-            set_options(&stream)?;
-            self.tls.connect(stream.peer_addr()?.ip(), stream, self.pin, protocol).await
+            set_tcp_options(&stream)?;
+            self.tls.connect(stream.peer_addr()?.ip(), stream, self.ca_pin, protocol).await
         });
         let late = |_elapsed| io::Error::other(format!("no connection within {} s", limit.as_secs()));
         timeout(limit, connected).await.map_err(late)?
     }
 }
 
-fn set_options(stream: &TcpStream) -> io::Result<()> {
+fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE_TIME)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
-    sockopt::set_tcp_user_timeout(stream, SILENCE_MS_MAX)?;
+    sockopt::set_tcp_user_timeout(stream, UNACKED_DATA_MS_MAX)?;
     Ok(())
 }

@@ -10,26 +10,26 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
     /// The index of a state that has this response; `None`: the server does not report it.
-    pub state: Option<Index>,
+    pub state_index: Option<Index>,
     /// Whether the server had a leader.
     pub has_leader: bool,
     /// How long the server had not heard a leader when it answered.
-    pub lag: Duration,
-    pub received: Instant,
+    pub leader_contact_age: Duration,
+    pub received_at: Instant,
 }
 
 impl Freshness {
     /// Returns for how long the leader may have had another response.
     pub fn age(&self, now: Instant) -> Duration {
-        self.lag.saturating_add(now.saturating_duration_since(self.received))
+        self.leader_contact_age.saturating_add(now.saturating_duration_since(self.received_at))
     }
 
     /// Returns the freshness of a response whose changes a server reports. It was still current when that server last showed that it has a
     /// leader. `silence`: the time since then.
-    pub fn followed(self, now: Instant, silence: Option<Duration>) -> Freshness {
+    pub fn while_watched(self, now: Instant, silence: Option<Duration>) -> Freshness {
         match silence.and_then(|silence| now.checked_sub(silence)) {
-            Some(heard) if heard > self.received => {
-                Freshness { has_leader: true, lag: Duration::ZERO, received: heard, ..self }
+            Some(heard) if heard > self.received_at => {
+                Freshness { has_leader: true, leader_contact_age: Duration::ZERO, received_at: heard, ..self }
             }
             Some(_) | None => self,
         }
@@ -37,9 +37,9 @@ impl Freshness {
 
     /// Returns whether this response comes from an earlier state than one that was received before it.
     pub fn is_behind(&self, known: &Freshness) -> bool {
-        let is_lower = self.state.zip(known.state).is_some_and(|(own, known)| own < known);
+        let is_lower = self.state_index.zip(known.state_index).is_some_and(|(own, known)| own < known);
         let is_recovered =
-            self.has_leader && self.received.saturating_duration_since(known.received) > CATCH_UP_TIME_MAX;
+            self.has_leader && self.received_at.saturating_duration_since(known.received_at) > CATCH_UP_TIME_MAX;
         is_lower && !is_recovered
     }
 }
@@ -52,19 +52,23 @@ mod tests {
 
     #[test]
     fn the_age_includes_the_lag_behind_the_leader() {
-        let received = Instant::now();
-        let response = Freshness { state: None, has_leader: false, lag: 15 * SECOND, received };
-        let now = received + 4 * SECOND;
+        let received_at = Instant::now();
+        let response = Freshness { state_index: None, has_leader: false, leader_contact_age: 15 * SECOND, received_at };
+        let now = received_at + 4 * SECOND;
         assert_eq!(response.age(now), 19 * SECOND);
         for (silence, expected) in [(None, 19), (Some(12), 19), (Some(3), 3)] {
-            assert_eq!(response.followed(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
+            assert_eq!(response.while_watched(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
         }
     }
 
     #[test]
     fn only_a_recovered_cluster_returns_to_an_earlier_state() {
-        let known =
-            Freshness { state: Some(Index::new(7)), has_leader: true, lag: Duration::ZERO, received: Instant::now() };
+        let known = Freshness {
+            state_index: Some(Index::new(7)),
+            has_leader: true,
+            leader_contact_age: Duration::ZERO,
+            received_at: Instant::now(),
+        };
         for (state, has_leader, later_s, expected) in [
             (Some(6), true, 1, true),
             (Some(6), false, 3_600, true),
@@ -72,8 +76,8 @@ mod tests {
             (Some(7), false, 1, false),
             (None, false, 1, false),
         ] {
-            let received = known.received + later_s * SECOND;
-            let response = Freshness { state: state.map(Index::new), has_leader, received, ..known };
+            let received_at = known.received_at + later_s * SECOND;
+            let response = Freshness { state_index: state.map(Index::new), has_leader, received_at, ..known };
             assert_eq!(response.is_behind(&known), expected, "{response:?}");
         }
     }

@@ -2,7 +2,7 @@
 
 use super::connection::SendFailure;
 use super::dialer::Dialer;
-use super::{Body, CONNECT_TIMEOUT, since_boot};
+use super::{Body, CONNECT_TIMEOUT, time_since_boot};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
@@ -21,16 +21,21 @@ const HANDSHAKES_MAX: usize = 12;
 pub(super) struct Http1Pool {
     dialer: Dialer,
     /// Each connection with the time of its last use, the newest one last. Some of them still receive a response.
-    idle: Mutex<Vec<(SendRequest<Body>, Duration)>>,
-    handshakes: Semaphore,
+    idle_connections: Mutex<Vec<(SendRequest<Body>, Duration)>>,
+    handshake_slots: Semaphore,
     /// Separate, so that blocking queries delay no other request.
-    blocking_handshakes: Semaphore,
+    blocking_handshake_slots: Semaphore,
 }
 
 impl Http1Pool {
     pub(super) fn new(dialer: Dialer, first: SendRequest<Body>) -> Http1Pool {
-        let [handshakes, blocking_handshakes] = [HANDSHAKES_MAX; 2].map(Semaphore::new);
-        Http1Pool { dialer, idle: Mutex::new(vec![(first, since_boot())]), handshakes, blocking_handshakes }
+        let [handshake_slots, blocking_handshake_slots] = [HANDSHAKES_MAX; 2].map(Semaphore::new);
+        Http1Pool {
+            dialer,
+            idle_connections: Mutex::new(vec![(first, time_since_boot())]),
+            handshake_slots,
+            blocking_handshake_slots,
+        }
     }
 
     pub(super) async fn send(
@@ -38,28 +43,28 @@ impl Http1Pool {
         request: Request<Body>,
         is_blocking: bool,
     ) -> Result<Response<Incoming>, SendFailure> {
-        let Some(mut connection) = self.connection(is_blocking).await else {
+        let Some(mut connection) = self.take_or_connect(is_blocking).await else {
             return Err(SendFailure::Unsent(Box::new(request)));
         };
         let response = connection.try_send_request(request).await?;
-        let mut idle = lock(&self.idle);
+        let mut idle = lock(&self.idle_connections);
         if idle.len() < IDLE_CONNECTIONS_MAX {
-            idle.push((connection, since_boot()));
+            idle.push((connection, time_since_boot()));
         }
         Ok(response)
     }
 
     pub(super) fn close_idle(&self, now: Duration) {
-        lock(&self.idle).retain(|(_, used)| now.saturating_sub(*used) < IDLE_TIMEOUT);
+        lock(&self.idle_connections).retain(|(_, used)| now.saturating_sub(*used) < IDLE_TIMEOUT);
     }
 
-    async fn connection(&self, is_blocking: bool) -> Option<SendRequest<Body>> {
-        if let Some(idle) = self.take() {
+    async fn take_or_connect(&self, is_blocking: bool) -> Option<SendRequest<Body>> {
+        if let Some(idle) = self.take_idle() {
             return Some(idle);
         }
-        let handshakes = if is_blocking { &self.blocking_handshakes } else { &self.handshakes };
+        let handshakes = if is_blocking { &self.blocking_handshake_slots } else { &self.handshake_slots };
         let _permit = handshakes.acquire().await.ok()?;
-        if let Some(idle) = self.take() {
+        if let Some(idle) = self.take_idle() {
             return Some(idle);
         }
         let connected = self.dialer.connect(CONNECT_TIMEOUT).await;
@@ -68,8 +73,8 @@ impl Http1Pool {
     }
 
     /// Returns the ready connection that was used last, so that the others expire.
-    fn take(&self) -> Option<SendRequest<Body>> {
-        let mut idle = lock(&self.idle);
+    fn take_idle(&self) -> Option<SendRequest<Body>> {
+        let mut idle = lock(&self.idle_connections);
         idle.retain(|(connection, _)| !connection.is_closed());
         let at = idle.iter().rposition(|(connection, _)| connection.is_ready())?;
         Some(idle.remove(at).0)

@@ -3,7 +3,7 @@
 //! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
 //! blocking queries, which would delay the election.
 
-use super::{Connection, RECONNECT_TIMEOUT, Upstream, leader_request, read_whole};
+use super::{Http1Connection, RECONNECT_TIMEOUT, Upstream, leader_request, read_full_response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -17,17 +17,17 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(8);
 
 /// Returns whether a server has refused a request because it has no leader.
-pub fn lacks_leader(response: &Response<Bytes>) -> bool {
+pub fn is_no_leader_error(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
 }
 
-fn names_leader(response: &Response<Bytes>) -> bool {
+fn has_leader_address(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::OK && response.body().trim_ascii() != b"\"\""
 }
 
 impl Upstream {
     /// Whenever the server in use reports that it has no leader, changes to the first other one that has a leader.
-    pub async fn seek_leader(self) {
+    pub async fn seek_server_with_leader(self) {
         let known = || {
             let state = self.state();
             (state.last_contact.with_leader, BTreeSet::from_iter(state.servers.all()))
@@ -36,7 +36,7 @@ impl Upstream {
             self.shared.leader_lost.notified().await;
             let before = known();
             let mut searches: FuturesUnordered<_> =
-                before.1.iter().map(|server| self.until_has_leader(server)).collect();
+                before.1.iter().map(|server| self.wait_for_leader_at(server)).collect();
             let outdated = async {
                 while known() == before {
                     sleep(POLL_INTERVAL_MIN).await;
@@ -46,7 +46,7 @@ impl Upstream {
                 () = outdated => {}
                 Some(server) = searches.next() => {
                     tracing::info!(server, "using a server that has a leader");
-                    self.state().prefer(&BTreeSet::from([server.to_owned()]));
+                    self.state().prefer_servers(&BTreeSet::from([server.to_owned()]));
                     self.shared.leader_found.notify_waiters();
                 }
             }
@@ -54,12 +54,13 @@ impl Upstream {
     }
 
     /// Returns this server as soon as it has a leader while the one in use has none.
-    async fn until_has_leader<'s>(&self, server: &'s str) -> &'s str {
+    async fn wait_for_leader_at<'s>(&self, server: &'s str) -> &'s str {
         let mut pause = POLL_INTERVAL_MIN;
         let mut connection = None;
         loop {
-            if self.server().as_deref() != Some(server) {
-                let response = timeout(RECONNECT_TIMEOUT, Box::pin(self.has_leader(server, &mut connection))).await;
+            if self.current_server().as_deref() != Some(server) {
+                let response =
+                    timeout(RECONNECT_TIMEOUT, Box::pin(self.probe_has_leader(server, &mut connection))).await;
                 match response.ok().flatten() {
                     // After an election, all servers have the leader.
                     Some(true) if !Box::pin(self.current_has_leader()).await => return server,
@@ -72,24 +73,24 @@ impl Upstream {
     }
 
     /// Asks a server that is not in use. Returns `None` if it does not answer. `kept`: the connection of the last request.
-    pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
+    pub(super) async fn probe_has_leader(&self, server: &str, kept: &mut Option<Http1Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
             None => self.dialer(server).connect(RECONNECT_TIMEOUT).await.ok()?,
         };
         connection.requests.ready().await.ok()?;
         let response = connection.requests.send_request(leader_request()).await;
-        let response = read_whole(response.ok()?).await.ok()?;
+        let response = read_full_response(response.ok()?).await.ok()?;
         *kept = Some(connection);
-        Some(names_leader(&response))
+        Some(has_leader_address(&response))
     }
 
     /// Returns whether the server in use has a leader.
     async fn current_has_leader(&self) -> bool {
         let reply = timeout(POLL_INTERVAL_MIN, async {
-            let response = self.watching().send(leader_request()).await;
-            read_whole(response.ok()?).await.ok()
+            let response = self.for_blocking_queries().send(leader_request()).await;
+            read_full_response(response.ok()?).await.ok()
         });
-        reply.await.ok().flatten().is_some_and(|response| names_leader(&response))
+        reply.await.ok().flatten().is_some_and(|response| has_leader_address(&response))
     }
 }

@@ -27,26 +27,28 @@ pub const HEADER_LIST_BYTES_MAX: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// The bytes that wait in the kernel to be sent. Streams take turns only in front of that buffer, which otherwise holds seconds of a slow link.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
-const LIMITS: Limits = Limits { blocking: 20_000, others: 4_096, queue_timeout: Duration::ZERO };
+const HTTP2_LIMITS: ConcurrencyLimits =
+    ConcurrencyLimits { blocking_queries_max: 20_000, other_requests_max: 4_096, queue_timeout: Duration::ZERO };
 /// A server before 0.5.0 accepts 2,048 connections of one host. The rest is for the requests of the host itself.
-const HTTP1_LIMITS: Limits = Limits { blocking: 1_856, others: 128, queue_timeout: Duration::from_secs(7) };
+const HTTP1_LIMITS: ConcurrencyLimits =
+    ConcurrencyLimits { blocking_queries_max: 1_856, other_requests_max: 128, queue_timeout: Duration::from_secs(7) };
 
 /// The requests of clients that may wait for one server at the same time.
 #[derive(Clone, Copy)]
-struct Limits {
-    blocking: usize,
-    others: usize,
+struct ConcurrencyLimits {
+    blocking_queries_max: usize,
+    other_requests_max: usize,
     /// A further request waits this long for one of them to end.
     queue_timeout: Duration,
 }
 
 /// Carries requests to one server. Its connections close when it is dropped and the last response is complete.
-pub(super) struct Link {
+pub(super) struct ServerLink {
     pub(super) server: String,
     pub(super) transport: Transport,
-    limits: Limits,
-    blocking: Semaphore,
-    others: Semaphore,
+    limits: ConcurrencyLimits,
+    blocking_query_slots: Semaphore,
+    other_request_slots: Semaphore,
 }
 
 pub(super) enum Transport {
@@ -55,25 +57,29 @@ pub(super) enum Transport {
     Http1(Http1Pool),
 }
 
-impl Link {
-    pub(super) fn new(server: &str, transport: Transport) -> Link {
+impl ServerLink {
+    pub(super) fn new(server: &str, transport: Transport) -> ServerLink {
         let limits = match transport {
-            Transport::Http2(_) => LIMITS,
+            Transport::Http2(_) => HTTP2_LIMITS,
             Transport::Http1(_) => HTTP1_LIMITS,
         };
-        let [blocking, others] = [limits.blocking, limits.others].map(Semaphore::new);
-        Link { server: server.to_owned(), transport, limits, blocking, others }
+        let [blocking_query_slots, other_request_slots] =
+            [limits.blocking_queries_max, limits.other_requests_max].map(Semaphore::new);
+        ServerLink { server: server.to_owned(), transport, limits, blocking_query_slots, other_request_slots }
     }
 
     /// Counts a request of a client until the result is dropped.
-    pub(super) async fn admit(&self, is_blocking: bool) -> Result<SemaphorePermit<'_>, UpstreamError> {
-        let (free, max) =
-            if is_blocking { (&self.blocking, self.limits.blocking) } else { (&self.others, self.limits.others) };
+    pub(super) async fn acquire_slot(&self, is_blocking: bool) -> Result<SemaphorePermit<'_>, UpstreamError> {
+        let (free, max) = if is_blocking {
+            (&self.blocking_query_slots, self.limits.blocking_queries_max)
+        } else {
+            (&self.other_request_slots, self.limits.other_requests_max)
+        };
         let permit = match free.try_acquire() {
             Ok(permit) => Some(permit),
             Err(_none_free) => timeout(self.limits.queue_timeout, free.acquire()).await.ok().and_then(Result::ok),
         };
-        permit.ok_or(UpstreamError::Full { max })
+        permit.ok_or(UpstreamError::TooManyRequests { max })
     }
 
     pub(super) async fn send(
@@ -90,7 +96,7 @@ impl Link {
 }
 
 /// Prevents a long body from delaying the other streams on this socket.
-pub fn limit_unsent(socket: &TcpStream) -> io::Result<()> {
+pub fn limit_unsent_bytes(socket: &TcpStream) -> io::Result<()> {
     SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
 }
 
@@ -105,7 +111,7 @@ impl Transport {
             }
             Err(error) => return Err(error),
         };
-        limit_unsent(stream.get_ref().0)?;
+        limit_unsent_bytes(stream.get_ref().0)?;
         let (mut requests, connection) = http2::Builder::new(dialer.tasks.clone())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

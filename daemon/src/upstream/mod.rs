@@ -17,7 +17,7 @@ mod servers;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
-use connection::{Connection, SendFailure, SilenceCause};
+use connection::{Http1Connection, SendFailure, SilenceCause};
 pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
@@ -30,13 +30,13 @@ use hyper::{Method, Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
-pub use leader_search::lacks_leader;
-pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent};
-use link::{Link, Transport};
+pub use leader_search::is_no_leader_error;
+pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
+use link::{ServerLink, Transport};
+pub use reach::Connectivity;
 use reach::LastContact;
-pub use reach::Reach;
 use rustix::time::{ClockId, clock_gettime};
-use servers::Servers;
+use servers::RankedServers;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -59,11 +59,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long connections stay open after a pause of this host.
 const RESUME_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How often a request is sent that servers have not processed.
-const TRIES_MAX: usize = 4;
+const SEND_ATTEMPTS_MAX: usize = 4;
 /// Requests of this host itself that are sent at the same time.
-const OWN_REQUESTS_MAX: usize = 64;
+const INTERNAL_REQUESTS_MAX: usize = 64;
 /// The only write that may be processed twice.
-pub const RENEW_SESSION: &str = "/v1/session/renew/";
+pub const RENEW_SESSION_PATH: &str = "/v1/session/renew/";
 
 /// There is no response.
 #[derive(Debug, thiserror::Error)]
@@ -73,96 +73,96 @@ pub enum UpstreamError {
     NoServer { why: String },
     /// The connection failed after the request was sent, so a server may have processed it.
     #[error("the connection to the server was lost, so it is unknown whether it has processed the request")]
-    Lost,
+    LostAfterSend,
     /// The request was not sent.
     #[error("{max} requests of this host are already waiting for a server")]
-    Full { max: usize },
+    TooManyRequests { max: usize },
 }
 
 /// Sends requests to the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Upstream {
-    shared: Arc<Shared>,
+    shared: Arc<UpstreamInner>,
     /// How long a request waits for a server.
     server_wait: Duration,
     /// Whether the requests wait for a change. They have a limit of their own, and their failure does not change the server.
-    is_watching: bool,
+    is_for_blocking_queries: bool,
 }
 
 /// An attempt to open a link, which fails with the reason of the last server.
-type Attempt = future::Shared<BoxFuture<'static, Result<Arc<Link>, String>>>;
+type ConnectAttempt = future::Shared<BoxFuture<'static, Result<Arc<ServerLink>, String>>>;
 
-struct Shared {
+struct UpstreamInner {
     tls: AgentTls,
     /// Owns the tasks of the connections.
     tasks: TaskTracker,
-    state: Mutex<State>,
-    own_permits: Semaphore,
+    state: Mutex<ConnectionState>,
+    internal_request_slots: Semaphore,
     /// Runs the link.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
-    confirmed_original: OnceCell<()>,
+    confirmed_not_cloned: OnceCell<()>,
     /// Signals that the server in use has no leader.
     leader_lost: Notify,
     /// Signals that this host has changed to a server that has one.
     leader_found: Notify,
 }
 
-struct State {
-    servers: Servers,
+struct ConnectionState {
+    servers: RankedServers,
     /// SHA-256 of the public key of the cluster's CA.
-    pin: [u8; 32],
+    ca_pin: [u8; 32],
     /// The connection for heartbeats to the server in use, between two of its requests.
-    heartbeats: Option<Connection>,
-    link: Option<Arc<Link>>,
-    attempt: Option<Attempt>,
+    heartbeat_connection: Option<Http1Connection>,
+    link: Option<Arc<ServerLink>>,
+    connect_attempt: Option<ConnectAttempt>,
     /// For each server: cancelled when it is given up, which ends its connections.
-    given_up: HashMap<String, CancellationToken>,
+    stop_tokens_by_server: HashMap<String, CancellationToken>,
     /// Cancelled when this host uses another server. The former one may have lost its contact to the cluster, and never notice a change.
-    switched: CancellationToken,
-    /// When servers last answered, in the time of [`since_boot`].
+    server_switch_token: CancellationToken,
+    /// When servers last answered, in the time of [`time_since_boot`].
     last_contact: LastContact,
     /// The index of the newest change that took permissions from clients, as far as servers have reported it.
-    revoked: Index,
+    revocation_index: Index,
     /// Identifies the permissions of clients without a token; `None`: the server does not report them.
     dns_acl_version: Option<u64>,
     /// Whether the last attempt to connect failed at every server, and none has answered since.
-    is_unconnected: bool,
+    all_connects_failed: bool,
 }
 
-impl State {
+impl ConnectionState {
     /// Ends the blocking queries at the former server. Its connections close when their other requests are complete.
     fn switch_server(&mut self) {
-        (self.heartbeats, self.link) = (None, None);
-        std::mem::take(&mut self.switched).cancel();
+        (self.heartbeat_connection, self.link) = (None, None);
+        std::mem::take(&mut self.server_switch_token).cancel();
     }
 
     /// Records that a server with a leader answers, and closes the idle connections.
-    fn confirm(&mut self, now: Duration) {
+    fn record_leader_contact(&mut self, now: Duration) {
         self.last_contact.with_leader = Some(now);
-        self.is_unconnected = false;
+        self.all_connects_failed = false;
         if let Some(Transport::Http1(connections)) = self.link.as_ref().map(|link| &link.transport) {
             connections.close_idle(now);
         }
     }
 
     /// Stops using a broken link. Returns `false` if another request has noticed it first.
-    fn discard(&mut self, broken: &Arc<Link>) -> bool {
+    fn discard_link(&mut self, broken: &Arc<ServerLink>) -> bool {
         self.link.take_if(|link| Arc::ptr_eq(link, broken)).is_some()
     }
 
     fn connect_timeout(&self) -> Duration {
-        if self.is_unconnected { RECONNECT_TIMEOUT } else { CONNECT_TIMEOUT }
+        if self.all_connects_failed { RECONNECT_TIMEOUT } else { CONNECT_TIMEOUT }
     }
 
-    fn leave(&mut self, server: &str) {
-        if self.servers.leave(server) {
+    fn switch_away_from(&mut self, server: &str) {
+        if self.servers.switch_away_from(server) {
             self.switch_server();
         }
     }
 
     /// Uses one of these servers. Returns whether the server in use has changed.
-    fn prefer(&mut self, servers: &BTreeSet<String>) -> bool {
+    fn prefer_servers(&mut self, servers: &BTreeSet<String>) -> bool {
         let before = self.servers.current().map(str::to_owned);
         self.servers.prefer(servers);
         let has_changed = self.servers.current() != before.as_deref();
@@ -173,42 +173,42 @@ impl State {
     }
 
     /// Leaves a server that does not answer any more, and closes its connections, so that their requests can be sent to another one.
-    fn give_up(&mut self, server: &str) {
-        self.leave(server);
-        if let Some(connections) = self.given_up.remove(server) {
+    fn abandon_server(&mut self, server: &str) {
+        self.switch_away_from(server);
+        if let Some(connections) = self.stop_tokens_by_server.remove(server) {
             connections.cancel();
         }
     }
 }
 
 impl Upstream {
-    /// Uses these servers (`host:port`). `pin`: SHA-256 of the public key of their CA. `runtime`: the one that serves clients.
-    pub fn new(tls: AgentTls, pin: [u8; 32], servers: Vec<String>, tasks: TaskTracker, runtime: Handle) -> Upstream {
-        let state = State {
-            servers: Servers::new(servers, &mut rand::rng()),
-            pin,
-            heartbeats: None,
+    /// Uses these servers (`host:port`). `ca_pin`: SHA-256 of the public key of their CA. `runtime`: the one that serves clients.
+    pub fn new(tls: AgentTls, ca_pin: [u8; 32], servers: Vec<String>, tasks: TaskTracker, runtime: Handle) -> Upstream {
+        let state = ConnectionState {
+            servers: RankedServers::new(servers, &mut rand::rng()),
+            ca_pin,
+            heartbeat_connection: None,
             link: None,
-            attempt: None,
-            given_up: HashMap::new(),
-            switched: CancellationToken::new(),
+            connect_attempt: None,
+            stop_tokens_by_server: HashMap::new(),
+            server_switch_token: CancellationToken::new(),
             last_contact: LastContact::default(),
-            revoked: Index::ZERO,
+            revocation_index: Index::ZERO,
             dns_acl_version: None,
-            is_unconnected: false,
+            all_connects_failed: false,
         };
-        let own_permits = Semaphore::new(OWN_REQUESTS_MAX);
-        let shared = Shared {
+        let internal_request_slots = Semaphore::new(INTERNAL_REQUESTS_MAX);
+        let shared = UpstreamInner {
             tls,
             tasks,
             state: Mutex::new(state),
-            own_permits,
+            internal_request_slots,
             runtime,
-            confirmed_original: OnceCell::new(),
+            confirmed_not_cloned: OnceCell::new(),
             leader_lost: Notify::new(),
             leader_found: Notify::new(),
         };
-        Upstream { shared: Arc::new(shared), server_wait: Duration::ZERO, is_watching: false }
+        Upstream { shared: Arc::new(shared), server_wait: Duration::ZERO, is_for_blocking_queries: false }
     }
 
     /// Returns a handle whose requests wait for a server up to this time.
@@ -216,40 +216,40 @@ impl Upstream {
         Upstream { server_wait, ..self.clone() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ConnectionState> {
         lock(&self.shared.state)
     }
 
     /// Returns the server in use.
-    pub fn server(&self) -> Option<String> {
+    pub fn current_server(&self) -> Option<String> {
         self.state().servers.current().map(str::to_owned)
     }
 
     /// Uses another server for the next requests. Requests in progress are completed.
     pub fn leave_server(&self) {
-        if let Some(server) = self.server() {
+        if let Some(server) = self.current_server() {
             self.skip_server(&server);
         }
     }
 
     /// Uses another server than this one for the next requests.
     pub fn skip_server(&self, server: &str) {
-        self.state().leave(server);
+        self.state().switch_away_from(server);
     }
 
     /// Closes the connections to all servers.
     pub fn disconnect(&self) {
         self.leave_server();
-        self.state().attempt = None;
-        self.state().given_up.drain().for_each(|(_, connections)| connections.cancel());
+        self.state().connect_attempt = None;
+        self.state().stop_tokens_by_server.drain().for_each(|(_, connections)| connections.cancel());
     }
 
     /// Replaces the list of servers and the key of their CA. Returns whether anything has changed.
     pub fn set_servers(&self, pin: [u8; 32], servers: Vec<String>) -> bool {
         let mut state = self.state();
         let before = state.servers.current().map(str::to_owned);
-        let has_changed = state.servers.replace(servers) || state.pin != pin;
-        state.pin = pin;
+        let has_changed = state.servers.replace(servers) || state.ca_pin != pin;
+        state.ca_pin = pin;
         if state.servers.current() != before.as_deref() {
             state.switch_server();
         }
@@ -262,20 +262,20 @@ impl Upstream {
     }
 
     /// Returns the place where this host remembers that it is no copy of another one, and so may change the catalog.
-    pub fn confirmed_original(&self) -> &OnceCell<()> {
-        &self.shared.confirmed_original
+    pub fn confirmed_not_cloned(&self) -> &OnceCell<()> {
+        &self.shared.confirmed_not_cloned
     }
 
     /// Records the index of the newest change that took permissions from clients.
-    pub fn learn_revoked(&self, newest: Index) {
+    pub fn record_revocation_index(&self, newest: Index) {
         let mut state = self.state();
         // Another server may be behind.
-        state.revoked = state.revoked.max(newest);
+        state.revocation_index = state.revocation_index.max(newest);
     }
 
     /// Returns the index of the newest such change that this host knows.
-    pub fn revoked(&self) -> Index {
-        self.state().revoked
+    pub fn revocation_index(&self) -> Index {
+        self.state().revocation_index
     }
 
     /// Records what identifies the permissions of clients without a token.
@@ -286,44 +286,44 @@ impl Upstream {
     /// Returns a number that changes whenever clients without a token may have lost a permission.
     pub fn dns_acl_version(&self) -> u64 {
         let state = self.state();
-        state.dns_acl_version.unwrap_or_else(|| state.revoked.get())
+        state.dns_acl_version.unwrap_or_else(|| state.revocation_index.get())
     }
 
     /// Records that a server answers that has a leader.
-    pub fn confirm(&self) {
-        self.state().confirm(since_boot());
+    pub fn record_leader_contact(&self) {
+        self.state().record_leader_contact(time_since_boot());
     }
 
     /// Records that a server answers that has not shown a leader.
-    pub fn record_contact(&self) {
-        self.state().last_contact.without_leader = Some(since_boot());
+    pub fn record_leaderless_contact(&self) {
+        self.state().last_contact.without_leader = Some(time_since_boot());
     }
 
     /// Returns the time since a server with a leader last answered; `None`: none has since the start.
-    pub fn silence(&self) -> Option<Duration> {
-        self.state().last_contact.with_leader.map(|at| since_boot().saturating_sub(at))
+    pub fn leader_contact_age(&self) -> Option<Duration> {
+        self.state().last_contact.with_leader.map(|at| time_since_boot().saturating_sub(at))
     }
 
     /// Returns what this host reaches of its cluster.
-    pub fn reach(&self) -> Reach {
-        self.state().last_contact.reach(since_boot())
+    pub fn connectivity(&self) -> Connectivity {
+        self.state().last_contact.connectivity(time_since_boot())
     }
 
     /// Returns whether this host reaches no server that has a leader.
     pub fn is_cut_off(&self) -> bool {
-        self.reach() != Reach::Leader
+        self.connectivity() != Connectivity::ServerWithLeader
     }
 
     /// Returns the addresses of the servers if the last attempt to connect failed at all of them.
-    pub fn unconnected(&self) -> Option<Vec<String>> {
+    pub fn servers_if_unreachable(&self) -> Option<Vec<String>> {
         let state = self.state();
-        state.is_unconnected.then(|| state.servers.all())
+        state.all_connects_failed.then(|| state.servers.all())
     }
 
     /// Sends a request of this host itself, and reads the whole response. Only a limited number of these requests is sent at the same time.
-    pub async fn call(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
-        let _place = self.shared.own_permits.acquire().await.expect("the semaphore is never closed");
-        read_whole(self.exchange(request, false).await?).await
+    pub async fn send_internal(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
+        let _place = self.shared.internal_request_slots.acquire().await.expect("the semaphore is never closed");
+        read_full_response(self.send_with_retries(request, false).await?).await
     }
 
     /// Sends a request that is answered when something has changed, however long that takes. Does not wait for other requests.
@@ -337,24 +337,25 @@ impl Upstream {
         };
         let moved = Notify::new();
         let silent = connection.stream.clone().send_heartbeats(&mut request, || {
-            self.confirm();
+            self.record_leader_contact();
             // Not before a confirmation: if the former server hangs, its connections have to be closed.
             if self.state().servers.current() != Some(&server) {
                 moved.notify_one();
             }
         });
         let answered = async {
-            let response = connection.requests.send_request(request).await.map_err(|_lost| UpstreamError::Lost)?;
-            self.keep_connection(&server, connection, &response);
-            read_whole(response).await
+            let response =
+                connection.requests.send_request(request).await.map_err(|_lost| UpstreamError::LostAfterSend)?;
+            self.save_heartbeat_connection(&server, connection, &response);
+            read_full_response(response).await
         };
         let reply = tokio::select! {
             biased;
             // After a pause of this host, the response may be old.
             silence = silent => match silence {
-                SilenceCause::Server => None,
-                SilenceCause::OwnPause => {
-                    self.resume(&server);
+                SilenceCause::ServerUnresponsive => None,
+                SilenceCause::LocalHostPaused => {
+                    self.switch_after_host_pause(&server);
                     return None;
                 }
             },
@@ -364,26 +365,26 @@ impl Upstream {
         };
         match &reply {
             Some(Ok(response)) if response.status().is_success() => {}
-            Some(Ok(response)) if lacks_leader(response) => {
-                self.record_contact();
+            Some(Ok(response)) if is_no_leader_error(response) => {
+                self.record_leaderless_contact();
                 self.shared.leader_lost.notify_waiters();
             }
             Some(Ok(_) | Err(_)) => self.skip_server(&server),
-            None => self.state().give_up(&server),
+            None => self.state().abandon_server(&server),
         }
         reply
     }
 
     /// Leaves the server after a pause of this host. The writes that clients sent meanwhile are on their way now, and get a moment to complete.
-    fn resume(&self, server: &str) {
+    fn switch_after_host_pause(&self, server: &str) {
         self.skip_server(server);
-        let Some(connections) = self.state().given_up.remove(server) else { return };
+        let Some(connections) = self.state().stop_tokens_by_server.remove(server) else { return };
         self.shared.tasks.spawn(sleep(RESUME_GRACE_PERIOD).map(move |()| connections.cancel()));
     }
 
     /// Returns a handle for requests that wait for a change.
-    pub fn watching(&self) -> Upstream {
-        Upstream { is_watching: true, ..self.clone() }
+    pub fn for_blocking_queries(&self) -> Upstream {
+        Upstream { is_for_blocking_queries: true, ..self.clone() }
     }
 
     /// Returns whether the server in use is older than 0.5.0.
@@ -392,26 +393,26 @@ impl Upstream {
     }
 
     /// Returns a token that is cancelled when this host uses another server, so that blocking queries follow it.
-    pub fn switched(&self) -> CancellationToken {
-        self.state().switched.clone()
+    pub fn server_switch_token(&self) -> CancellationToken {
+        self.state().server_switch_token.clone()
     }
 
     /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost, it is sent once more if
     /// that does no harm.
     pub fn send(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Incoming>, UpstreamError>> {
-        self.exchange(request, true)
+        self.send_with_retries(request, true)
     }
 
-    async fn exchange(
+    async fn send_with_retries(
         &self,
         mut request: Request<Body>,
         is_limited: bool,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let mut again = repeatable(&request);
-        for _ in 0..TRIES_MAX {
+        let mut again = clone_if_idempotent(&request);
+        for _ in 0..SEND_ATTEMPTS_MAX {
             let link = self.link().await?;
-            let _counted = if is_limited { Some(link.admit(self.is_watching).await?) } else { None };
-            request = match link.send(request, self.is_watching).await {
+            let _counted = if is_limited { Some(link.acquire_slot(self.is_for_blocking_queries).await?) } else { None };
+            request = match link.send(request, self.is_for_blocking_queries).await {
                 Ok(response) => {
                     if closes_connection(&response) {
                         self.skip_server(&link.server);
@@ -419,23 +420,23 @@ impl Upstream {
                     return Ok(response);
                 }
                 Err(SendFailure::Unsent(request)) => {
-                    self.state().discard(&link);
+                    self.state().discard_link(&link);
                     *request
                 }
-                Err(SendFailure::Lost) => {
-                    if self.state().discard(&link) && !self.is_watching {
+                Err(SendFailure::LostAfterSend) => {
+                    if self.state().discard_link(&link) && !self.is_for_blocking_queries {
                         self.skip_server(&link.server);
                     }
-                    again.take().ok_or(UpstreamError::Lost)?
+                    again.take().ok_or(UpstreamError::LostAfterSend)?
                 }
-                Err(SendFailure::Reset) => again.take().ok_or(UpstreamError::Lost)?,
+                Err(SendFailure::StreamReset) => again.take().ok_or(UpstreamError::LostAfterSend)?,
             };
         }
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
     }
 
     /// Returns the link to the server in use. Waits for `server_wait`, and at least until each server could be tried.
-    async fn link(&self) -> Result<Arc<Link>, UpstreamError> {
+    async fn link(&self) -> Result<Arc<ServerLink>, UpstreamError> {
         let began = Instant::now();
         loop {
             let (attempt, servers) = {
@@ -443,9 +444,9 @@ impl Upstream {
                 if let Some(link) = &state.link {
                     return Ok(Arc::clone(link));
                 }
-                let attempt = state.attempt.clone().unwrap_or_else(|| self.begin_attempt());
+                let attempt = state.connect_attempt.clone().unwrap_or_else(|| self.spawn_connect_attempt());
                 // A host that stops waits for its tasks, so the attempt has to end with its request.
-                state.attempt = Some(attempt.clone()).filter(|_| !self.shared.tasks.is_closed());
+                state.connect_attempt = Some(attempt.clone()).filter(|_| !self.shared.tasks.is_closed());
                 (attempt, state.servers.all())
             };
             let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
@@ -462,30 +463,30 @@ impl Upstream {
     }
 
     /// One task opens the link, however many requests wait, so a request that gives up does not abandon the handshake.
-    fn begin_attempt(&self) -> Attempt {
+    fn spawn_connect_attempt(&self) -> ConnectAttempt {
         let task = self.shared.tasks.spawn_on(Box::pin(self.clone().try_servers()), &self.shared.runtime);
         AbortOnDropHandle::new(task).map(|ended| ended.map_err(|stopped| stopped.to_string())?).boxed().shared()
     }
 
     /// Tries each server once, beginning with the one in use.
-    async fn try_servers(self) -> Result<Arc<Link>, String> {
+    async fn try_servers(self) -> Result<Arc<ServerLink>, String> {
         let mut why = "no server is known".to_owned();
         let mut untried = self.state().servers.all().len();
         while untried > 0 {
-            let (moved, limit) = (self.switched(), self.state().connect_timeout());
-            let Some(server) = self.server() else { break };
+            let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
+            let Some(server) = self.current_server() else { break };
             let opened = moved.run_until_cancelled(Box::pin(Transport::open(self.dialer(&server), limit))).await;
             let mut state = self.state();
             match opened.filter(|_| !moved.is_cancelled()) {
                 Some(Ok(transport)) => {
-                    let link = Arc::new(Link::new(&server, transport));
+                    let link = Arc::new(ServerLink::new(&server, transport));
                     state.link = Some(Arc::clone(&link)).filter(|_| !self.shared.tasks.is_closed());
-                    (state.attempt, state.is_unconnected) = (None, false);
+                    (state.connect_attempt, state.all_connects_failed) = (None, false);
                     return Ok(link);
                 }
                 Some(Err(error)) => {
                     why = format!("{server}: {}", chain(&error));
-                    state.leave(&server);
+                    state.switch_away_from(&server);
                     untried -= 1;
                 }
                 // The heartbeats have chosen another server.
@@ -493,25 +494,25 @@ impl Upstream {
             }
         }
         let mut state = self.state();
-        (state.attempt, state.is_unconnected) = (None, true);
+        (state.connect_attempt, state.all_connects_failed) = (None, true);
         Err(why)
     }
 
     /// Keeps the connection for the next heartbeats, unless this host stops: it waits until all connections have ended.
-    fn keep_connection(&self, server: &str, connection: Connection, response: &Response<Incoming>) {
+    fn save_heartbeat_connection(&self, server: &str, connection: Http1Connection, response: &Response<Incoming>) {
         let mut state = self.state();
         if closes_connection(response) {
-            state.leave(server);
+            state.switch_away_from(server);
         } else if state.servers.current() == Some(server) && !self.shared.tasks.is_closed() {
-            state.heartbeats = Some(connection);
+            state.heartbeat_connection = Some(connection);
         }
     }
 
     /// Returns the connection for heartbeats, and its server.
-    async fn heartbeat_connection(&self) -> Result<(String, Connection), UpstreamError> {
+    async fn heartbeat_connection(&self) -> Result<(String, Http1Connection), UpstreamError> {
         let (servers, kept) = {
             let mut state = self.state();
-            (state.servers.all(), state.heartbeats.take())
+            (state.servers.all(), state.heartbeat_connection.take())
         };
         if let (Some(server), Some(mut kept)) = (servers.first(), kept)
             && let Ok(Ok(())) = timeout(CONNECT_TIMEOUT, kept.requests.ready()).await
@@ -522,22 +523,22 @@ impl Upstream {
         for server in servers {
             match self.dialer(&server).connect(limit).await {
                 Ok(connection) => {
-                    self.state().is_unconnected = false;
+                    self.state().all_connects_failed = false;
                     return Ok((server, connection));
                 }
                 Err(error) => why = format!("{server}: {}", chain(&error)),
             }
             self.skip_server(&server);
         }
-        self.state().is_unconnected = true;
+        self.state().all_connects_failed = true;
         Err(UpstreamError::NoServer { why })
     }
 
     fn dialer(&self, server: &str) -> Dialer {
         let mut state = self.state();
-        let stop = state.given_up.entry(server.to_owned()).or_default().clone();
+        let stop = state.stop_tokens_by_server.entry(server.to_owned()).or_default().clone();
         let tasks = ConnectionTasks { tracker: self.shared.tasks.clone(), stop };
-        Dialer { server: server.to_owned(), tls: self.shared.tls.clone(), pin: state.pin, tasks }
+        Dialer { server: server.to_owned(), tls: self.shared.tls.clone(), ca_pin: state.ca_pin, tasks }
     }
 }
 
@@ -547,15 +548,15 @@ fn closes_connection(response: &Response<Incoming>) -> bool {
 }
 
 /// Reads the whole response.
-async fn read_whole(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
+async fn read_full_response(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
     let (head, body) = response.into_parts();
-    let body = body.collect().await.map_err(|_lost| UpstreamError::Lost)?;
+    let body = body.collect().await.map_err(|_lost| UpstreamError::LostAfterSend)?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 /// Creates a request of this host itself. `path`: the encoded path, with its query. A client may have chosen a part of it, so it may be too
 /// long.
-pub fn request(method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Body>, InvalidUri> {
+pub fn build_request(method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Body>, InvalidUri> {
     let mut request = Request::new(Either::Left(Full::new(body.into())));
     *request.method_mut() = method;
     *request.uri_mut() = path.parse()?;
@@ -566,17 +567,17 @@ pub fn request(method: Method, path: &str, body: impl Into<Bytes>) -> Result<Req
 
 /// Asks for the address of the leader, which may be empty. It needs no token and does not wait.
 fn leader_request() -> Request<Body> {
-    request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
+    build_request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
 }
 
 /// Returns a copy of a request that may be processed twice.
-fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {
+fn clone_if_idempotent(request: &Request<Body>) -> Option<Request<Body>> {
     let is_read = request.method() == Method::GET && request.body().is_end_stream();
-    if is_read || request.uri().path().starts_with(RENEW_SESSION) { copied(request) } else { None }
+    if is_read || request.uri().path().starts_with(RENEW_SESSION_PATH) { clone_if_buffered(request) } else { None }
 }
 
 /// Returns a copy of a request whose body is there. A long body is sent while the client sends it, and only once.
-pub fn copied(request: &Request<Body>) -> Option<Request<Body>> {
+pub fn clone_if_buffered(request: &Request<Body>) -> Option<Request<Body>> {
     let Either::Left(body) = request.body() else { return None };
     let mut copy = Request::new(Either::Left(body.clone()));
     copy.method_mut().clone_from(request.method());
@@ -586,7 +587,7 @@ pub fn copied(request: &Request<Body>) -> Option<Request<Body>> {
 }
 
 /// Returns the time since the start of this host. It includes the time in which the host was suspended.
-fn since_boot() -> Duration {
+fn time_since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::try_from(now).expect("this clock starts at zero")
 }

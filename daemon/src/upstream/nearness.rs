@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 /// How often this host checks whether it uses another server now, on average. Hosts that left a server together do not return together.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// After this many checks, it measures again in any case.
-const CHECKS_MAX: usize = 20;
+const CHECKS_PER_MEASUREMENT_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
 const LATENCY_MARGIN: Duration = Duration::from_millis(10);
 
@@ -20,22 +20,25 @@ impl Upstream {
     pub async fn prefer_near_servers(self) {
         let mut backoff = 1;
         loop {
-            let (servers, mut checks) = (self.state().servers.all(), CHECKS_MAX);
+            let (servers, mut checks) = (self.state().servers.all(), CHECKS_PER_MEASUREMENT_MAX);
             if servers.len() > 1 {
-                let times = join_all(servers.into_iter().map(|server| self.connect_time(server))).await;
+                let times = join_all(servers.into_iter().map(|server| self.measure_connect_time(server))).await;
                 let mut state = self.state();
-                if state.prefer(&near(times.clone())) {
+                if state.prefer_servers(&nearest_servers(times.clone())) {
                     tracing::info!(server = state.servers.current(), "using the preferred one of the near servers");
                 }
                 let awaits_better =
-                    times.iter().any(|(server, time)| time.is_none() && state.servers.ranks_higher(server));
-                (checks, backoff) =
-                    if awaits_better { (backoff, CHECKS_MAX.min(backoff * 2)) } else { (CHECKS_MAX, 1) };
+                    times.iter().any(|(server, time)| time.is_none() && state.servers.outranks_current(server));
+                (checks, backoff) = if awaits_better {
+                    (backoff, CHECKS_PER_MEASUREMENT_MAX.min(backoff * 2))
+                } else {
+                    (CHECKS_PER_MEASUREMENT_MAX, 1)
+                };
             }
-            let used = self.server();
+            let used = self.current_server();
             for _ in 0..checks {
-                sleep(CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
-                if self.server() != used {
+                sleep(SERVER_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+                if self.current_server() != used {
                     break;
                 }
             }
@@ -43,18 +46,19 @@ impl Upstream {
     }
 
     /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
-    async fn connect_time(&self, server: String) -> (String, Option<Duration>) {
+    async fn measure_connect_time(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
         let connected = self.dialer(&server).connect(CONNECT_TIMEOUT).await;
         let time = began.elapsed();
         let Ok(connection) = connected else { return (server, None) };
-        let has_leader = timeout(CONNECT_TIMEOUT, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;
+        let has_leader =
+            timeout(CONNECT_TIMEOUT, Box::pin(self.probe_has_leader(&server, &mut Some(connection)))).await;
         (server, (has_leader == Ok(Some(true))).then_some(time))
     }
 }
 
 /// Returns the servers that accept connections about as quickly as the fastest one.
-fn near(times: Vec<(String, Option<Duration>)>) -> BTreeSet<String> {
+fn nearest_servers(times: Vec<(String, Option<Duration>)>) -> BTreeSet<String> {
     let fastest = times.iter().filter_map(|(_, time)| *time).min().unwrap_or_default();
     let is_near = |time: Duration| time <= fastest * 2 + LATENCY_MARGIN;
     times.into_iter().filter(|(_, time)| time.is_some_and(is_near)).map(|(server, _)| server).collect()
@@ -68,7 +72,7 @@ mod tests {
     fn servers_of_the_same_site_are_equally_near() {
         let found = |times: &[(&str, Option<u64>)]| {
             let times = times.iter().map(|(name, ms)| ((*name).to_owned(), ms.map(Duration::from_millis)));
-            near(times.collect()).into_iter().collect::<Vec<_>>().join(" ")
+            nearest_servers(times.collect()).into_iter().collect::<Vec<_>>().join(" ")
         };
         assert_eq!(found(&[("a", Some(1)), ("b", Some(9)), ("c", Some(80))]), "a b");
         assert_eq!(found(&[("a", None), ("b", Some(80)), ("c", Some(120))]), "b c");

@@ -7,11 +7,11 @@ pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part of its cluster that this host reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
+pub enum Connectivity {
     /// No server with a leader has answered since the start, and no other server answers now.
     Starting,
     /// A server answers that has a leader.
-    Leader,
+    ServerWithLeader,
     /// A server answers, but it has no leader. Its data may be newer than the last responses that this host has.
     NoLeader,
     /// No server answers. The last responses are better than waiting for one.
@@ -28,16 +28,16 @@ pub(super) struct LastContact {
 }
 
 impl LastContact {
-    pub(super) fn reach(self, now: Duration) -> Reach {
+    pub(super) fn connectivity(self, now: Duration) -> Connectivity {
         let is_recent = |heard: Option<Duration>| heard.is_some_and(|at| now.saturating_sub(at) <= CONTACT_TIMEOUT);
         if is_recent(self.with_leader) {
-            Reach::Leader
+            Connectivity::ServerWithLeader
         } else if is_recent(self.without_leader) {
-            Reach::NoLeader
+            Connectivity::NoLeader
         } else if self.with_leader.is_some() {
-            Reach::NoServer
+            Connectivity::NoServer
         } else {
-            Reach::Starting
+            Connectivity::Starting
         }
     }
 }
@@ -49,19 +49,19 @@ mod tests {
     #[test]
     fn a_leaderless_server_differs_from_no_server() {
         for (with_leader, without_leader, expected) in [
-            (None, None, Reach::Starting),
-            (None, Some(10), Reach::Starting),
-            (None, Some(95), Reach::NoLeader),
-            (Some(95), Some(99), Reach::Leader),
-            (Some(94), Some(99), Reach::NoLeader),
-            (Some(94), Some(94), Reach::NoServer),
-            (Some(94), None, Reach::NoServer),
+            (None, None, Connectivity::Starting),
+            (None, Some(10), Connectivity::Starting),
+            (None, Some(95), Connectivity::NoLeader),
+            (Some(95), Some(99), Connectivity::ServerWithLeader),
+            (Some(94), Some(99), Connectivity::NoLeader),
+            (Some(94), Some(94), Connectivity::NoServer),
+            (Some(94), None, Connectivity::NoServer),
         ] {
             let heard = LastContact {
                 with_leader: with_leader.map(Duration::from_secs),
                 without_leader: without_leader.map(Duration::from_secs),
             };
-            assert_eq!(heard.reach(Duration::from_secs(100)), expected, "{heard:?}");
+            assert_eq!(heard.connectivity(Duration::from_secs(100)), expected, "{heard:?}");
         }
     }
 }

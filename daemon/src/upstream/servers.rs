@@ -6,46 +6,46 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 /// The servers, each as `host:port`.
 #[derive(Debug)]
-pub(super) struct Servers {
+pub(super) struct RankedServers {
     /// The first one is in use, and the others replace it in their order.
-    order: Vec<String>,
+    failover_order: Vec<String>,
     /// Each host ranks the servers in a random way of its own (rendezvous hashing). So hosts spread evenly over any set of servers.
-    seed: u64,
+    ranking_seed: u64,
 }
 
 /// Number of servers up to which found ones are added.
 const SERVERS_MAX: usize = 32;
 
-impl Servers {
-    pub(super) fn new(servers: Vec<String>, random: &mut impl Rng) -> Servers {
-        Servers::ranked(servers, random.next_u64())
+impl RankedServers {
+    pub(super) fn new(servers: Vec<String>, random: &mut impl Rng) -> RankedServers {
+        RankedServers::ranked(servers, random.next_u64())
     }
 
-    fn ranked(mut order: Vec<String>, seed: u64) -> Servers {
-        order.sort_by_key(|server| rank(seed, server));
-        Servers { order, seed }
+    fn ranked(mut failover_order: Vec<String>, ranking_seed: u64) -> RankedServers {
+        failover_order.sort_by_key(|server| rank(ranking_seed, server));
+        RankedServers { failover_order, ranking_seed }
     }
 
     /// Returns whether this host would rather use this server than the one in use.
-    pub(super) fn ranks_higher(&self, server: &str) -> bool {
-        self.current().is_some_and(|current| rank(self.seed, server) < rank(self.seed, current))
+    pub(super) fn outranks_current(&self, server: &str) -> bool {
+        self.current().is_some_and(|current| rank(self.ranking_seed, server) < rank(self.ranking_seed, current))
     }
 
     /// Returns the server in use.
     pub(super) fn current(&self) -> Option<&str> {
-        self.order.first().map(String::as_str)
+        self.failover_order.first().map(String::as_str)
     }
 
     /// Returns the servers in the order in which to try them.
     pub(super) fn all(&self) -> Vec<String> {
-        self.order.clone()
+        self.failover_order.clone()
     }
 
     /// Stops using this server. Returns whether it was in use.
-    pub(super) fn leave(&mut self, server: &str) -> bool {
+    pub(super) fn switch_away_from(&mut self, server: &str) -> bool {
         let was_current = self.current() == Some(server);
         if was_current {
-            self.order.rotate_left(1);
+            self.failover_order.rotate_left(1);
         }
         was_current
     }
@@ -53,28 +53,30 @@ impl Servers {
     /// Adds servers after the known ones.
     pub(super) fn add(&mut self, found: Vec<String>) {
         for server in found {
-            if self.order.len() < SERVERS_MAX && !self.order.contains(&server) {
-                self.order.push(server);
+            if self.failover_order.len() < SERVERS_MAX && !self.failover_order.contains(&server) {
+                self.failover_order.push(server);
             }
         }
     }
 
     /// Moves these servers to the front, by their rank. The others keep their order.
     pub(super) fn prefer(&mut self, near: &BTreeSet<String>) {
-        self.order.sort_by_key(|server| if near.contains(server) { rank(self.seed, server) } else { u64::MAX });
+        self.failover_order
+            .sort_by_key(|server| if near.contains(server) { rank(self.ranking_seed, server) } else { u64::MAX });
     }
 
     /// Replaces the list. The server in use stays in use if the new list contains it. Returns whether the list has changed.
     pub(super) fn replace(&mut self, servers: Vec<String>) -> bool {
-        let has_changed = servers.iter().collect::<BTreeSet<_>>() != self.order.iter().collect::<BTreeSet<_>>();
+        let has_changed =
+            servers.iter().collect::<BTreeSet<_>>() != self.failover_order.iter().collect::<BTreeSet<_>>();
         // Without any server, this host could never learn another list.
         if !has_changed || servers.is_empty() {
             return false;
         }
-        let before = std::mem::replace(self, Servers::ranked(servers, self.seed));
-        let kept = before.current().and_then(|current| self.order.iter().position(|server| server == current));
+        let before = std::mem::replace(self, RankedServers::ranked(servers, self.ranking_seed));
+        let kept = before.current().and_then(|current| self.failover_order.iter().position(|server| server == current));
         if let Some(at) = kept {
-            self.order.swap(0, at);
+            self.failover_order.swap(0, at);
         }
         true
     }
@@ -97,20 +99,20 @@ mod tests {
 
     #[test]
     fn each_server_is_tried_before_one_is_tried_again() {
-        let mut list = Servers::new(servers(&["a", "b", "c"]), &mut SmallRng::seed_from_u64(1));
+        let mut list = RankedServers::new(servers(&["a", "b", "c"]), &mut SmallRng::seed_from_u64(1));
         let order = list.all();
         for server in &order {
             assert_eq!(list.current(), Some(server.as_str()));
-            assert!(list.leave(server));
+            assert!(list.switch_away_from(server));
         }
         assert_eq!(list.all(), order);
-        assert!(!list.leave(&order[1]), "another request has left it already");
+        assert!(!list.switch_away_from(&order[1]), "another request has left it already");
         assert_eq!(list.current(), Some(order[0].as_str()));
     }
 
     #[test]
     fn found_servers_are_tried_after_the_known_ones_and_are_bounded() {
-        let mut list = Servers::new(servers(&["a"]), &mut SmallRng::seed_from_u64(1));
+        let mut list = RankedServers::new(servers(&["a"]), &mut SmallRng::seed_from_u64(1));
         list.add(servers(&["b", "a"]));
         assert_eq!(list.all(), ["a", "b"]);
         list.add((0..100).map(|n| n.to_string()).collect());
@@ -119,15 +121,15 @@ mod tests {
 
     #[test]
     fn near_servers_come_first_by_their_rank() {
-        let mut list = Servers::ranked(servers(&["a", "b", "c"]), 1);
+        let mut list = RankedServers::ranked(servers(&["a", "b", "c"]), 1);
         let [first, second, third] = list.all().try_into().unwrap();
         let near = BTreeSet::from([second.clone(), third.clone()]);
         list.prefer(&near);
         assert_eq!(list.all(), servers(&[&second, &third, &first]));
-        list.leave(&second);
+        list.switch_away_from(&second);
         list.prefer(&BTreeSet::new());
         assert_eq!(list.current(), Some(third.as_str()));
-        assert!(list.ranks_higher(&second) && !list.ranks_higher(&third));
+        assert!(list.outranks_current(&second) && !list.outranks_current(&third));
         list.prefer(&near);
         assert_eq!(list.current(), Some(second.as_str()));
     }
@@ -135,11 +137,11 @@ mod tests {
     #[test]
     fn hosts_spread_evenly_again_after_a_rolling_restart() {
         let all = servers(&["a", "b", "c"]);
-        let mut hosts: Vec<Servers> = (0..900).map(|seed| Servers::ranked(all.clone(), seed)).collect();
+        let mut hosts: Vec<RankedServers> = (0..900).map(|seed| RankedServers::ranked(all.clone(), seed)).collect();
         let using =
-            |hosts: &[Servers], server: &str| hosts.iter().filter(|host| host.current() == Some(server)).count();
+            |hosts: &[RankedServers], server: &str| hosts.iter().filter(|host| host.current() == Some(server)).count();
         for server in &all {
-            hosts.iter_mut().for_each(|host| _ = host.leave(server));
+            hosts.iter_mut().for_each(|host| _ = host.switch_away_from(server));
         }
         assert_eq!(using(&hosts, "c"), 0);
         hosts.iter_mut().for_each(|host| host.prefer(&all.iter().cloned().collect()));
@@ -149,7 +151,7 @@ mod tests {
     #[test]
     fn hosts_are_spread_over_the_servers() {
         let first = |seed| {
-            let list = Servers::new(servers(&["a", "b", "c"]), &mut SmallRng::seed_from_u64(seed));
+            let list = RankedServers::new(servers(&["a", "b", "c"]), &mut SmallRng::seed_from_u64(seed));
             list.current().map(str::to_owned)
         };
         assert_eq!((0..100).map(first).collect::<BTreeSet<_>>().len(), 3);
@@ -158,7 +160,7 @@ mod tests {
     #[test]
     fn a_new_list_keeps_the_server_in_use() {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut list = Servers::new(servers(&["a", "b"]), &mut random);
+        let mut list = RankedServers::new(servers(&["a", "b"]), &mut random);
         let current = list.current().unwrap().to_owned();
         assert!(!list.replace(servers(&["b", "a"])), "only the order differs");
         assert!(!list.replace(Vec::new()));

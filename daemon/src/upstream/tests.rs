@@ -22,14 +22,14 @@ async fn exchange(upstream: &Upstream) -> DuplexStream {
     let stream = HeartbeatStream::new(near);
     let (mut requests, connection) = http1::handshake::<_, Body>(TokioIo::new(stream.clone())).await.unwrap();
     upstream.shared.tasks.spawn(connection);
-    let sent = requests.send_request(request(Method::GET, "/", Bytes::new()).unwrap());
+    let sent = requests.send_request(build_request(Method::GET, "/", Bytes::new()).unwrap());
     let answered = async {
         assert_ne!(far.read(&mut [0; 1_024]).await.unwrap(), 0);
         far.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
     };
     let (response, ()) = tokio::join!(sent, answered);
     requests.ready().await.unwrap();
-    upstream.keep_connection(SERVER, Connection { requests, stream }, &response.unwrap());
+    upstream.save_heartbeat_connection(SERVER, Http1Connection { requests, stream }, &response.unwrap());
     far
 }
 
@@ -46,11 +46,11 @@ async fn a_connection_of_a_host_that_stops_ends_after_its_response() {
 async fn a_connection_that_no_request_needs_is_closed() {
     let upstream = upstream(&TaskTracker::new());
     let mut server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeats.take().unwrap().requests);
-    upstream.state().link = Some(Arc::new(Link::new(SERVER, Transport::Http1(idle))));
-    upstream.confirm();
+    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeat_connection.take().unwrap().requests);
+    upstream.state().link = Some(Arc::new(ServerLink::new(SERVER, Transport::Http1(idle))));
+    upstream.record_leader_contact();
     assert!(timeout(Duration::from_millis(20), server.read_u8()).await.is_err(), "it is closed at once");
-    upstream.state().confirm(since_boot() + IDLE_TIMEOUT);
+    upstream.state().record_leader_contact(time_since_boot() + IDLE_TIMEOUT);
     let closed = timeout(Duration::from_secs(10), server.read_to_end(&mut Vec::new())).await;
     closed.expect("the connection is still open").unwrap();
 }
@@ -59,18 +59,18 @@ async fn a_connection_that_no_request_needs_is_closed() {
 async fn a_blocking_query_beyond_the_limit_waits_for_a_while_and_delays_no_other_request() {
     let upstream = upstream(&TaskTracker::new());
     let _server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeats.take().unwrap().requests);
-    let link = Link::new(SERVER, Transport::Http1(idle));
+    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeat_connection.take().unwrap().requests);
+    let link = ServerLink::new(SERVER, Transport::Http1(idle));
     tokio::time::pause();
     let mut waiting = Vec::new();
-    while let Ok(permit) = link.admit(true).await {
+    while let Ok(permit) = link.acquire_slot(true).await {
         waiting.push(permit);
     }
     assert_eq!(waiting.len(), 1_856);
-    let refusal = link.admit(true).await.unwrap_err().to_string();
+    let refusal = link.acquire_slot(true).await.unwrap_err().to_string();
     assert_eq!(refusal, "1856 requests of this host are already waiting for a server");
-    assert!(link.admit(false).await.is_ok());
-    let (queued, ()) = tokio::join!(link.admit(true), sleep(Duration::from_secs(5)).map(|()| waiting.clear()));
+    assert!(link.acquire_slot(false).await.is_ok());
+    let (queued, ()) = tokio::join!(link.acquire_slot(true), sleep(Duration::from_secs(5)).map(|()| waiting.clear()));
     assert!(queued.is_ok());
 }
 
@@ -79,9 +79,9 @@ async fn a_request_that_waits_for_a_change_ends_when_another_server_is_used() {
     let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
     let servers = [SERVER, NEXT].map(str::to_owned).to_vec();
     let upstream = Upstream::new(tls, [0; 32], servers, TaskTracker::new(), Handle::current());
-    let former = upstream.switched();
+    let former = upstream.server_switch_token();
     upstream.leave_server();
-    assert!(former.is_cancelled() && !upstream.switched().is_cancelled());
+    assert!(former.is_cancelled() && !upstream.server_switch_token().is_cancelled());
 }
 
 #[tokio::test]
@@ -92,13 +92,14 @@ async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_nex
     let fails = async move {
         heartbeats.read_u8().await.unwrap();
     };
-    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());
     let (response, (), ()) = tokio::join!(biased; requested, async { upstream.skip_server(SERVER) }, fails);
-    assert!(matches!(response, Some(Err(UpstreamError::Lost))), "{response:?}");
-    assert_eq!(upstream.server().as_deref(), Some(NEXT));
+    assert!(matches!(response, Some(Err(UpstreamError::LostAfterSend))), "{response:?}");
+    assert_eq!(upstream.current_server().as_deref(), Some(NEXT));
     let mut state = upstream.state();
-    let connections = [SERVER, NEXT].map(|server| state.given_up.entry(server.to_owned()).or_default().clone());
-    state.give_up(SERVER);
+    let connections =
+        [SERVER, NEXT].map(|server| state.stop_tokens_by_server.entry(server.to_owned()).or_default().clone());
+    state.abandon_server(SERVER);
     assert_eq!(connections.map(|connections| connections.is_cancelled()), [true, false]);
     assert_eq!(state.servers.current(), Some(NEXT));
 }
@@ -108,16 +109,16 @@ async fn a_host_stays_with_a_server_that_only_lacks_a_leader() {
     let upstream = upstream(&TaskTracker::new());
     let mut heartbeats = exchange(&upstream).await;
     upstream.add_servers(vec![NEXT.to_owned()]);
-    let watches = upstream.switched();
+    let watches = upstream.server_switch_token();
     let refuses = async {
         assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
         let response = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 17\r\n\r\nNo cluster leader";
         heartbeats.write_all(response).await.unwrap();
     };
-    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());
     let (reply, ()) = tokio::join!(requested, refuses);
-    assert!(lacks_leader(&reply.unwrap().unwrap()));
-    assert_eq!(upstream.server().as_deref(), Some(SERVER));
+    assert!(is_no_leader_error(&reply.unwrap().unwrap()));
+    assert_eq!(upstream.current_server().as_deref(), Some(SERVER));
     assert!(!watches.is_cancelled());
     assert!(upstream.state().last_contact.without_leader.is_some() && upstream.is_cut_off());
 }
@@ -135,8 +136,8 @@ async fn heartbeats_follow_this_host_to_the_next_server() {
         heartbeats.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
         upstream.skip_server(SERVER);
     };
-    let connections = upstream.state().given_up.entry(SERVER.to_owned()).or_default().clone();
-    let requested = upstream.long_poll(request(Method::GET, "/", Bytes::new()).unwrap());
+    let connections = upstream.state().stop_tokens_by_server.entry(SERVER.to_owned()).or_default().clone();
+    let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());
     let (response, ()) = tokio::join!(requested, confirms);
     assert!(response.is_none(), "{response:?}");
     assert!(!connections.is_cancelled(), "the request only ended when the former server was silent");
@@ -144,23 +145,24 @@ async fn heartbeats_follow_this_host_to_the_next_server() {
 
 #[test]
 fn only_a_read_or_the_renewal_of_a_session_is_sent_twice() {
-    let is_repeatable =
-        |method, body: &'static [u8]| repeatable(&request(method, "/v1/kv/a?raw", body).unwrap()).is_some();
+    let is_repeatable = |method, body: &'static [u8]| {
+        clone_if_idempotent(&build_request(method, "/v1/kv/a?raw", body).unwrap()).is_some()
+    };
     assert!(is_repeatable(Method::GET, b""));
     assert!(!is_repeatable(Method::GET, b"{}"));
     assert!(!is_repeatable(Method::PUT, b""));
     for (path, expected) in [("/v1/session/renew/7", Some(Method::PUT)), ("/v1/session/create", None)] {
-        let copy = repeatable(&request(Method::PUT, path, Bytes::new()).unwrap());
+        let copy = clone_if_idempotent(&build_request(Method::PUT, path, Bytes::new()).unwrap());
         assert_eq!(copy.map(|copy| copy.method().clone()), expected);
     }
-    let mut read = request(Method::GET, "/v1/kv/a?raw", Bytes::new()).unwrap();
+    let mut read = build_request(Method::GET, "/v1/kv/a?raw", Bytes::new()).unwrap();
     read.headers_mut().insert("x-consul-token", HeaderValue::from_static("secret"));
-    let copy = repeatable(&read).unwrap();
+    let copy = clone_if_idempotent(&read).unwrap();
     assert_eq!((copy.uri(), copy.headers()), (read.uri(), read.headers()));
 }
 
 #[test]
 fn a_path_that_is_too_long_is_an_error() {
     let path = format!("/v1/internal/agent/elsewhere?service={}", "%2D".repeat(22_000));
-    assert!(request(Method::GET, &path, Bytes::new()).is_err());
+    assert!(build_request(Method::GET, &path, Bytes::new()).is_err());
 }

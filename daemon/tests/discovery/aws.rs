@@ -49,18 +49,18 @@ async fn running_instances_with_the_tag_are_found_with_a_good_signature_only() {
 
     let node = TestNode::new(&config(&moto, Some("production"), &secret));
     assert_eq!(node.discover().await, contact_points(&moto.startup_info.production));
-    assert!(node.discovery.cached().iter().all(|point| point.source == Method::Aws));
+    assert!(node.discovery.cached_contact_points().iter().all(|point| point.source == Method::Aws));
     let any_value = TestNode::new(&config(&moto, None, &secret));
     assert_eq!(any_value.discover().await, contact_points(&moto.startup_info.any));
 
     let forger = TestNode::new(&config(&moto, Some("production"), "not the secret"));
     assert_eq!(forger.discover().await, [""; 0]);
-    let (method, why) = forger.discovery.failing().remove(0);
+    let (method, why) = forger.discovery.failing_methods().remove(0);
     assert!(method == Method::Aws && why.contains("refused with 40"), "{why}");
 
     // This stops the instances with the tag konsul=production. One with another value keeps running.
     assert_eq!(moto.send_command("stop"), "stopped");
     let later = TestNode::new(&config(&moto, Some("production"), &secret));
     assert_eq!(later.discover().await, [""; 0]);
-    assert_eq!(later.discovery.failing(), Vec::new(), "an empty list is an answer");
+    assert_eq!(later.discovery.failing_methods(), Vec::new(), "an empty list is an answer");
 }

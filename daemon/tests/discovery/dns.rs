@@ -43,7 +43,7 @@ async fn priorities_are_kept_and_invalid_records_are_skipped_and_logged_once() {
     // The resolver chooses which address family comes first.
     found[..2].sort();
     assert_eq!(found, ["127.0.0.12:8301", "[fd00::12]:8301", "127.0.0.11:8300", "127.0.0.13:8302"]);
-    assert!(node.discovery.cached().iter().all(|point| point.source == Method::Dns));
+    assert!(node.discovery.cached_contact_points().iter().all(|point| point.source == Method::Dns));
     // An unchanged answer after the TTL is not logged again.
     node.discover_until("second question", |_| node.log.count("the same contact points") > 0).await;
     assert_eq!((node.log.count(" INFO "), node.log.count("skipped an invalid record")), (1, 3));
@@ -57,12 +57,12 @@ async fn a_server_that_is_down_at_first_only_delays() {
     let mut server = Dnsmasq::reserve();
     let node = TestNode::new(&config(&server));
     assert_eq!(node.discover().await, [""; 0]);
-    assert_eq!(node.discovery.failing()[0].0, Method::Dns);
+    assert_eq!(node.discovery.failing_methods()[0].0, Method::Dns);
     node.discover_until("second failure", |_| node.log.count("discovery failed again") > 0).await;
     server.restart(60, &refs(&[srv("n1.example.test", 8300, 1), host("n1", "127.0.0.11")]));
     let found = node.discover_until("contact point", |found| !found.is_empty()).await;
     assert_eq!(found, ["127.0.0.11:8300"]);
-    assert_eq!((node.log.count(" WARN "), node.discovery.failing()), (1, Vec::new()), "a failure is said once");
+    assert_eq!((node.log.count(" WARN "), node.discovery.failing_methods()), (1, Vec::new()), "a failure is said once");
     assert!(node.metric(r#"konsul_discovery_failures_total{method="dns"}"#) >= 2);
 }
 
@@ -72,7 +72,7 @@ async fn known_addresses_stay_in_use_while_the_server_does_not_answer() {
     let node = TestNode::new(&config(&server));
     assert_eq!(node.discover().await, ["127.0.0.11:8300"]);
     server.stop();
-    let found = node.discover_until("failure", |_| !node.discovery.failing().is_empty()).await;
+    let found = node.discover_until("failure", |_| !node.discovery.failing_methods().is_empty()).await;
     assert_eq!(found, ["127.0.0.11:8300"]);
 }
 
@@ -103,7 +103,7 @@ async fn records_that_are_added_later_are_found() {
     let mut server = Dnsmasq::start(3600, &[]);
     let node = TestNode::new(&config(&server));
     assert_eq!(node.discover().await, [""; 0]);
-    assert_eq!(node.discovery.failing(), Vec::new(), "an empty list is an answer");
+    assert_eq!(node.discovery.failing_methods(), Vec::new(), "an empty list is an answer");
     server.restart(3600, &refs(&[srv("n1.example.test", 8300, 1), host("n1", "127.0.0.11")]));
     let found = node.discover_until("contact point", |found| !found.is_empty()).await;
     assert_eq!((found, node.log.count("no contact points")), (vec!["127.0.0.11:8300".to_owned()], 1));
@@ -137,7 +137,7 @@ async fn several_methods_are_used_at_once_and_seeds_are_resolved_again() {
     config.seeds = ["seed.example.test:8300", "127.0.0.11:8300", "nowhere.example.test:8300"].map(Into::into).into();
     let node = TestNode::new(&config);
     assert_eq!(node.discover().await, ["127.0.0.11:8300", "127.0.0.31:8300"], "each address once");
-    let sources: Vec<Method> = node.discovery.cached().iter().map(|point| point.source).collect();
+    let sources: Vec<Method> = node.discovery.cached_contact_points().iter().map(|point| point.source).collect();
     assert_eq!(sources, [Method::Dns, Method::Static]);
     assert_eq!(node.log.count("the seed nowhere.example.test:8300 has no address"), 1);
     server.restart(1, &refs(&records("127.0.0.32")));

@@ -69,8 +69,8 @@ impl TestNode {
     async fn discover(&self) -> Vec<String> {
         let layers = tracing_subscriber::fmt().with_writer(self.log.clone()).with_ansi(false);
         let subscriber = layers.with_max_level(tracing::Level::DEBUG).finish();
-        let found = self.discovery.round().with_subscriber(subscriber).await;
-        assert_eq!(found, self.discovery.cached());
+        let found = self.discovery.find_contact_points().with_subscriber(subscriber).await;
+        assert_eq!(found, self.discovery.cached_contact_points());
         addresses(&found)
     }
 
@@ -82,7 +82,11 @@ impl TestNode {
             if seen(&found) {
                 return found;
             }
-            assert!(began.elapsed() < WAIT_TIMEOUT, "no {what}; last seen: {found:?}, {:?}", self.discovery.failing());
+            assert!(
+                began.elapsed() < WAIT_TIMEOUT,
+                "no {what}; last seen: {found:?}, {:?}",
+                self.discovery.failing_methods()
+            );
             tokio::time::sleep(self.discovery.next_pause()).await;
         }
     }

@@ -258,9 +258,9 @@ fn a_token_for_agents_admits_no_member() {
     let token = as_member_token(&Token::parse(&token_of(server)).unwrap());
     let applicant = Applicant {
         name: "n9".to_owned(),
-        rpc: "127.0.0.1:9".to_owned(),
-        http: String::new(),
-        wants_to_form: false,
+        rpc_address: "127.0.0.1:9".to_owned(),
+        http_url: String::new(),
+        wants_to_form_cluster: false,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
         key: KeyPair::generate().unwrap(),
@@ -269,7 +269,8 @@ fn a_token_for_agents_admits_no_member() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     wait_until("the leader answers", || {
         let response = runtime.block_on(enrol::request_join(&token, &address, &applicant));
-        let is_certified = matches!(&response, Ok(JoinOutcome::Admitted(given)) if !given.material.chain.is_empty());
+        let is_certified =
+            matches!(&response, Ok(JoinOutcome::Admitted(given)) if !given.tls_credentials.chain.is_empty());
         assert!(!is_certified, "it has the certificate of a member");
         ensure(!matches!(response, Ok(JoinOutcome::NotLeader { .. })), "it does not lead")
     });

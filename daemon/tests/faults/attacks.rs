@@ -51,12 +51,12 @@ impl Attacker {
     }
 
     fn applicant(&self) -> Applicant {
-        let key = IdentityFiles::in_data_dir(self.dir.path()).joining_key().unwrap();
+        let key = IdentityFiles::in_data_dir(self.dir.path()).load_or_create_joining_key().unwrap();
         Applicant {
             name: "evil".to_owned(),
-            rpc: "10.77.0.254:8300".to_owned(),
-            http: String::new(),
-            wants_to_form: false,
+            rpc_address: "10.77.0.254:8300".to_owned(),
+            http_url: String::new(),
+            wants_to_form_cluster: false,
             versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
             key,
@@ -78,11 +78,11 @@ impl Attacker {
     /// Sends a request to join without a proof of the token.
     fn joins_without_token(&self, pin: [u8; 32]) {
         let body = EnrolRequest {
-            token: *b"aaaaaaaa",
+            token_id: *b"aaaaaaaa",
             name: "evil".to_owned(),
-            rpc: "10.77.0.254:8300".to_owned(),
-            http: String::new(),
-            wants_to_form: false,
+            rpc_address: "10.77.0.254:8300".to_owned(),
+            http_url: String::new(),
+            wants_to_form_cluster: false,
             csr: new_csr().unwrap().1,
             versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
@@ -126,7 +126,7 @@ impl Attacker {
         let subject = Subject {
             member: MemberId { cluster_id: self.cluster_id, node_id: 2 },
             name: "n2".to_owned(),
-            hosts: Vec::new(),
+            extra_host_names: Vec::new(),
         };
         let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
         let material = TlsCredentials { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
@@ -192,12 +192,12 @@ fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
     let Purpose::Join { ca_pin } = good.purpose() else { panic!("a join token") };
     evil.joins_without_token(ca_pin);
     wait_audited(leader, "join", "unknown");
-    assert_eq!(evil.try_join(&unknown_token(Purpose::Join { ca_pin })), RefusalCode::Token);
-    assert_eq!(evil.try_join(&with_wrong_secret(good)), RefusalCode::Token);
+    assert_eq!(evil.try_join(&unknown_token(Purpose::Join { ca_pin })), RefusalCode::InvalidToken);
+    assert_eq!(evil.try_join(&with_wrong_secret(good)), RefusalCode::InvalidToken);
     wait_audited(leader, "join", "bad_proof");
     let revoked = token(leader);
     konsulctl::run_ok(leader, &format!("cluster revoke-token {}", revoked.id()));
-    assert_eq!(evil.try_join(&revoked), RefusalCode::Spent);
+    assert_eq!(evil.try_join(&revoked), RefusalCode::TokenNoLongerValid);
     wait_audited(leader, "join", "revoked");
     let of_another_cluster = unknown_token(Purpose::Join { ca_pin: [9; 32] });
     assert!(evil.runtime.block_on(request_join(&of_another_cluster, &evil.rpc, &evil.applicant())).is_err());

@@ -9,7 +9,7 @@ use crate::support::send_as;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, Reply, net, skip, wait_until};
 use konsul_api::acl::Token;
-use konsuld::http::{Acl, Method, ROUTES, Route};
+use konsuld::http::{Method, ROUTES, RequiredPermission, Route};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -164,14 +164,15 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
     let powerless = guarded.token(&[]).secret_id;
     let before = guarded.protected_data();
     assert!(before[0].to_string().contains("hush/a") && before[5].to_string().contains("query-hush"));
-    let open: Vec<&str> = ROUTES.iter().filter(|route| route.acl == Acl::Public).map(Route::template).collect();
+    let open: Vec<&str> =
+        ROUTES.iter().filter(|route| route.permission == RequiredPermission::Public).map(Route::template).collect();
     let mut expected = PUBLIC_PATHS.to_vec();
     expected.sort_unstable();
     let mut found = open.clone();
     found.sort_unstable();
     assert_eq!(found, expected, "routes that need no right");
     for token in ["", &powerless] {
-        for route in ROUTES.iter().filter(|route| route.acl != Acl::Public) {
+        for route in ROUTES.iter().filter(|route| route.permission != RequiredPermission::Public) {
             let (line, body) = sample(route, &ids);
             let reply = send_as(guarded.node(), token, &line, &body);
             let is_known =

@@ -5,7 +5,7 @@ use konsul_state::{
     CheckStatus, CreateJoinToken, HostRows, JOIN_TOKEN_USES_UNLIMITED, JoinRole, RemoveAgent, SERF_HEALTH,
 };
 use konsuld::cluster::agent_entry::{self, AgentIdentity};
-use konsuld::cluster::entry_requests::EnterError;
+use konsuld::cluster::entry_requests::InitOrJoinError;
 use konsuld::cluster::token::{self, Purpose, Token};
 use ring::rand::SystemRandom;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Creates a token with which any number of hosts may join as agents.
 async fn token(node: &Node) -> Token {
-    let ca_pin = node.authority.pin().unwrap().unwrap();
+    let ca_pin = node.authority.active_ca_pin().unwrap().unwrap();
     let token = token::generate(Purpose::Agent { ca_pin }, vec![node.rpc.clone()], &SystemRandom::new()).unwrap();
     let create = CreateJoinToken {
         id: token.id().bytes(),
@@ -32,10 +32,10 @@ async fn token(node: &Node) -> Token {
 }
 
 /// Joins as soon as the cluster has a leader.
-async fn join(token: &Token, name: &str, dir: &TempDir) -> Result<AgentIdentity, EnterError> {
+async fn join(token: &Token, name: &str, dir: &TempDir) -> Result<AgentIdentity, InitOrJoinError> {
     loop {
         match agent_entry::try_join(token, name, dir.path()).await {
-            Err(EnterError::Unreachable { .. }) => tokio::time::sleep(Duration::from_millis(50)).await,
+            Err(InitOrJoinError::Unreachable { .. }) => tokio::time::sleep(Duration::from_millis(50)).await,
             decided => return decided,
         }
     }
@@ -64,7 +64,7 @@ async fn a_host_joins_as_an_agent_and_its_name_is_free_after_its_removal() {
     for (name, why) in [("Web7", "a host named \"Web7\" is running"), ("n1", "a member of the cluster is named \"n1\"")]
     {
         let error = join(&token, name, &new).await.unwrap_err();
-        assert!(matches!(&error, EnterError::Refused { why: found } if found.contains(why)), "{error}");
+        assert!(matches!(&error, InitOrJoinError::Refused { why: found } if found.contains(why)), "{error}");
     }
     let remove = RemoveAgent { name: "web7", now_ms: now_ms(), requested_by: "test", client_address: "" };
     assert!(n1.consensus.propose(&remove).await.unwrap().outcome);

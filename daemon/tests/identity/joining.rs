@@ -6,10 +6,10 @@ use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
     Applicant, EnrolRequest, EnrolResponse, Envelope, JoinCallError, JoinOutcome, RefusalCode, join, request_join,
-    respond_as_newcomer,
+    respond_as_non_member,
 };
 use konsuld::cluster::identity::IdentityFiles;
-use konsuld::cluster::token::{self, ProofBinding, Purpose, Signer, Token};
+use konsuld::cluster::token::{self, ProofBinding, Purpose, SignerRole, Token};
 use konsuld::peer::{EnrolError, enrol};
 use konsuld::raft::SupportedVersions;
 use konsuld::tls::JoinTrust;
@@ -60,7 +60,7 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
     wait_for("both joins are audited", || audit_outcomes(&n1) == ["ok", "ok"]).await;
     let dir = TempDir::new().unwrap();
     let (code, why) = refused(&token, &n1, &new_applicant("n4", &dir)).await;
-    assert_eq!(code, RefusalCode::Spent, "{why}");
+    assert_eq!(code, RefusalCode::TokenNoLongerValid, "{why}");
     for node in [n3, n2, n1] {
         node.end().await;
     }
@@ -76,27 +76,27 @@ async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_not
 
     let (unknown, _) = refused(&unknown_token(Purpose::Join { ca_pin }), &n1, &me).await;
     let (wrong, _) = refused(&with_wrong_secret(&good), &n1, &me).await;
-    assert_eq!((unknown, wrong), (RefusalCode::Token, RefusalCode::Token), "both get the same answer");
+    assert_eq!((unknown, wrong), (RefusalCode::InvalidToken, RefusalCode::InvalidToken), "both get the same answer");
 
     let expired = n1.token(1, Duration::from_millis(1)).await;
     tokio::time::sleep(Duration::from_millis(5)).await;
     let (code, why) = refused(&expired, &n1, &me).await;
-    assert!(code == RefusalCode::Spent && why.contains("expired"), "{why}");
+    assert!(code == RefusalCode::TokenNoLongerValid && why.contains("expired"), "{why}");
 
     let revoked = n1.token(1, HOUR).await;
     let (id, now_ms, requested_by, client_address) = (revoked.id().bytes(), now_ms(), "test", "");
     n1.consensus.propose(&RevokeJoinToken { id, now_ms, requested_by, client_address }).await.unwrap();
     let (code, why) = refused(&revoked, &n1, &me).await;
-    assert!(code == RefusalCode::Spent && why.contains("revoked"), "{why}");
+    assert!(code == RefusalCode::TokenNoLongerValid && why.contains("revoked"), "{why}");
 
     let of_another_cluster = unknown_token(Purpose::Join { ca_pin: [9; 32] });
     let error = request_join(&of_another_cluster, &n1.rpc, &me).await.err().unwrap();
-    assert!(matches!(error, JoinCallError::Call { source: EnrolError::UntrustedServer { .. }, .. }), "{error:?}");
+    assert!(matches!(error, JoinCallError::RpcFailed { source: EnrolError::UntrustedServer { .. }, .. }), "{error:?}");
 
     let (code, why) = refused(&good, &n1, &new_applicant("n1", &TempDir::new().unwrap())).await;
-    assert!(code == RefusalCode::Name && why.contains("is running"), "the leader's own name: {why}");
+    assert!(code == RefusalCode::NameInvalidOrTaken && why.contains("is running"), "the leader's own name: {why}");
     let (code, _) = refused(&good, &n1, &new_applicant("no name", &TempDir::new().unwrap())).await;
-    assert_eq!(code, RefusalCode::Name);
+    assert_eq!(code, RefusalCode::NameInvalidOrTaken);
 
     wait_for("all are audited", || audit_outcomes(&n1).len() >= 6).await;
     assert!(audit_outcomes(&n1).iter().all(|outcome| outcome.starts_with("refused: ")), "{:?}", audit_outcomes(&n1));
@@ -113,7 +113,10 @@ async fn the_right_token_works_however_many_wrong_ones_came_from_the_same_addres
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let (good, dir) = (n1.token(1, HOUR).await, TempDir::new().unwrap());
     for _ in 0..12 {
-        assert_eq!(refused(&with_wrong_secret(&good), &n1, &new_applicant("n2", &dir)).await.0, RefusalCode::Token);
+        assert_eq!(
+            refused(&with_wrong_secret(&good), &n1, &new_applicant("n2", &dir)).await.0,
+            RefusalCode::InvalidToken
+        );
     }
     let n2 = n1.admit("n2", &good, CERT_LIFETIME).await;
     wait_for("n2 votes", || n1.voters() == 2).await;
@@ -133,7 +136,10 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
     let old = Applicant { versions: SupportedVersions::FIRST_RELEASE, ..new_applicant("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::THIS_BINARY.newest);
-    assert!(code == RefusalCode::Version && why.contains(&needed) && why.contains("install konsuld"), "{why}");
+    assert!(
+        code == RefusalCode::IncompatibleVersion && why.contains(&needed) && why.contains("install konsuld"),
+        "{why}"
+    );
     assert_eq!(n1.consensus.status().members.len(), 1);
     wait_for("the refusal is audited", || audit_outcomes(&n1).iter().any(|outcome| outcome.starts_with("refused: ")))
         .await;
@@ -148,13 +154,13 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
 async fn a_recorded_request_is_refused_on_another_connection() {
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(5, HOUR).await;
-    let trust = JoinTrust::Pinned(n1.authority.pin().unwrap().unwrap());
+    let trust = JoinTrust::Pinned(n1.authority.active_ca_pin().unwrap().unwrap());
     let body = EnrolRequest {
-        token: token.id().bytes(),
+        token_id: token.id().bytes(),
         name: "n2".to_owned(),
-        rpc: "127.0.0.1:1".to_owned(),
-        http: String::new(),
-        wants_to_form: false,
+        rpc_address: "127.0.0.1:1".to_owned(),
+        http_url: String::new(),
+        wants_to_form_cluster: false,
         csr: konsuld::cluster::ca::new_csr().unwrap().1,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
@@ -162,8 +168,9 @@ async fn a_recorded_request_is_refused_on_another_connection() {
     let body = body.encode();
     let mut recorded = Vec::new();
     // An eavesdropper could record this request by interrupting a connection before the response.
-    let record = |exporter: &[u8; 32]| {
-        let proof = token::prove(&token, Signer::Requester, ProofBinding { exporter, request: &body });
+    let record = |tls_keying_material: &[u8; 32]| {
+        let proof =
+            token::sign_proof(&token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         recorded = Envelope { body: &body, proof: Some(proof) }.encode();
         b"something else".to_vec()
     };
@@ -173,15 +180,16 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         EnrolResponse::decode(envelope.body).unwrap()
     };
     let replayed = response(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());
-    assert!(matches!(replayed, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{replayed:?}");
+    assert!(matches!(replayed, EnrolResponse::Refused { code: RefusalCode::InvalidToken, .. }), "{replayed:?}");
     // The proof covers the request, so a changed name is refused even on the same connection.
-    let altered = |exporter: &[u8; 32]| {
-        let proof = token::prove(&token, Signer::Requester, ProofBinding { exporter, request: &body });
+    let altered = |tls_keying_material: &[u8; 32]| {
+        let proof =
+            token::sign_proof(&token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         let other = EnrolRequest { name: "evil".to_owned(), ..EnrolRequest::decode(&body).unwrap() }.encode();
         Envelope { body: &other, proof: Some(proof) }.encode()
     };
     let altered = response(enrol(&n1.rpc, &trust, altered, HOUR).await.unwrap());
-    assert!(matches!(altered, EnrolResponse::Refused { code: RefusalCode::Token, .. }), "{altered:?}");
+    assert!(matches!(altered, EnrolResponse::Refused { code: RefusalCode::InvalidToken, .. }), "{altered:?}");
     assert_eq!(n1.consensus.status().members.len(), 1);
     n1.end().await;
 }
@@ -203,7 +211,7 @@ async fn a_join_that_is_retried_after_a_lost_response_counts_once() {
     assert!(ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
     assert_eq!(n1.consensus.status().members.len(), 2);
     let (code, why) = refused(&token, &n1, &new_applicant("n3", &TempDir::new().unwrap())).await;
-    assert_eq!(code, RefusalCode::Spent, "{why}");
+    assert_eq!(code, RefusalCode::TokenNoLongerValid, "{why}");
     n1.end().await;
 }
 
@@ -239,7 +247,7 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
         *refusals.entry(code.unwrap()).or_insert(0) += 1;
     }
     let rejected_unread = refusals.remove(&None).unwrap_or(0);
-    assert_eq!(refusals, HashMap::from([(Some(RefusalCode::Token), 1_000 - rejected_unread)]));
+    assert_eq!(refusals, HashMap::from([(Some(RefusalCode::InvalidToken), 1_000 - rejected_unread)]));
     let text = n1.metrics.encode();
     assert!(text.contains("result=\"bad_proof\""), "{text}");
     assert_eq!((n1.consensus.status().term, n1.consensus.status().members.len()), (term, 2));
@@ -250,46 +258,50 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
 }
 
 /// Returns the response of a node that is in no cluster to an enrolment request.
-fn enrol_response(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
-    let bytes = respond_as_newcomer(token, &promise(), exporter, request);
+fn enrol_response(token: Option<&Token>, tls_keying_material: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
+    let bytes = respond_as_non_member(token, &promise(), tls_keying_material, request);
     let envelope = Envelope::decode(&bytes).unwrap();
-    let bound = ProofBinding { exporter, request: envelope.body };
+    let bound = ProofBinding { tls_keying_material, request: envelope.body };
     let proven = token.zip(envelope.proof).is_some_and(|(token, proof)| {
-        token::verify_proof(&token::public_key(token), Signer::Responder, bound, &proof).is_ok()
+        token::verify_proof(&token::public_key(token), SignerRole::Responder, bound, &proof).is_ok()
     });
     (EnrolResponse::decode(envelope.body).unwrap(), proven)
 }
 
 #[test]
-fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_theirs() {
+fn nodes_form_a_cluster_only_if_both_prove_the_same_bootstrap_token() {
     let (ours, theirs) =
         (unknown_token(Purpose::Bootstrap { node_count: 3 }), unknown_token(Purpose::Bootstrap { node_count: 3 }));
-    let exporter = [1; 32];
-    let request = |token: &Token, exporter: &[u8; 32]| {
+    let tls_keying_material = [1; 32];
+    let request = |token: &Token, tls_keying_material: &[u8; 32]| {
         let request = EnrolRequest {
-            token: token.id().bytes(),
+            token_id: token.id().bytes(),
             name: "n2".to_owned(),
-            rpc: "127.0.0.1:1".to_owned(),
-            http: String::new(),
-            wants_to_form: true,
+            rpc_address: "127.0.0.1:1".to_owned(),
+            http_url: String::new(),
+            wants_to_form_cluster: true,
             csr: Vec::new(),
             versions: SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
         };
         let body = request.encode();
-        let proof = token::prove(token, Signer::Requester, ProofBinding { exporter, request: &body });
+        let proof =
+            token::sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         Envelope { body: &body, proof: Some(proof) }.encode()
     };
-    let good = request(&ours, &exporter);
-    assert_eq!(enrol_response(Some(&ours), &exporter, &good), (EnrolResponse::NotMember { promised: true }, true));
+    let good = request(&ours, &tls_keying_material);
+    assert_eq!(
+        enrol_response(Some(&ours), &tls_keying_material, &good),
+        (EnrolResponse::NotMember { allows_founding: true }, true)
+    );
     let strangers = [
-        (Some(&ours), request(&theirs, &exporter)),
+        (Some(&ours), request(&theirs, &tls_keying_material)),
         (Some(&ours), request(&ours, &[2; 32])),
         (None, good),
         (Some(&ours), b"nonsense".to_vec()),
     ];
     for (token, request) in strangers {
-        let (response, proven) = enrol_response(token, &exporter, &request);
+        let (response, proven) = enrol_response(token, &tls_keying_material, &request);
         assert!(matches!(response, EnrolResponse::Refused { .. }) && !proven, "{response:?}");
     }
 }

@@ -7,9 +7,9 @@ use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::audit::Audit;
 use konsuld::cluster::ca::{IssuePeriod, SealingKeys, Subject};
-use konsuld::cluster::catalog_address::OwnAddress;
+use konsuld::cluster::catalog_address::OwnAddressResolver;
 use konsuld::cluster::datacenter::ReportedDatacenter;
-use konsuld::cluster::enrol::{self, Admitted, Applicant, Enroller, EnrollerParts, JoinOutcome};
+use konsuld::cluster::enrol::{self, Admitted, Applicant, Enroller, EnrollerDeps, JoinOutcome};
 use konsuld::cluster::identity::{self, ClusterCa, IdentityFiles, IdentityRenewer};
 use konsuld::cluster::liveness::AgentLiveness;
 use konsuld::cluster::token::{self, Purpose, Token};
@@ -118,7 +118,7 @@ impl PeerHandler for Handler {
     }
 
     fn may_enrol(&self, from: IpAddr) -> bool {
-        self.enroller.get().expect("set before the port is served").may_try(from)
+        self.enroller.get().expect("set before the port is served").is_within_rate_limit(from)
     }
 
     fn on_rejected(&self, from: SocketAddr, why: &str) {
@@ -197,8 +197,11 @@ impl Node {
         let dir = TempDir::new().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
-        let first =
-            Subject { member: MemberId { cluster_id: CLUSTER, node_id: 1 }, name: name.to_owned(), hosts: Vec::new() };
+        let first = Subject {
+            member: MemberId { cluster_id: CLUSTER, node_id: 1 },
+            name: name.to_owned(),
+            extra_host_names: Vec::new(),
+        };
         let term = IssuePeriod { now_ms: now_ms(), lifetime };
         let material = identity::create_ca(&files, &mut keys, &first, term).unwrap();
         let (name, port) = (name.to_owned(), port().await);
@@ -218,7 +221,7 @@ impl Node {
         let before = node.consensus.membership().autopilot_config().unwrap();
         let policy = AutopilotConfig { server_stabilization: Duration::from_millis(100), ..before.config.clone() };
         assert!(node.consensus.membership().set_autopilot_config(&before, &policy).await.unwrap());
-        wait_for("the CA is in the state", || ca.stored().unwrap().is_some()).await;
+        wait_for("the CA is in the state", || ca.read_record().unwrap().is_some()).await;
         node
     }
 
@@ -244,22 +247,27 @@ impl Node {
             info: NodeInfo { name, peer_address: rpc.clone(), http_url: String::new() },
             pool: pool.clone(),
             space: Arc::new(SpaceMonitor::open(space, metrics.storage.clone()).unwrap()),
-            metrics: metrics.of_replication(),
+            metrics: metrics.for_replication(),
             clock,
         };
         let consensus = Consensus::start(parts, is_founder && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let ca = ClusterCa::new(consensus.clone(), tls.clone(), keys, cert_lifetime, clock);
         let audit = Audit::new(clock, metrics.cluster.clone());
-        let enroller = Enroller::new(EnrollerParts {
+        let enroller = Enroller::new(EnrollerDeps {
             consensus: consensus.clone(),
             ca: Some(ca.clone()),
             audit: audit.clone(),
             clock,
-            token: None,
-            rate: RateConfig { times: 0, per: Duration::from_secs(60), burst: NonZeroU32::MIN, exempt: Vec::new() },
+            bootstrap_token: None,
+            rate_limit: RateConfig {
+                times: 0,
+                per: Duration::from_secs(60),
+                burst: NonZeroU32::MIN,
+                exempt: Vec::new(),
+            },
             epoch: 0,
-            agents: AgentLiveness::new(clock),
+            agent_liveness: AgentLiveness::new(clock),
             datacenter: "dc1".to_owned(),
         });
         let handler = Handler {
@@ -289,13 +297,13 @@ impl Node {
             audit,
             issuer,
             clock,
-            compare_every: None,
+            comparison_interval: None,
             configured_voters: 0,
             critical_after: Duration::from_secs(8),
             audit_retention: None,
             ca: Some(ca.clone()),
-            address: OwnAddress::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
-            agents: AgentLiveness::new(clock),
+            address_resolver: OwnAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
+            agent_liveness: AgentLiveness::new(clock),
         };
         tasks.spawn(leader::run(duties, stop.clone()));
         Node { consensus, authority: ca, metrics, rpc, dir, pool, tasks, stop }
@@ -303,7 +311,7 @@ impl Node {
 
     /// Creates a token with which this many nodes may join.
     pub(crate) async fn token(&self, uses_max: u32, ttl: Duration) -> Token {
-        let ca_pin = self.authority.pin().unwrap().unwrap();
+        let ca_pin = self.authority.active_ca_pin().unwrap().unwrap();
         let random = ring::rand::SystemRandom::new();
         let token = token::generate(Purpose::Join { ca_pin }, Vec::new(), &random).unwrap();
         let (id, public_key, created_ms) = (token.id().bytes(), token::public_key(&token), now_ms());
@@ -324,12 +332,21 @@ impl Node {
             JoinOutcome::Admitted(admitted) => *admitted,
             other => panic!("{}", response_text(&other)),
         };
-        let Admitted { cluster_id, node_id, material, .. } = admitted;
+        let Admitted { cluster_id, node_id, tls_credentials, .. } = admitted;
         assert_eq!(cluster_id, CLUSTER);
-        files.store(&material).unwrap();
+        files.store(&tls_credentials).unwrap();
         files.remove_joining_key().unwrap();
         let name = name.to_owned();
-        Node::start(NodeOptions { dir, name, node_id, is_founder: false, material, cert_lifetime, port }).await
+        Node::start(NodeOptions {
+            dir,
+            name,
+            node_id,
+            is_founder: false,
+            material: tls_credentials,
+            cert_lifetime,
+            port,
+        })
+        .await
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -350,16 +367,16 @@ impl Node {
     }
 }
 
-pub(crate) fn applicant(name: &str, rpc: &str, files: &IdentityFiles) -> Applicant {
-    let (name, rpc, http) = (name.to_owned(), rpc.to_owned(), String::new());
+pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) -> Applicant {
+    let (name, rpc_address, http_url) = (name.to_owned(), rpc_address.to_owned(), String::new());
     Applicant {
         name,
-        rpc,
-        http,
-        wants_to_form: false,
+        rpc_address,
+        http_url,
+        wants_to_form_cluster: false,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
-        key: files.joining_key().unwrap(),
+        key: files.load_or_create_joining_key().unwrap(),
     }
 }
 
@@ -367,8 +384,8 @@ pub(crate) fn response_text(response: &JoinOutcome) -> String {
     match response {
         JoinOutcome::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
         JoinOutcome::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
-        JoinOutcome::NotMember { promised } => format!("not a member, promised: {promised}"),
-        JoinOutcome::NotLeader { rpc } => format!("not the leader, which is at {rpc:?}"),
+        JoinOutcome::NotMember { allows_founding } => format!("not a member, promised: {allows_founding}"),
+        JoinOutcome::NotLeader { leader_address } => format!("not the leader, which is at {leader_address:?}"),
         JoinOutcome::Refused { code, why } => format!("refused, {code:?}: {why}"),
     }
 }

@@ -30,12 +30,12 @@ async fn an_agent_is_identified_by_its_key_and_uses_no_connection_slot_of_member
         Server::with_limits("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
     let key = KeyPair::generate().unwrap();
     let host = AgentTls::new(&key.serialize_pem(), "web7").unwrap();
-    let mut first = connect(&server, &host, ca.pin()).await.unwrap();
+    let mut first = connect(&server, &host, ca.public_key_pin()).await.unwrap();
     let mut accepted = server.agents.recv().await.unwrap();
     let spki: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
     assert_eq!((accepted.name.as_str(), accepted.spki_sha256), ("web7", spki));
     assert_eq!(accepted.address, first.get_ref().0.local_addr().unwrap());
-    let again = async { while connect(&server, &host, ca.pin()).await.is_err() {} };
+    let again = async { while connect(&server, &host, ca.public_key_pin()).await.is_err() {} };
     timeout(CLOSE_TIMEOUT, again).await.expect("the first connection still keeps the only place");
     first.write_all(b"ask").await.unwrap();
     let mut heard = [0; 3];
@@ -55,7 +55,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
     let mut hosts = JoinSet::new();
     for _ in 0..PER_ADDRESS_MAX {
-        let (host, address, pin) = (host.clone(), server.address, ca.pin());
+        let (host, address, pin) = (host.clone(), server.address, ca.public_key_pin());
         hosts.spawn(async move {
             host.connect(address.ip(), TcpStream::connect(address).await?, pin, AgentProtocol::Http1).await
         });
@@ -65,7 +65,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
             .unwrap()
             .forget();
     }
-    assert!(connect(&server, &host, ca.pin()).await.is_err(), "one address has no more places");
+    assert!(connect(&server, &host, ca.public_key_pin()).await.is_err(), "one address has no more places");
 
     let member = Tls::from_credentials(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
     member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
@@ -88,7 +88,7 @@ async fn an_agent_trusts_only_its_pinned_ca() {
     let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), newcomer] {
         let server = Server::start(transport).await;
-        assert!(connect(&server, &host, ca.pin()).await.is_err());
+        assert!(connect(&server, &host, ca.public_key_pin()).await.is_err());
     }
 }
 

@@ -20,8 +20,11 @@ pub(crate) fn new_ca() -> Ca {
 /// Issues a certificate that was made some time ago and is valid for an hour.
 pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> TlsCredentials {
     let (key, csr) = new_csr().unwrap();
-    let subject =
-        Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() };
+    let subject = Subject {
+        member: MemberId { cluster_id: CLUSTER, node_id },
+        name: name.to_owned(),
+        extra_host_names: Vec::new(),
+    };
     let issued_ms = now_ms() - u64::try_from(ago.as_millis()).unwrap();
     let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms: issued_ms, lifetime: HOUR }).unwrap();
     TlsCredentials {

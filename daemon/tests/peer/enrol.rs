@@ -17,7 +17,7 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 async fn a_newcomer_that_pinned_the_ca_is_answered_over_the_same_exporter() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
-    let trust = JoinTrust::Pinned(ca.pin());
+    let trust = JoinTrust::Pinned(ca.public_key_pin());
     let mut seen = Vec::new();
     for _ in 0..2 {
         let mut exporter = None;
@@ -50,8 +50,9 @@ async fn a_server_of_another_ca_than_the_pinned_one_receives_nothing() {
     let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), transport(&beside), newcomer] {
         let server = Server::start(transport).await;
-        let error =
-            enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
+        let error = enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.public_key_pin()), requested, LONG_TIMEOUT)
+            .await
+            .unwrap_err();
         assert!(matches!(error, EnrolError::UntrustedServer { .. }), "{error:?}");
         assert!(server.handler.enrolments.lock().unwrap().is_empty());
     }
@@ -59,16 +60,16 @@ async fn a_server_of_another_ca_than_the_pinned_one_receives_nothing() {
 
 #[tokio::test]
 async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
-    use konsuld::cluster::ca::{CaRecord, SealingKey, Stage};
+    use konsuld::cluster::ca::{CaRecord, RotationStage, SealingKey};
     let (old, new) = (new_ca(), new_ca());
     let key = SealingKey::create().unwrap();
-    let first = CaRecord::founded(old.seal([7; 16], (1, Stage::Active), &key, None).unwrap());
-    let next = new.seal([7; 16], (2, Stage::Next), &key, Some(&old)).unwrap();
+    let first = CaRecord::for_new_cluster(old.seal([7; 16], (1, RotationStage::Active), &key, None).unwrap());
+    let next = new.seal([7; 16], (2, RotationStage::Next), &key, Some(&old)).unwrap();
     let rotated = first.with_next(next).unwrap().with_next_active().unwrap().with_active_only();
     let mut alpha = material(&new, 1, "alpha");
-    alpha.cross_signed = rotated.bridges();
+    alpha.cross_signed = rotated.cross_cert_chain();
     let server = Server::start(transport(&alpha)).await;
-    for pin in [old.pin(), new.pin()] {
+    for pin in [old.public_key_pin(), new.public_key_pin()] {
         enrol(&server.info.peer_address, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
     }
     // Members do not use the bridge, because they trust only the CAs in the cluster's record.
@@ -91,7 +92,9 @@ async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else()
     assert_eq!(newcomer.name(), None);
     newcomer.replace_credentials(&material(&ca, 1, "alpha")).unwrap();
     assert_eq!(newcomer.name().as_deref(), Some("alpha"), "it joined, on the port that was open all the time");
-    enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
+    enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.public_key_pin()), |_| b"hi".to_vec(), LONG_TIMEOUT)
+        .await
+        .unwrap();
 }
 
 /// Opens a connection without a client certificate.
@@ -161,8 +164,9 @@ async fn an_address_with_too_many_failures_is_dropped_before_any_computation_but
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     server.handler.blocked_addresses.lock().unwrap().push("127.0.0.1".parse().unwrap());
     let requested = |_: &[u8; 32]| -> Vec<u8> { panic!("TLS never stood") };
-    let error =
-        enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.pin()), requested, LONG_TIMEOUT).await.unwrap_err();
+    let error = enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.public_key_pin()), requested, LONG_TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(matches!(error, EnrolError::UntrustedServer { .. }), "{error:?}");
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.unwrap();

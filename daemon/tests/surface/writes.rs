@@ -4,7 +4,7 @@ use crate::client::{self, Address, RawResponse, Request};
 use crate::support::{Cluster, Node, wait_until};
 use crate::three_voters;
 use konsul_api::cluster::{ClusterStatus, Role};
-use konsuld::http::{Method, ROUTES, RequestBody, Route, Writes};
+use konsuld::http::{Method, ROUTES, RequestBody, Route, WritesState};
 use std::net::SocketAddr;
 
 /// The reaction of a follower to a write without a preference of the client.
@@ -218,14 +218,15 @@ fn needs_registrations(route: &Route) -> bool {
         "/v1/query",
         "/v1/session/",
     ];
-    let reads = route.writes == Writes::No && families.iter().any(|family| route.template().starts_with(family));
+    let reads =
+        route.writes_state == WritesState::No && families.iter().any(|family| route.template().starts_with(family));
     reads || route.template().starts_with("/v1/query") || route.template().starts_with("/v1/session/renew")
 }
 
 /// Checks that the follower answers all other routes itself, whatever the client prefers.
 fn check_other_routes(node: &Node, leader: &Node) {
     let nothing = StoredData { snapshot: Vec::new(), archive: Vec::new() };
-    for route in ROUTES.iter().filter(|route| route.writes == Writes::No && !needs_registrations(route)) {
+    for route in ROUTES.iter().filter(|route| route.writes_state == WritesState::No && !needs_registrations(route)) {
         for requested in [RedirectRequest::Not, RedirectRequest::ByHeader, RedirectRequest::ByQuery] {
             let request = request(route, requested, &nothing, &leader.name);
             let response = send(node.http, &request);
@@ -262,7 +263,7 @@ fn check_all(cluster: &Cluster, usual: FollowerMode) {
     let body = |path| leader.client().get(path).unwrap().body;
     let kept = StoredData { snapshot: body("/v1/snapshot"), archive: body("/v1/cluster/archive") };
     let writing: Vec<&Route> =
-        ROUTES.iter().filter(|route| route.writes != Writes::No && !needs_registrations(route)).collect();
+        ROUTES.iter().filter(|route| route.writes_state != WritesState::No && !needs_registrations(route)).collect();
     assert!(writing.len() >= 6, "{} routes write", writing.len());
     for at in cluster.followers() {
         let node = &cluster.nodes[at];

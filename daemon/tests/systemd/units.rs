@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use konsul_state::CheckStatus;
-use konsuld::checks::{CheckResult, Units};
+use konsuld::checks::{CheckResult, SystemdClient};
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -99,7 +99,7 @@ async fn a_unit_is_checked_as_soon_as_systemd_reports_a_change() {
     connection.request_name("org.freedesktop.systemd1").await.unwrap();
     let (state, seen) = tokio::sync::watch::channel(["active", "running", ""]);
     tokio::spawn(systemd(connection.clone(), seen));
-    let units = Units::on_bus(bus.address.clone());
+    let units = SystemdClient::on_bus(bus.address.clone());
     let mut watched = units.watch("db.service").await.unwrap();
     assert_eq!(watched.status().await.unwrap(), CheckResult::passing("db.service: active (running)"));
     state.send_replace(["inactive", "dead", ""]);

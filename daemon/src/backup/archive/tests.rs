@@ -45,7 +45,7 @@ fn empty_file(path: &Path) -> File {
 
 /// Returns the header and the bytes of an archive of that state.
 fn archived(dir: &Path, state: &ScratchState) -> (Header, Vec<u8>) {
-    let maker = Creator {
+    let maker = CreatorInfo {
         cluster_id: [7; 16],
         epoch: 2,
         node: "n1".to_owned(),
@@ -54,10 +54,10 @@ fn archived(dir: &Path, state: &ScratchState) -> (Header, Vec<u8>) {
     };
     let content = empty_file(&dir.join("content"));
     let mut made = create(&state.store().view().unwrap(), maker, content).unwrap();
-    let (announced, mut bytes) = (made.bytes(), made.head.clone());
+    let (announced, mut bytes) = (made.size_bytes(), made.framed_header.clone());
     made.content.read_to_end(&mut bytes).unwrap();
     assert_eq!(to_u64(bytes.len()), announced);
-    assert_eq!(made.sha256, <[u8; SUM_BYTES]>::from(Sha256::digest(&bytes)));
+    assert_eq!(made.sha256, <[u8; SHA256_BYTES]>::from(Sha256::digest(&bytes)));
     (made.header, bytes)
 }
 
@@ -83,12 +83,12 @@ fn an_archive_restores_to_the_state_it_was_made_of_and_leaves_nothing_behind() {
     let mut archive = opened(dir.path(), &bytes).unwrap();
     assert_eq!((&archive.header, archive.sha256), (&header, Sha256::digest(&bytes).into()));
     assert_eq!(archive.datacenter.as_deref(), Some("fra1"));
-    assert_eq!((header.digest, header.keys, header.last.index, header.epoch), (digest, 1000, 1001, 2));
+    assert_eq!((header.digest, header.key_count, header.last_log_id.index, header.epoch), (digest, 1000, 1001, 2));
     assert_eq!(
         header.members,
         [ArchivedMember { id: 1, name: "n1".to_owned(), rpc: "h:8300".to_owned(), voter: true }]
     );
-    let restored = archive.test_restore(&work, header.plain_bytes).unwrap();
+    let restored = archive.test_restore(&work, header.uncompressed_bytes).unwrap();
     let view = restored.store().view().unwrap();
     assert_eq!((restored.digest, view.digest().unwrap()), (digest, digest));
     assert_eq!(view.kv_get(b"key/00999").unwrap().0.unwrap().flags, 999);
@@ -135,13 +135,13 @@ fn an_archive_of_a_newer_version_is_distinguished_from_a_damaged_one() {
     let state = state(dir.path(), 3);
     let (header, bytes) = archived(dir.path(), &state);
     let mut newer = bytes.clone();
-    newer[8] = FORMAT + 1;
+    newer[8] = FORMAT_VERSION + 1;
     assert!(matches!(opened(dir.path(), &newer).unwrap_err(), ArchiveError::Damaged { .. }));
     let header_bytes = header.encode().len();
-    let sum: [u8; 32] = Sha256::digest(&newer[..FIXED_BYTES + header_bytes]).into();
-    newer[FIXED_BYTES + header_bytes..][..SUM_BYTES].copy_from_slice(&sum);
+    let sum: [u8; 32] = Sha256::digest(&newer[..PREAMBLE_BYTES + header_bytes]).into();
+    newer[PREAMBLE_BYTES + header_bytes..][..SHA256_BYTES].copy_from_slice(&sum);
     let error = opened(dir.path(), &newer).unwrap_err();
-    assert!(matches!(error, ArchiveError::Format { found: 2 }), "{error}");
+    assert!(matches!(error, ArchiveError::UnsupportedFormat { found: 2 }), "{error}");
     assert_eq!(error.fault(), ArchiveFault::Unsupported);
 }
 
@@ -153,16 +153,16 @@ fn a_test_restore_detects_a_forged_header_with_a_valid_hash() {
     let content = &bytes[bytes.len() - usize::try_from(header.content_bytes).unwrap()..];
     let forgeries = [
         ("digest", Header { digest: Digest([1; 32]), ..header.clone() }),
-        ("index", Header { last: zero_log_id(), ..header.clone() }),
+        ("index", Header { last_log_id: zero_log_id(), ..header.clone() }),
         ("cluster", Header { cluster_id: [8; 16], ..header.clone() }),
-        ("keys", Header { keys: 51, ..header.clone() }),
-        ("after its last record", Header { records: header.records - 1, ..header.clone() }),
-        ("unpacked", Header { records: header.records + 1, ..header.clone() }),
+        ("keys", Header { key_count: 51, ..header.clone() }),
+        ("after its last record", Header { record_count: header.record_count - 1, ..header.clone() }),
+        ("unpacked", Header { record_count: header.record_count + 1, ..header.clone() }),
         // This content would unpack to more bytes than its header announces.
-        ("unpacked", Header { plain_bytes: header.plain_bytes / 2, ..header.clone() }),
+        ("unpacked", Header { uncompressed_bytes: header.uncompressed_bytes / 2, ..header.clone() }),
     ];
     for (what, forged) in forgeries {
-        let error = verified(dir.path(), &[&head(&forged.encode()).0, content].concat()).unwrap_err();
+        let error = verified(dir.path(), &[&frame_header(&forged.encode()).0, content].concat()).unwrap_err();
         assert_eq!(error.fault(), ArchiveFault::Damaged);
         assert!(error.to_string().contains(what), "{what}: {error}");
     }
@@ -172,7 +172,8 @@ fn a_test_restore_detects_a_forged_header_with_a_valid_hash() {
 fn a_content_beyond_the_limit_is_not_unpacked() {
     let dir = tempfile::tempdir().unwrap();
     let (header, bytes) = archived(dir.path(), &state(dir.path(), 50));
-    let error = opened(dir.path(), &bytes).unwrap().test_restore(dir.path(), header.plain_bytes - 1).unwrap_err();
-    assert!(matches!(error, ArchiveError::TooLarge { bytes, .. } if bytes == header.plain_bytes), "{error}");
+    let error =
+        opened(dir.path(), &bytes).unwrap().test_restore(dir.path(), header.uncompressed_bytes - 1).unwrap_err();
+    assert!(matches!(error, ArchiveError::TooLarge { bytes, .. } if bytes == header.uncompressed_bytes), "{error}");
     assert_eq!(error.fault(), ArchiveFault::TooLarge);
 }

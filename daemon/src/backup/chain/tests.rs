@@ -1,11 +1,14 @@
 use super::*;
 use crate::backup::segment::Lineage;
 
-const BASE: Base = Base { cluster_id: [0; 16], epoch: 0, last: 10 };
+const BASE: BaseArchive = BaseArchive { cluster_id: [0; 16], epoch: 0, last_index: 10 };
 
-fn segment(id: u8, previous: u8, (first, last): (u64, u64)) -> SegmentFile {
-    let lineage = Lineage { cluster_id: [0; 16], epoch: 0, previous: [previous; 32] };
-    SegmentFile { path: format!("/tmp/{id}.kls").into(), head: SegmentHead { lineage, id: [id; 32], first, last } }
+fn segment(id: u8, previous: u8, (first_index, last_index): (u64, u64)) -> SegmentFile {
+    let lineage = Lineage { cluster_id: [0; 16], epoch: 0, previous_segment_id: [previous; 32] };
+    SegmentFile {
+        path: format!("/tmp/{id}.kls").into(),
+        head: SegmentHead { lineage, id: [id; 32], first_index, last_index },
+    }
 }
 
 /// Returns the ids of the segments that continue the log, and the reason why it ends early.

@@ -2,7 +2,7 @@
 //!
 //! No file is ever completely in memory: the files are streamed to and from unnamed temporary files.
 
-use crate::backup::Origin;
+use crate::backup::ArchiveOrigin;
 use crate::backup::consul::state_file::{FileSummary, StateFileError, StateReader};
 use crate::durable::create_unnamed_file;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
@@ -14,11 +14,11 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom, Write};
 use std::path::Path;
 
-const META: &str = "meta.json";
-const STATE: &str = "state.bin";
-const SUMS: &str = "SHA256SUMS";
+const META_FILE: &str = "meta.json";
+const STATE_FILE: &str = "state.bin";
+const CHECKSUMS_FILE: &str = "SHA256SUMS";
 /// An upper bound for the size of the metadata and the checksums.
-const SMALL_BYTES_MAX: u64 = 1024 * 1024;
+const METADATA_BYTES_MAX: u64 = 1024 * 1024;
 
 /// `meta.json`, with the same fields as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,27 +66,27 @@ pub(crate) enum ArchiveError {
         source: io::Error,
     },
     #[error("failed to write a temporary file")]
-    WorkFile {
+    TempFile {
         #[source]
         source: io::Error,
     },
     #[error("failed to read snapshot file: unexpected file {name:?} in snapshot")]
-    Unexpected { name: String },
+    UnexpectedFile { name: String },
     #[error("failed to read snapshot file: {name} appears twice")]
-    Duplicate { name: &'static str },
+    DuplicateFile { name: &'static str },
     #[error("failed to read snapshot file: {name} is missing")]
-    Missing { name: &'static str },
+    MissingFile { name: &'static str },
     #[error("failed to read snapshot file: {name} has {bytes} bytes, at most {max} are accepted")]
     TooLarge { name: String, bytes: u64, max: u64 },
-    #[error("failed to read snapshot file: the hash of {name} is not the one in {SUMS}")]
-    Hash { name: &'static str },
-    #[error("failed to read snapshot file: {META} is damaged")]
-    Meta {
+    #[error("failed to read snapshot file: the hash of {name} is not the one in {CHECKSUMS_FILE}")]
+    ChecksumMismatch { name: &'static str },
+    #[error("failed to read snapshot file: {META_FILE} is damaged")]
+    InvalidMeta {
         #[source]
         source: serde_json::Error,
     },
     #[error("failed to read snapshot file")]
-    State {
+    InvalidStateFile {
         #[source]
         source: StateFileError,
     },
@@ -96,12 +96,12 @@ pub(crate) enum ArchiveError {
 pub(crate) fn pack(meta: &Meta, mut state: File, written: FileSummary, out: impl Write) -> io::Result<()> {
     let meta = serde_json::to_vec(meta).expect("strings and numbers are JSON");
     let meta_sum: [u8; 32] = Sha256::digest(&meta).into();
-    let sums = format!("{}  {META}\n{}  {STATE}\n", hex(&meta_sum), hex(&written.sha256));
+    let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", hex(&meta_sum), hex(&written.sha256));
     state.seek(SeekFrom::Start(0))?;
     let mut tar = tar::Builder::new(GzEncoder::new(out, Compression::fast()));
-    append(&mut tar, META, to_u64(meta.len()), &meta[..])?;
-    append(&mut tar, STATE, written.bytes, BufReader::with_capacity(64 * 1024, state))?;
-    append(&mut tar, SUMS, to_u64(sums.len()), sums.as_bytes())?;
+    append(&mut tar, META_FILE, to_u64(meta.len()), &meta[..])?;
+    append(&mut tar, STATE_FILE, written.bytes, BufReader::with_capacity(64 * 1024, state))?;
+    append(&mut tar, CHECKSUMS_FILE, to_u64(sums.len()), sums.as_bytes())?;
     tar.into_inner()?.finish()?.flush()
 }
 
@@ -125,9 +125,9 @@ pub(crate) struct Limits {
 pub(crate) struct VerifiedState {
     state: File,
     /// The number of records in it.
-    pub(crate) records: u64,
+    pub(crate) record_count: u64,
     /// The cluster and the index at which it was created.
-    pub(crate) origin: Origin,
+    pub(crate) origin: ArchiveOrigin,
     value_bytes_max: u64,
 }
 
@@ -136,7 +136,7 @@ impl VerifiedState {
     pub(crate) fn reader(mut self) -> Result<StateReader<BufReader<File>>, ArchiveError> {
         self.state.seek(SeekFrom::Start(0)).map_err(|source| ArchiveError::Read { source })?;
         StateReader::start(BufReader::with_capacity(64 * 1024, self.state), self.value_bytes_max)
-            .map_err(|source| ArchiveError::State { source })
+            .map_err(|source| ArchiveError::InvalidStateFile { source })
     }
 }
 
@@ -155,38 +155,42 @@ pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Resu
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         let is_file = entry.header().entry_type().is_file();
         match name.as_str() {
-            META if is_file => read_once(META, &mut meta, || read_small_file(META, entry))?,
-            STATE if is_file => read_once(STATE, &mut state, || spool(entry, work_dir, limits.state_bytes_max))?,
-            SUMS if is_file => read_once(SUMS, &mut sums, || read_small_file(SUMS, entry))?,
-            _ => return Err(ArchiveError::Unexpected { name }),
+            META_FILE if is_file => read_unless_duplicate(META_FILE, &mut meta, || read_small_file(META_FILE, entry))?,
+            STATE_FILE if is_file => read_unless_duplicate(STATE_FILE, &mut state, || {
+                spool_and_hash(entry, work_dir, limits.state_bytes_max)
+            })?,
+            CHECKSUMS_FILE if is_file => {
+                read_unless_duplicate(CHECKSUMS_FILE, &mut sums, || read_small_file(CHECKSUMS_FILE, entry))?
+            }
+            _ => return Err(ArchiveError::UnexpectedFile { name }),
         }
     }
     // Reads to the end, because only there gzip verifies its checksum. Only padding may be left.
-    let padding = io::copy(&mut tar.into_inner().take(SMALL_BYTES_MAX + 1), &mut io::sink()).map_err(read)?;
-    if padding > SMALL_BYTES_MAX {
-        return Err(ArchiveError::TooLarge { name: "padding".to_owned(), bytes: padding, max: SMALL_BYTES_MAX });
+    let padding = io::copy(&mut tar.into_inner().take(METADATA_BYTES_MAX + 1), &mut io::sink()).map_err(read)?;
+    if padding > METADATA_BYTES_MAX {
+        return Err(ArchiveError::TooLarge { name: "padding".to_owned(), bytes: padding, max: METADATA_BYTES_MAX });
     }
-    let meta = meta.ok_or(ArchiveError::Missing { name: META })?;
-    let (state, state_sum) = state.ok_or(ArchiveError::Missing { name: STATE })?;
-    let sums = sums.ok_or(ArchiveError::Missing { name: SUMS })?;
-    check_sum(&sums, META, &Sha256::digest(&meta).into())?;
-    check_sum(&sums, STATE, &state_sum)?;
-    let meta = serde_json::from_slice::<Meta>(&meta).map_err(|source| ArchiveError::Meta { source })?;
-    let origin = Origin {
+    let meta = meta.ok_or(ArchiveError::MissingFile { name: META_FILE })?;
+    let (state, state_sum) = state.ok_or(ArchiveError::MissingFile { name: STATE_FILE })?;
+    let sums = sums.ok_or(ArchiveError::MissingFile { name: CHECKSUMS_FILE })?;
+    verify_checksum(&sums, META_FILE, &Sha256::digest(&meta).into())?;
+    verify_checksum(&sums, STATE_FILE, &state_sum)?;
+    let meta = serde_json::from_slice::<Meta>(&meta).map_err(|source| ArchiveError::InvalidMeta { source })?;
+    let origin = ArchiveOrigin {
         cluster_id: meta.cluster_id.and_then(|id| id.parse().ok()).map(uuid::Uuid::into_bytes),
         index: meta.index,
     };
-    check_records(VerifiedState { state, records: 0, origin, value_bytes_max: limits.value_bytes_max })
+    check_records(VerifiedState { state, record_count: 0, origin, value_bytes_max: limits.value_bytes_max })
 }
 
 /// Reads a file of the archive. Fails if the archive contains it twice.
-fn read_once<T>(
+fn read_unless_duplicate<T>(
     name: &'static str,
     place: &mut Option<T>,
     take: impl FnOnce() -> Result<T, ArchiveError>,
 ) -> Result<(), ArchiveError> {
     if place.is_some() {
-        return Err(ArchiveError::Duplicate { name });
+        return Err(ArchiveError::DuplicateFile { name });
     }
     *place = Some(take()?);
     Ok(())
@@ -194,12 +198,12 @@ fn read_once<T>(
 
 /// Verifies every record, and returns to the first one.
 fn check_records(unchecked: VerifiedState) -> Result<VerifiedState, ArchiveError> {
-    let failed = |source| ArchiveError::State { source };
+    let failed = |source| ArchiveError::InvalidStateFile { source };
     let (value_bytes_max, origin) = (unchecked.value_bytes_max, unchecked.origin);
     let again = unchecked.state.try_clone().map_err(|source| ArchiveError::Read { source })?;
     let mut reader = unchecked.reader()?;
     while reader.next().map_err(failed)?.is_some() {}
-    Ok(VerifiedState { state: again, records: reader.records, origin, value_bytes_max })
+    Ok(VerifiedState { state: again, record_count: reader.records_read, origin, value_bytes_max })
 }
 
 /// Returns Go's error texts if the file is not gzipped.
@@ -217,17 +221,17 @@ fn check_magic(archive: &mut File) -> Result<(), ArchiveError> {
 
 fn read_small_file(name: &'static str, entry: impl Read) -> Result<Vec<u8>, ArchiveError> {
     let mut content = Vec::new();
-    entry.take(SMALL_BYTES_MAX + 1).read_to_end(&mut content).map_err(|source| ArchiveError::Read { source })?;
+    entry.take(METADATA_BYTES_MAX + 1).read_to_end(&mut content).map_err(|source| ArchiveError::Read { source })?;
     let bytes = to_u64(content.len());
-    if bytes > SMALL_BYTES_MAX {
-        return Err(ArchiveError::TooLarge { name: name.to_owned(), bytes, max: SMALL_BYTES_MAX });
+    if bytes > METADATA_BYTES_MAX {
+        return Err(ArchiveError::TooLarge { name: name.to_owned(), bytes, max: METADATA_BYTES_MAX });
     }
     Ok(content)
 }
 
 /// Copies the state into a file of its own, and computes its hash.
-fn spool(mut entry: impl Read, dir: &Path, bytes_max: u64) -> Result<(File, [u8; 32]), ArchiveError> {
-    let mut file = create_unnamed_file(dir).map_err(|source| ArchiveError::WorkFile { source })?;
+fn spool_and_hash(mut entry: impl Read, dir: &Path, bytes_max: u64) -> Result<(File, [u8; 32]), ArchiveError> {
+    let mut file = create_unnamed_file(dir).map_err(|source| ArchiveError::TempFile { source })?;
     let mut hash = Sha256::new();
     let mut chunk = vec![0; 64 * 1024];
     let mut bytes = 0;
@@ -238,17 +242,17 @@ fn spool(mut entry: impl Read, dir: &Path, bytes_max: u64) -> Result<(File, [u8;
         }
         bytes += to_u64(read);
         if bytes > bytes_max {
-            return Err(ArchiveError::TooLarge { name: STATE.to_owned(), bytes, max: bytes_max });
+            return Err(ArchiveError::TooLarge { name: STATE_FILE.to_owned(), bytes, max: bytes_max });
         }
         hash.update(&chunk[..read]);
-        file.write_all(&chunk[..read]).map_err(|source| ArchiveError::WorkFile { source })?;
+        file.write_all(&chunk[..read]).map_err(|source| ArchiveError::TempFile { source })?;
     }
 }
 
-fn check_sum(sums: &[u8], name: &'static str, sum: &[u8; 32]) -> Result<(), ArchiveError> {
+fn verify_checksum(sums: &[u8], name: &'static str, sum: &[u8; 32]) -> Result<(), ArchiveError> {
     let wanted = format!("{}  {name}", hex(sum));
     let listed = sums.split(|b| *b == b'\n').any(|line| line == wanted.as_bytes());
-    if listed { Ok(()) } else { Err(ArchiveError::Hash { name }) }
+    if listed { Ok(()) } else { Err(ArchiveError::ChecksumMismatch { name }) }
 }
 
 #[cfg(test)]
@@ -275,7 +279,7 @@ mod tests {
         }
     }
 
-    fn packed(dir: &Path, keys: usize) -> Vec<u8> {
+    fn sample_archive(dir: &Path, keys: usize) -> Vec<u8> {
         let file = create_unnamed_file(dir).unwrap();
         let mut writer = StateWriter::start(&file).unwrap();
         for n in 0..keys {
@@ -289,7 +293,7 @@ mod tests {
                 create_index: Index::new(1),
                 modify_index: Index::new(1),
             };
-            writer.record(&entry).unwrap();
+            writer.write_record(&entry).unwrap();
         }
         let written = writer.finish().unwrap();
         let mut out = Vec::new();
@@ -297,7 +301,7 @@ mod tests {
         out
     }
 
-    fn unpacked(dir: &Path, archive: &[u8]) -> Result<VerifiedState, ArchiveError> {
+    fn unpack_bytes(dir: &Path, archive: &[u8]) -> Result<VerifiedState, ArchiveError> {
         let mut file = create_unnamed_file(dir).unwrap();
         file.write_all(archive).unwrap();
         unpack(file, dir, LIMITS)
@@ -306,9 +310,9 @@ mod tests {
     #[test]
     fn an_archive_round_trips_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let verified = unpacked(dir.path(), &packed(dir.path(), 1000)).unwrap();
-        assert_eq!(verified.records, 1000);
-        assert_eq!(verified.origin, Origin { cluster_id: Some([7; 16]), index: 508 });
+        let verified = unpack_bytes(dir.path(), &sample_archive(dir.path(), 1000)).unwrap();
+        assert_eq!(verified.record_count, 1000);
+        assert_eq!(verified.origin, ArchiveOrigin { cluster_id: Some([7; 16]), index: 508 });
         let mut reader = verified.reader().unwrap();
         assert_eq!(reader.next().unwrap().unwrap().key, b"key-00000");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -317,7 +321,7 @@ mod tests {
     #[test]
     fn the_container_has_consuls_format() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = packed(dir.path(), 1);
+        let archive = sample_archive(dir.path(), 1);
         let mut tar = tar::Archive::new(GzDecoder::new(&archive[..]));
         let mut names = Vec::new();
         for entry in tar.entries().unwrap() {
@@ -330,13 +334,13 @@ mod tests {
                 assert_eq!((&meta["Version"], &meta["Peers"]), (&1.into(), &serde_json::Value::Null));
             }
         }
-        assert_eq!(names, [META, STATE, SUMS]);
+        assert_eq!(names, [META_FILE, STATE_FILE, CHECKSUMS_FILE]);
     }
 
     #[test]
     fn garbage_is_refused_with_consuls_error() {
         let dir = tempfile::tempdir().unwrap();
-        let error = |archive: &[u8]| unpacked(dir.path(), archive).unwrap_err().to_string();
+        let error = |archive: &[u8]| unpack_bytes(dir.path(), archive).unwrap_err().to_string();
         assert_eq!(error(b"garbage"), "failed to decompress snapshot: unexpected EOF");
         assert_eq!(error(b""), "failed to decompress snapshot: EOF");
         assert_eq!(error(b"longer garbage"), "failed to decompress snapshot: gzip: invalid header");
@@ -366,25 +370,25 @@ mod tests {
     fn only_regular_files_with_known_names_are_read_and_each_once() {
         use tar::EntryType::{GNULongLink, GNULongName, Regular, Symlink, XGlobalHeader, XHeader};
         let dir = tempfile::tempdir().unwrap();
-        let error = |files: &[_]| unpacked(dir.path(), &tar_of(files)).unwrap_err();
+        let error = |files: &[_]| unpack_bytes(dir.path(), &tar_of(files)).unwrap_err();
         for kind in [GNULongName, GNULongLink, XHeader, XGlobalHeader, Symlink] {
-            let refused = error(&[(kind, META, b"a name for the next file"), (Regular, META, b"{}")]);
-            assert!(matches!(refused, ArchiveError::Unexpected { .. }), "{kind:?}: {refused:?}");
+            let refused = error(&[(kind, META_FILE, b"a name for the next file"), (Regular, META_FILE, b"{}")]);
+            assert!(matches!(refused, ArchiveError::UnexpectedFile { .. }), "{kind:?}: {refused:?}");
         }
-        assert!(matches!(error(&[(Regular, "other", b"")]), ArchiveError::Unexpected { .. }));
-        let twice = error(&[(Regular, META, b"{}"), (Regular, META, b"{}")]);
-        assert!(matches!(twice, ArchiveError::Duplicate { name: META }), "{twice:?}");
+        assert!(matches!(error(&[(Regular, "other", b"")]), ArchiveError::UnexpectedFile { .. }));
+        let twice = error(&[(Regular, META_FILE, b"{}"), (Regular, META_FILE, b"{}")]);
+        assert!(matches!(twice, ArchiveError::DuplicateFile { name: META_FILE }), "{twice:?}");
     }
 
     #[test]
     fn the_padding_behind_the_files_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
-        let mut bytes = decompressed(&packed(dir.path(), 1)).unwrap();
+        let mut bytes = decompressed(&sample_archive(dir.path(), 1)).unwrap();
         let mut with = |padding: usize| {
             bytes.resize(bytes.len() + padding, 0);
             let mut out = GzEncoder::new(Vec::new(), Compression::fast());
             out.write_all(&bytes).unwrap();
-            unpacked(dir.path(), &out.finish().unwrap()).map(|verified| verified.records)
+            unpack_bytes(dir.path(), &out.finish().unwrap()).map(|verified| verified.record_count)
         };
         assert_eq!(with(10_240).unwrap(), 1);
         assert!(matches!(with(2 * 1024 * 1024), Err(ArchiveError::TooLarge { .. })));
@@ -393,16 +397,16 @@ mod tests {
     #[test]
     fn a_cut_or_changed_archive_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = packed(dir.path(), 100);
+        let archive = sample_archive(dir.path(), 100);
         for cut in [11, archive.len() / 2, archive.len() - 1] {
-            unpacked(dir.path(), &archive[..cut]).unwrap_err();
+            unpack_bytes(dir.path(), &archive[..cut]).unwrap_err();
         }
         for at in (10..archive.len()).step_by(7) {
             let mut changed = archive.clone();
             changed[at] ^= 0x10;
             // Deflate can encode the same bytes in several ways, so some changed bytes do no damage.
             let same = decompressed(&changed).is_ok_and(|bytes| bytes == decompressed(&archive).unwrap());
-            assert_eq!(unpacked(dir.path(), &changed).is_ok(), same, "byte {at}");
+            assert_eq!(unpack_bytes(dir.path(), &changed).is_ok(), same, "byte {at}");
         }
     }
 
@@ -415,14 +419,14 @@ mod tests {
         let written = FileSummary { bytes: to_u64(state.len()), sha256: Sha256::digest(state).into() };
         let mut out = Vec::new();
         pack(&meta(written.bytes), file, written, &mut out).unwrap();
-        let error = unpacked(dir.path(), &out).unwrap_err();
-        assert!(matches!(error, ArchiveError::State { source: StateFileError::BadMagic }), "{error:?}");
+        let error = unpack_bytes(dir.path(), &out).unwrap_err();
+        assert!(matches!(error, ArchiveError::InvalidStateFile { source: StateFileError::BadMagic }), "{error:?}");
     }
 
     #[test]
     fn a_mangled_archive_is_refused_without_a_panic() {
         let dir = tempfile::tempdir().unwrap();
-        fuzz(&[packed(dir.path(), 2)], |bytes| {
+        fuzz(&[sample_archive(dir.path(), 2)], |bytes| {
             let mut file = create_unnamed_file(dir.path()).unwrap();
             file.write_all(bytes).unwrap();
             drop(unpack(file, dir.path(), LIMITS));

@@ -10,9 +10,9 @@ use sha2::{Digest as _, Sha256};
 use std::io::{self, Read, Write};
 
 const MAGIC: [u8; 8] = *b"KONSULKV";
-const VERSION: u32 = 1;
-const RECORD: u8 = 1;
-const TRAILER: u8 = 0;
+const FORMAT_VERSION: u32 = 1;
+const TAG_RECORD: u8 = 1;
+const TAG_TRAILER: u8 = 0;
 
 /// The errors of a state file.
 #[derive(Debug, thiserror::Error)]
@@ -27,8 +27,8 @@ pub(crate) enum StateFileError {
          use `consul kv export` there and `konsulctl kv import` here"
     )]
     BadMagic,
-    #[error("state.bin has format {found}, this version reads format {VERSION}: upgrade this node")]
-    Version { found: u32 },
+    #[error("state.bin has format {found}, this version reads format {FORMAT_VERSION}: upgrade this node")]
+    UnsupportedVersion { found: u32 },
     #[error("state.bin is damaged at record {record}: {what}")]
     Damaged { record: u64, what: &'static str },
     #[error(
@@ -41,8 +41,8 @@ pub(crate) enum StateFileError {
 pub(crate) struct StateWriter<W> {
     out: W,
     hash: Sha256,
-    bytes: u64,
-    records: u64,
+    bytes_written: u64,
+    records_written: u64,
 }
 
 /// Length and hash of a finished state file.
@@ -54,164 +54,170 @@ pub(crate) struct FileSummary {
 
 impl<W: Write> StateWriter<W> {
     pub(crate) fn start(out: W) -> io::Result<StateWriter<W>> {
-        let mut writer = StateWriter { out, hash: Sha256::new(), bytes: 0, records: 0 };
-        writer.put(&MAGIC)?;
-        writer.put(&VERSION.to_le_bytes())?;
+        let mut writer = StateWriter { out, hash: Sha256::new(), bytes_written: 0, records_written: 0 };
+        writer.write_and_hash(&MAGIC)?;
+        writer.write_and_hash(&FORMAT_VERSION.to_le_bytes())?;
         Ok(writer)
     }
 
-    pub(crate) fn record(&mut self, entry: &Entry<'_>) -> io::Result<()> {
-        self.put(&[RECORD])?;
-        self.field(entry.key)?;
-        self.field(entry.value)?;
+    pub(crate) fn write_record(&mut self, entry: &Entry<'_>) -> io::Result<()> {
+        self.write_and_hash(&[TAG_RECORD])?;
+        self.write_with_length(entry.key)?;
+        self.write_with_length(entry.value)?;
         for number in [entry.flags, entry.lock_index, entry.create_index.get(), entry.modify_index.get()] {
-            self.put(&number.to_le_bytes())?;
+            self.write_and_hash(&number.to_le_bytes())?;
         }
-        self.records += 1;
+        self.records_written += 1;
         Ok(())
     }
 
     pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
-        self.put(&[TRAILER])?;
-        self.put(&self.records.to_le_bytes())?;
+        self.write_and_hash(&[TAG_TRAILER])?;
+        self.write_and_hash(&self.records_written.to_le_bytes())?;
         let content: [u8; 32] = self.hash.clone().finalize().into();
-        self.put(&content)?;
+        self.write_and_hash(&content)?;
         self.out.flush()?;
-        Ok(FileSummary { bytes: self.bytes, sha256: self.hash.finalize().into() })
+        Ok(FileSummary { bytes: self.bytes_written, sha256: self.hash.finalize().into() })
     }
 
-    fn field(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_with_length(&mut self, bytes: &[u8]) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).map_err(|_| io::Error::other("a field of 4 GiB or more"))?;
-        self.put(&length.to_le_bytes())?;
-        self.put(bytes)
+        self.write_and_hash(&length.to_le_bytes())?;
+        self.write_and_hash(bytes)
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_and_hash(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hash.update(bytes);
-        self.bytes += to_u64(bytes.len());
+        self.bytes_written += to_u64(bytes.len());
         self.out.write_all(bytes)
     }
 }
 
 /// Reads a state file and verifies it at the same time. The end is only reached if the trailer is correct.
 pub(crate) struct StateReader<R> {
-    from: R,
+    input: R,
     hash: Sha256,
     /// The number of records that were read.
-    pub(crate) records: u64,
+    pub(crate) records_read: u64,
     last_key: Vec<u8>,
     value_bytes_max: u64,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl<R: Read> StateReader<R> {
-    pub(crate) fn start(from: R, value_bytes_max: u64) -> Result<StateReader<R>, StateFileError> {
-        let mut reader =
-            StateReader { from, hash: Sha256::new(), records: 0, last_key: Vec::new(), value_bytes_max, ended: false };
+    pub(crate) fn start(input: R, value_bytes_max: u64) -> Result<StateReader<R>, StateFileError> {
+        let mut reader = StateReader {
+            input,
+            hash: Sha256::new(),
+            records_read: 0,
+            last_key: Vec::new(),
+            value_bytes_max,
+            has_ended: false,
+        };
         let mut magic = [0; MAGIC.len()];
-        match reader.fill(&mut magic, "magic") {
+        match reader.read_and_hash(&mut magic, "magic") {
             Ok(()) if magic == MAGIC => {}
             Ok(()) | Err(StateFileError::Damaged { .. }) => return Err(StateFileError::BadMagic),
             Err(error) => return Err(error),
         }
         let mut version = [0; 4];
-        reader.fill(&mut version, "version")?;
+        reader.read_and_hash(&mut version, "version")?;
         match u32::from_le_bytes(version) {
-            VERSION => Ok(reader),
-            found => Err(StateFileError::Version { found }),
+            FORMAT_VERSION => Ok(reader),
+            found => Err(StateFileError::UnsupportedVersion { found }),
         }
     }
 
     /// Returns the next record. Returns `None` after the last one, when the trailer has proved that everything is correct.
     pub(crate) fn next(&mut self) -> Result<Option<KeyEntry>, StateFileError> {
-        if self.ended {
+        if self.has_ended {
             return Ok(None);
         }
         let mut tag = [0];
-        self.fill(&mut tag, "tag")?;
+        self.read_and_hash(&mut tag, "tag")?;
         match tag[0] {
-            RECORD => self.record().map(Some),
-            TRAILER => self.trailer().map(|()| None),
-            _ => Err(self.damaged("unknown tag")),
+            TAG_RECORD => self.read_record().map(Some),
+            TAG_TRAILER => self.verify_trailer().map(|()| None),
+            _ => Err(self.damage_error("unknown tag")),
         }
     }
 
-    fn record(&mut self) -> Result<KeyEntry, StateFileError> {
+    fn read_record(&mut self) -> Result<KeyEntry, StateFileError> {
         let key_bytes_max = to_u64(KEY_BYTES_MAX);
-        let key_bytes = self.length()?;
+        let key_bytes = self.read_length()?;
         if key_bytes == 0 || key_bytes > key_bytes_max {
-            return Err(self.damaged("length of the key"));
+            return Err(self.damage_error("length of the key"));
         }
-        let key = self.field(key_bytes, "key")?;
+        let key = self.read_field(key_bytes, "key")?;
         // Keys must be in order and unique, as they were written, so that the number of staged entries equals the number of records.
         if key <= self.last_key {
-            return Err(self.damaged("order of the keys"));
+            return Err(self.damage_error("order of the keys"));
         }
         self.last_key.clone_from(&key);
-        let (bytes, max) = (self.length()?, self.value_bytes_max);
+        let (bytes, max) = (self.read_length()?, self.value_bytes_max);
         if bytes > max {
-            return Err(StateFileError::ValueTooLong { record: self.records, bytes, max });
+            return Err(StateFileError::ValueTooLong { record: self.records_read, bytes, max });
         }
-        let value = self.field(bytes, "value")?;
-        let flags = self.number()?;
-        let lock_index = self.number()?;
-        let create_index = self.number()?;
-        let _modify_index = self.number()?;
-        self.records += 1;
+        let value = self.read_field(bytes, "value")?;
+        let flags = self.read_u64()?;
+        let lock_index = self.read_u64()?;
+        let create_index = self.read_u64()?;
+        let _modify_index = self.read_u64()?;
+        self.records_read += 1;
         Ok(KeyEntry { key, value, flags, lock_index, create_index })
     }
 
-    fn trailer(&mut self) -> Result<(), StateFileError> {
-        if self.number()? != self.records {
-            return Err(self.damaged("number of records"));
+    fn verify_trailer(&mut self) -> Result<(), StateFileError> {
+        if self.read_u64()? != self.records_read {
+            return Err(self.damage_error("number of records"));
         }
         let expected: [u8; 32] = self.hash.clone().finalize().into();
         let mut found = [0; 32];
-        self.fill(&mut found, "hash")?;
+        self.read_and_hash(&mut found, "hash")?;
         if found != expected {
-            return Err(self.damaged("hash"));
+            return Err(self.damage_error("hash"));
         }
-        match self.from.read(&mut [0]).map_err(|source| StateFileError::Read { source })? {
+        match self.input.read(&mut [0]).map_err(|source| StateFileError::Read { source })? {
             0 => {
-                self.ended = true;
+                self.has_ended = true;
                 Ok(())
             }
-            _ => Err(self.damaged("bytes behind the end")),
+            _ => Err(self.damage_error("bytes behind the end")),
         }
     }
 
-    fn length(&mut self) -> Result<u64, StateFileError> {
+    fn read_length(&mut self) -> Result<u64, StateFileError> {
         let mut length = [0; 4];
-        self.fill(&mut length, "length")?;
+        self.read_and_hash(&mut length, "length")?;
         Ok(u32::from_le_bytes(length).into())
     }
 
-    fn number(&mut self) -> Result<u64, StateFileError> {
+    fn read_u64(&mut self) -> Result<u64, StateFileError> {
         let mut number = [0; 8];
-        self.fill(&mut number, "number")?;
+        self.read_and_hash(&mut number, "number")?;
         Ok(u64::from_le_bytes(number))
     }
 
     /// Reads a field. `bytes` must have been compared with a limit.
-    fn field(&mut self, bytes: u64, what: &'static str) -> Result<Vec<u8>, StateFileError> {
+    fn read_field(&mut self, bytes: u64, what: &'static str) -> Result<Vec<u8>, StateFileError> {
         let mut field = vec![0; usize::try_from(bytes).expect("compared with a limit")];
-        self.fill(&mut field, what)?;
+        self.read_and_hash(&mut field, what)?;
         Ok(field)
     }
 
-    fn fill(&mut self, bytes: &mut [u8], what: &'static str) -> Result<(), StateFileError> {
-        match self.from.read_exact(bytes) {
+    fn read_and_hash(&mut self, bytes: &mut [u8], what: &'static str) -> Result<(), StateFileError> {
+        match self.input.read_exact(bytes) {
             Ok(()) => {
                 self.hash.update(&*bytes);
                 Ok(())
             }
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged(what)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damage_error(what)),
             Err(source) => Err(StateFileError::Read { source }),
         }
     }
 
-    fn damaged(&self, what: &'static str) -> StateFileError {
-        StateFileError::Damaged { record: self.records, what }
+    fn damage_error(&self, what: &'static str) -> StateFileError {
+        StateFileError::Damaged { record: self.records_read, what }
     }
 }
 
@@ -221,7 +227,7 @@ mod tests {
     use crate::mangled::fuzz;
     use konsul_state::Index;
 
-    pub(crate) fn written(keys: &[&str]) -> (Vec<u8>, FileSummary) {
+    pub(crate) fn state_file_with_keys(keys: &[&str]) -> (Vec<u8>, FileSummary) {
         let mut bytes = Vec::new();
         let mut writer = StateWriter::start(&mut bytes).unwrap();
         for key in keys {
@@ -234,64 +240,76 @@ mod tests {
                 create_index: Index::new(2),
                 modify_index: Index::new(9),
             };
-            writer.record(&entry).unwrap();
+            writer.write_record(&entry).unwrap();
         }
         let written = writer.finish().unwrap();
         (bytes, written)
     }
 
-    fn read(bytes: &[u8]) -> Result<Vec<KeyEntry>, StateFileError> {
+    fn read_all_entries(bytes: &[u8]) -> Result<Vec<KeyEntry>, StateFileError> {
         let mut reader = StateReader::start(bytes, 100)?;
         let mut records = Vec::new();
         while let Some(record) = reader.next()? {
             records.push(record);
         }
         assert!(reader.next()?.is_none(), "the end stays the end");
-        assert_eq!(reader.records, u64::try_from(records.len()).unwrap());
+        assert_eq!(reader.records_read, u64::try_from(records.len()).unwrap());
         Ok(records)
     }
 
     #[test]
     fn written_records_are_read_again() {
-        let (bytes, written) = written(&["a", "b/c"]);
+        let (bytes, written) = state_file_with_keys(&["a", "b/c"]);
         assert_eq!(written.bytes, u64::try_from(bytes.len()).unwrap());
         assert_eq!(written.sha256, <[u8; 32]>::from(Sha256::digest(&bytes)));
-        let records = read(&bytes).unwrap();
+        let records = read_all_entries(&bytes).unwrap();
         let first = KeyEntry { key: b"a".to_vec(), value: b"value".to_vec(), flags: 4, lock_index: 3, create_index: 2 };
         assert_eq!((records.len(), &records[0]), (2, &first));
     }
 
     #[test]
     fn no_byte_can_be_changed_or_cut_off_unnoticed() {
-        let (bytes, _) = written(&["a", "b"]);
+        let (bytes, _) = state_file_with_keys(&["a", "b"]);
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            read(&changed).unwrap_err();
-            read(&bytes[..at]).unwrap_err();
+            read_all_entries(&changed).unwrap_err();
+            read_all_entries(&bytes[..at]).unwrap_err();
         }
-        read(&[&bytes[..], b"x"].concat()).unwrap_err();
+        read_all_entries(&[&bytes[..], b"x"].concat()).unwrap_err();
     }
 
     #[test]
     fn files_of_other_programs_and_of_newer_versions_are_distinguished() {
-        assert!(matches!(read(b"\x82\xa9Timestamp").unwrap_err(), StateFileError::BadMagic));
-        assert!(matches!(read(b"x").unwrap_err(), StateFileError::BadMagic));
+        assert!(matches!(read_all_entries(b"\x82\xa9Timestamp").unwrap_err(), StateFileError::BadMagic));
+        assert!(matches!(read_all_entries(b"x").unwrap_err(), StateFileError::BadMagic));
         let newer = [&MAGIC[..], &2u32.to_le_bytes()].concat();
-        assert!(matches!(read(&newer).unwrap_err(), StateFileError::Version { found: 2 }));
+        assert!(matches!(read_all_entries(&newer).unwrap_err(), StateFileError::UnsupportedVersion { found: 2 }));
     }
 
     #[test]
     fn keys_out_of_order_and_long_values_are_refused() {
-        assert!(read(&written(&["b", "a"]).0).unwrap_err().to_string().contains("order of the keys"));
-        assert!(read(&written(&["a", "a"]).0).unwrap_err().to_string().contains("order of the keys"));
-        let (bytes, _) = written(&["a"]);
+        assert!(
+            read_all_entries(&state_file_with_keys(&["b", "a"]).0)
+                .unwrap_err()
+                .to_string()
+                .contains("order of the keys")
+        );
+        assert!(
+            read_all_entries(&state_file_with_keys(&["a", "a"]).0)
+                .unwrap_err()
+                .to_string()
+                .contains("order of the keys")
+        );
+        let (bytes, _) = state_file_with_keys(&["a"]);
         let error = StateReader::start(&bytes[..], 4).unwrap().next().unwrap_err();
         assert!(matches!(error, StateFileError::ValueTooLong { bytes: 5, max: 4, .. }));
     }
 
     #[test]
     fn a_mangled_file_is_refused_without_a_panic() {
-        fuzz(&[written(&["a", "b/c"]).0, written(&[]).0], |bytes| drop(read(bytes)));
+        fuzz(&[state_file_with_keys(&["a", "b/c"]).0, state_file_with_keys(&[]).0], |bytes| {
+            drop(read_all_entries(bytes))
+        });
     }
 }

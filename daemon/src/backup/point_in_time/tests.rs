@@ -1,4 +1,4 @@
-use super::AcceptTime::{At, Internal, Unknown as Untimed};
+use super::AcceptTime::{At, RaftInternalEntry, Unknown as Untimed};
 use super::*;
 
 /// The present time.
@@ -15,7 +15,11 @@ fn with_wrong_clock(wall_ms: u64, ms: u64) -> AcceptTime {
 }
 
 /// Returns the decision for a log that follows an archive with last entry 10, whose last command was accepted at 100.
-fn decided(until: RestoreTarget, entries: &[AcceptTime], present: Option<u64>) -> Result<(u64, u64), PointError> {
+fn decided(
+    until: RestoreTarget,
+    entries: &[AcceptTime],
+    present: Option<u64>,
+) -> Result<(u64, u64), RestorePointError> {
     decided_from(100, until, entries, present)
 }
 
@@ -24,21 +28,23 @@ fn decided_from(
     until: RestoreTarget,
     entries: &[AcceptTime],
     present: Option<u64>,
-) -> Result<(u64, u64), PointError> {
+) -> Result<(u64, u64), RestorePointError> {
     let mut search =
-        PointSearch::after_archive(10, CommandTimes { wall_ms: base_ms, cluster_ms: base_ms }, until, NOW_MS)?;
-    (11..).zip(entries).for_each(|(index, accepted)| search.add(EntryStamp { index, accepted: *accepted }));
+        RestorePointSearch::after_archive(10, CommandTimes { wall_ms: base_ms, cluster_ms: base_ms }, until, NOW_MS)?;
+    (11..)
+        .zip(entries)
+        .for_each(|(index, accepted)| search.examine_entry(EntryStamp { index, accept_time: *accepted }));
     search.decide(present).map(|reached| (reached.index, reached.later_entries))
 }
 
 #[test]
 fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
-    let log = [at(200), Internal, at(300), at(400)];
-    let ends = Err(PointError::LogEnds { last: 14, time_ms: 400 });
+    let log = [at(200), RaftInternalEntry, at(300), at(400)];
+    let ends = Err(RestorePointError::AfterEndOfLog { last: 14, time_ms: 400 });
     // Columns: the requested point in time, the last entry that the cluster has applied by now, and the last entry of the point in time
     // with the number of later ones.
     let table = [
-        (RestoreTarget::Time(99), None, Err(PointError::BeforeArchive)),
+        (RestoreTarget::Time(99), None, Err(RestorePointError::BeforeArchive)),
         (RestoreTarget::Time(100), None, Ok((10, 4))),
         (RestoreTarget::Time(199), None, Ok((10, 4))),
         (RestoreTarget::Time(200), None, Ok((12, 2))),
@@ -50,7 +56,7 @@ fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
         (RestoreTarget::Time(9_000), Some(14), Ok((14, 0))),
         // A node that lags behind reports an older index than the log already has.
         (RestoreTarget::Time(9_000), Some(13), Ok((14, 0))),
-        (RestoreTarget::Index(9), None, Err(PointError::BeforeArchive)),
+        (RestoreTarget::Index(9), None, Err(RestorePointError::BeforeArchive)),
         (RestoreTarget::Index(10), None, Ok((10, 4))),
         (RestoreTarget::Index(14), None, Ok((14, 0))),
         (RestoreTarget::Index(15), Some(14), ends),
@@ -60,15 +66,18 @@ fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
         assert_eq!(decided(until, &log, present), expected, "{until:?}, {present:?}");
     }
     // An archive alone proves no point in time, unless the cluster has written nothing since.
-    assert_eq!(decided(RestoreTarget::Time(200), &[], None), Err(PointError::LogEnds { last: 10, time_ms: 100 }));
+    assert_eq!(
+        decided(RestoreTarget::Time(200), &[], None),
+        Err(RestorePointError::AfterEndOfLog { last: 10, time_ms: 100 })
+    );
     assert_eq!(decided(RestoreTarget::Time(200), &[], Some(10)), Ok((10, 0)));
 }
 
 #[test]
 fn points_in_time_around_untimed_commands_are_unknown() {
     // The upgrade is finalized after entry 13.
-    let log = [Untimed, Untimed, Internal, at(300), at(400)];
-    let untimed = |first, last| Err(PointError::Untimed { first, last });
+    let log = [Untimed, Untimed, RaftInternalEntry, at(300), at(400)];
+    let untimed = |first, last| Err(RestorePointError::EntriesWithoutTime { first, last });
     for base_ms in [0, 100] {
         let first = if base_ms == 0 { 10 } else { 11 };
         assert_eq!(decided_from(base_ms, RestoreTarget::Time(200), &log, Some(15)), untimed(first, 13));
@@ -81,7 +90,7 @@ fn points_in_time_around_untimed_commands_are_unknown() {
 #[test]
 fn a_point_in_time_is_refused_where_a_clock_was_wrong() {
     let reached = |log: &[AcceptTime], ms| decided(RestoreTarget::Time(ms), log, None).map(|(index, _)| index);
-    let doubtful = |first, last| Err(PointError::Ambiguous { first, last });
+    let doubtful = |first, last| Err(RestorePointError::Ambiguous { first, last });
     // A leader's clock is ten minutes ahead for the entries 13 and 14.
     let log = [
         at(10_000),
@@ -112,7 +121,7 @@ fn a_time_in_the_future_is_not_used_for_its_entry() {
     let log = [at(10_000), with_wrong_clock(NOW_MS + 1, 20_000), at(30_000), at(40_000)];
     let reached = |ms| decided(RestoreTarget::Time(ms), &log, None).map(|(index, _)| index);
     assert_eq!((reached(35_000), reached(9_000)), (Ok(13), Ok(10)));
-    assert_eq!(reached(25_000), Err(PointError::Untimed { first: 12, last: 12 }));
+    assert_eq!(reached(25_000), Err(RestorePointError::EntriesWithoutTime { first: 12, last: 12 }));
 }
 
 #[test]
@@ -122,17 +131,17 @@ fn a_clock_that_was_far_behind_and_has_returned_hides_no_earlier_point_in_time()
     // The entries are ten seconds apart, and have the dates of these years.
     let reached = |years: &[u64], ms| {
         let mut search =
-            PointSearch::after_archive(0, times(50, 0), RestoreTarget::Time(50 * YEAR_MS + ms), 51 * YEAR_MS)?;
+            RestorePointSearch::after_archive(0, times(50, 0), RestoreTarget::Time(50 * YEAR_MS + ms), 51 * YEAR_MS)?;
         for (index, year) in (1..).zip(years) {
-            search.add(EntryStamp { index, accepted: At(times(*year, index * 10_000)) });
+            search.examine_entry(EntryStamp { index, accept_time: At(times(*year, index * 10_000)) });
         }
         search.decide(None).map(|reached| reached.index)
     };
     for wrong_year in [49, 0] {
         let log = [50, 50, wrong_year, wrong_year, 50, 50];
         assert_eq!((reached(&log, 15_000), reached(&log, 55_000)), (Ok(1), Ok(5)));
-        assert_eq!(reached(&log, 25_000), Err(PointError::Ambiguous { first: 3, last: 4 }));
+        assert_eq!(reached(&log, 25_000), Err(RestorePointError::Ambiguous { first: 3, last: 4 }));
         // Without the return, the first clock may be the wrong one.
-        assert_eq!(reached(&log[..4], 15_000), Err(PointError::Ambiguous { first: 3, last: 4 }));
+        assert_eq!(reached(&log[..4], 15_000), Err(RestorePointError::Ambiguous { first: 3, last: 4 }));
     }
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::raft_types::{CommittedLeaderId, EncodedCommand, LogId};
 use konsul_state::{Command, CommandTimes, KvWrite, prepend_times};
 
-const FIRST: Lineage = Lineage { cluster_id: [7; 16], epoch: 2, previous: [0; 32] };
+const FIRST: Lineage = Lineage { cluster_id: [7; 16], epoch: 2, previous_segment_id: [0; 32] };
 
 /// Returns entries with these indexes. Each was accepted at ten times its index, in milliseconds.
 fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
@@ -21,7 +21,7 @@ fn a_segment_is_read_as_it_was_made() {
     let (file, facts) = create_segment(FIRST, &entries(5..=9)).unwrap();
     let head = read_segment_head(&file).unwrap();
     assert_eq!((head.lineage, Digest(head.id).to_string()), (FIRST, facts.id));
-    assert_eq!((head.first, head.last, facts.first, facts.last), (5, 9, 5, 9));
+    assert_eq!((head.first_index, head.last_index, facts.first, facts.last), (5, 9, 5, 9));
     assert_eq!((facts.until, read_segment(&file).unwrap()), (rfc3339(90), entries(5..=9)));
 }
 

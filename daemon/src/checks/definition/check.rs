@@ -1,8 +1,11 @@
 //! The definition of a check.
 
-use super::{HttpProbe, Job, JsonError, Located, Probe, Thresholds, Tls, feasibility, invalid, status_word};
+use super::{
+    HttpProbe, Job, JsonError, Located, Probe, Thresholds, TlsVerification, feasibility, invalid_field_error,
+    status_word,
+};
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, FieldContext, FieldList, JsonType as _, NameMatching, Nanos, Object};
+use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Nanos, Object};
 use konsul_state::CheckStatus;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -48,7 +51,7 @@ pub(super) struct CheckFields {
     unit: String,
     os_service: String,
     docker_container_id: String,
-    tls: Tls,
+    tls: TlsVerification,
     tcp_uses_tls: bool,
     grpc_uses_tls: bool,
     h2ping_uses_tls: Option<bool>,
@@ -69,23 +72,23 @@ pub(super) struct CheckOfService(pub(super) CheckFields);
 pub(super) struct StandaloneCheck(CheckFields);
 
 impl Object<'_> for CheckOfService {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("CheckID", &mut self.0.check_id, "Distinguishes the checks of one host.");
-        list.in_files("ID", &mut self.0.id);
+        list.file_only_alias("ID", &mut self.0.id);
         // As in Consul, neither has an effect: the check belongs to the service around it.
-        list.in_files("ServiceID", &mut String::new());
-        list.in_files("Token", &mut String::new());
+        list.file_only_alias("ServiceID", &mut String::new());
+        list.file_only_alias("Token", &mut String::new());
         self.0.common_fields(list);
     }
 }
 
 impl Object<'_> for StandaloneCheck {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.0.id, "Distinguishes the checks of one host. Default: the name.");
-        list.in_files("CheckID", &mut self.0.check_id);
+        list.file_only_alias("CheckID", &mut self.0.check_id);
         list.field("ServiceID", &mut self.0.service_id, "The service that it belongs to. Default: the host.");
-        list.ignored::<String>(&["Token"]);
-        list.scope();
+        list.ignored_fields::<String>(&["Token"]);
+        list.enterprise_scope_fields();
         list.require(&["Name"]);
         self.0.common_fields(list);
     }
@@ -93,11 +96,16 @@ impl Object<'_> for StandaloneCheck {
 
 impl CheckFields {
     /// The fields that every check may have.
-    fn common_fields(&mut self, list: &mut FieldList<'_>) {
+    fn common_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
         list.field("Name", &mut self.name, "A name for display.");
         list.field("Notes", &mut self.notes, "Free text.");
-        list.one_of("Status", &mut self.status, &statuses, "The status until the first result. Default: critical.");
+        list.unchecked_enum_field(
+            "Status",
+            &mut self.status,
+            &statuses,
+            "The status until the first result. Default: critical.",
+        );
         list.field("HTTP", &mut self.http.url, "A URL that is requested.");
         list.field("Method", &mut self.http.method, "The method of this request. Default: GET.");
         list.field("Header", &mut self.http.header, "Additional headers of this request, each with its values.");
@@ -119,16 +127,16 @@ impl CheckFields {
         list.field("Unit", &mut self.unit, "A systemd unit, such as `postgresql@15-main.service`.");
         list.field("OSService", &mut self.os_service, "Consul's name of `Unit`.");
         list.field("DockerContainerID", &mut self.docker_container_id, "Not supported; leave it out.");
-        list.ignored::<String>(&["Shell"]);
+        list.ignored_fields::<String>(&["Shell"]);
         list.field("Interval", &mut self.interval, "The time between two probes.");
         list.field("Timeout", &mut self.timeout, "A probe that takes longer fails.");
         list.field("TTL", &mut self.ttl, "A client reports at least this often.");
         let Thresholds { success_before_passing, failures_before_warning, failures_before_critical } =
             &mut self.thresholds;
         let about = "Consecutive results until the check gets this status.";
-        list.field_as::<i64, _>("SuccessBeforePassing", success_before_passing, count, about);
-        list.field_as::<i64, _>("FailuresBeforeWarning", failures_before_warning, count, about);
-        list.field_as::<i64, _>("FailuresBeforeCritical", failures_before_critical, count, about);
+        list.field_with_reader::<i64, _>("SuccessBeforePassing", success_before_passing, parse_threshold, about);
+        list.field_with_reader::<i64, _>("FailuresBeforeWarning", failures_before_warning, parse_threshold, about);
+        list.field_with_reader::<i64, _>("FailuresBeforeCritical", failures_before_critical, parse_threshold, about);
         let about = "Deregister the service after it was critical for this time.";
         list.field("DeregisterCriticalServiceAfter", &mut self.deregister_after, about);
         list.field("OutputMaxSize", &mut self.output_bytes, "Bytes of the output that are kept, at most 4096.");
@@ -136,7 +144,7 @@ impl CheckFields {
 }
 
 /// Reads a number of results. An impossible one counts as zero.
-fn count(value: Value<'_>, place: FieldContext) -> Result<u32, JsonError> {
+fn parse_threshold(value: Value<'_>, place: FieldContext) -> Result<u32, JsonError> {
     Ok(u32::try_from(i64::read(value, place)?).unwrap_or(0))
 }
 
@@ -151,7 +159,7 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 impl CheckDefinition {
     /// Reads a check from the body of a request.
     pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
-        CheckDefinition::standalone(object::read_as(text, NameMatching::Definition)?)
+        CheckDefinition::validate_standalone(object::parse_with_matching(text, NameMatching::RequestDefinition)?)
     }
 
     /// Returns the JSON schema of this body.
@@ -160,13 +168,13 @@ impl CheckDefinition {
     }
 
     /// Checks the values of a check that is not defined inside a service.
-    pub(super) fn standalone(written: Located<'_, StandaloneCheck>) -> Result<CheckDefinition, JsonError> {
-        let Located { fields: StandaloneCheck(fields), table } = written;
+    pub(super) fn validate_standalone(written: Located<'_, StandaloneCheck>) -> Result<CheckDefinition, JsonError> {
+        let Located { fields: StandaloneCheck(fields), source_object } = written;
         if fields.name.is_empty() {
-            return Err(invalid(table, "Name", "Missing check name"));
+            return Err(invalid_field_error(source_object, "Name", "Missing check name"));
         }
-        fields.refuse_status(table, "Bad check status")?;
-        let check = fields.definition(table)?;
+        fields.reject_unknown_status(source_object, "Bad check status")?;
+        let check = fields.to_definition(source_object)?;
         let id = if check.id.is_empty() { check.name.clone() } else { check.id };
         Ok(CheckDefinition { id, ..check })
     }
@@ -174,8 +182,8 @@ impl CheckDefinition {
 
 impl CheckFields {
     /// Returns the definition. It has no status if the status is unknown.
-    pub(super) fn definition(&self, table: Value<'_>) -> Result<CheckDefinition, JsonError> {
-        let job = self.job().map_err(|why| invalid(table, "", format!("Invalid check: {why}")))?;
+    pub(super) fn to_definition(&self, table: Value<'_>) -> Result<CheckDefinition, JsonError> {
+        let job = self.to_job().map_err(|why| invalid_field_error(table, "", format!("Invalid check: {why}")))?;
         Ok(CheckDefinition {
             id: if self.id.is_empty() { &self.check_id } else { &self.id }.clone(),
             name: self.name.clone(),
@@ -187,14 +195,14 @@ impl CheckFields {
     }
 
     /// Rejects an unknown status with the message `text`.
-    pub(super) fn refuse_status(&self, table: Value<'_>, text: &str) -> Result<(), JsonError> {
+    pub(super) fn reject_unknown_status(&self, table: Value<'_>, text: &str) -> Result<(), JsonError> {
         let is_known = self.status.is_empty() || CheckStatus::from_api_name(&self.status).is_some();
-        if is_known { Ok(()) } else { Err(invalid(table, "Status", text)) }
+        if is_known { Ok(()) } else { Err(invalid_field_error(table, "Status", text)) }
     }
 
     /// Returns the job, or the reason why the definition is invalid. Where Consul has the same rule, the text is Consul's, which
     /// clients know.
-    fn job(&self) -> Result<Job, String> {
+    fn to_job(&self) -> Result<Job, String> {
         let [interval, timeout, ttl] = [self.interval, self.timeout, self.ttl].map(Duration::from);
         if interval > Duration::ZERO && ttl > Duration::ZERO {
             return Err("Interval and TTL cannot both be specified".to_owned());
@@ -223,7 +231,7 @@ impl CheckFields {
         };
         let output_bytes = usize::try_from(self.output_bytes);
         let output_bytes = output_bytes.map_err(|_negative| "MaxOutputMaxSize must be positive")?;
-        if let Some(why) = feasibility::refusal(&probe) {
+        if let Some(why) = feasibility::why_probe_cannot_pass(&probe) {
             return Err(format!("{why}; this check could never pass"));
         }
         let usual = if let Probe::Script { .. } = probe { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };

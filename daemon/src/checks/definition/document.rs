@@ -4,7 +4,7 @@
 use super::check::StandaloneCheck;
 use super::service::ServiceFields;
 use super::{CheckDefinition, JsonError, Located, ServiceDefinition};
-use crate::go_format::object::{self, FieldList, NameMatching, Object};
+use crate::go_format::object::{self, FieldVisitor, NameMatching, Object};
 use konsul_api::hcl;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,8 +45,8 @@ impl Document {
             _other => return None,
         };
         Some(converted.and_then(|converted| {
-            read(&converted.json).map_err(|wrong| {
-                let line = converted.line(text, wrong.offset(&converted.json));
+            parse_json_document(&converted.json).map_err(|wrong| {
+                let line = converted.source_line_at(text, wrong.offset(&converted.json));
                 DocumentError { line, why: error_message(&wrong) }
             })
         }))
@@ -55,16 +55,16 @@ impl Document {
 
 /// The fields of a file.
 #[derive(Debug, Default)]
-struct File<'j> {
+struct FileFields<'j> {
     services: [Vec<Located<'j, ServiceFields<'j>>>; 2],
     checks: [Vec<Located<'j, StandaloneCheck>>; 2],
 }
 
-impl<'j> Object<'j> for File<'j> {
-    const NAME: &'static str = "File";
+impl<'j> Object<'j> for FileFields<'j> {
+    const GO_NAME: &'static str = "File";
 
-    fn fields(&mut self, list: &mut FieldList<'j>) {
-        let File { services: [service, services], checks: [check, checks] } = self;
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'j>) {
+        let FileFields { services: [service, services], checks: [check, checks] } = self;
         list.field("Service", service, "A service.");
         list.field("Services", services, "Several services.");
         list.field("Check", check, "A check.");
@@ -76,18 +76,18 @@ impl<'j> Object<'j> for File<'j> {
 const SETTINGS_HINT: &str =
     "this file can only define services and checks; settings of the node belong into konsul.toml";
 
-fn read(json: &[u8]) -> Result<Document, JsonError> {
-    let file: File<'_> = object::read_as(json, NameMatching::File)?;
+fn parse_json_document(json: &[u8]) -> Result<Document, JsonError> {
+    let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::FileDefinition)?;
     let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, true));
-    let checks = file.checks.into_iter().flatten().map(CheckDefinition::standalone);
+    let checks = file.checks.into_iter().flatten().map(CheckDefinition::validate_standalone);
     Ok(Document { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
 }
 
 /// Returns the message for a mistake in a file.
 fn error_message(wrong: &JsonError) -> String {
-    let why = wrong.plain_message();
+    let why = wrong.human_readable_message();
     // Files for Consul may also contain settings of its agent.
-    if wrong.is_unknown_field_of(File::NAME) { format!("{why}; {SETTINGS_HINT}") } else { why }
+    if wrong.is_unknown_field_of(FileFields::GO_NAME) { format!("{why}; {SETTINGS_HINT}") } else { why }
 }
 
 /// A file that was converted to JSON.
@@ -95,22 +95,22 @@ fn error_message(wrong: &JsonError) -> String {
 struct ConvertedJson {
     json: Vec<u8>,
     /// Pairs of (offset in the JSON, offset in the file), one for each value. The offsets in the JSON ascend.
-    offsets: Vec<(usize, usize)>,
+    json_to_source_offsets: Vec<(usize, usize)>,
 }
 
 impl ConvertedJson {
     /// Returns the line of the file from which this part of the JSON comes.
-    fn line(&self, text: &str, at: usize) -> usize {
-        let behind = self.offsets.partition_point(|(json, _)| *json <= at);
-        let offset = behind.checked_sub(1).map_or(0, |last| self.offsets[last].1);
+    fn source_line_at(&self, text: &str, at: usize) -> usize {
+        let behind = self.json_to_source_offsets.partition_point(|(json, _)| *json <= at);
+        let offset = behind.checked_sub(1).map_or(0, |last| self.json_to_source_offsets[last].1);
         line_of(text, offset)
     }
 
     fn record_offset(&mut self, span: Option<Range<usize>>) {
-        self.offsets.push((self.json.len(), span.map_or(0, |span| span.start)));
+        self.json_to_source_offsets.push((self.json.len(), span.map_or(0, |span| span.start)));
     }
 
-    fn scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {
+    fn write_scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {
         serde_json::to_writer(&mut self.json, value).expect("a Vec takes everything");
     }
 
@@ -133,7 +133,7 @@ impl ConvertedJson {
     }
 
     fn name(&mut self, name: &str) {
-        self.scalar(name);
+        self.write_scalar(name);
         self.json.push(b':');
     }
 }
@@ -150,8 +150,8 @@ fn from_json(text: &str) -> Result<ConvertedJson, DocumentError> {
         return Err(DocumentError { line: error.line().max(1), why: format!("not valid JSON: {why}") });
     }
     let line_starts = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at + 1);
-    let offsets = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
-    Ok(ConvertedJson { json: text.as_bytes().to_vec(), offsets })
+    let json_to_source_offsets = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
+    Ok(ConvertedJson { json: text.as_bytes().to_vec(), json_to_source_offsets })
 }
 
 fn from_toml(text: &str) -> Result<ConvertedJson, DocumentError> {
@@ -160,31 +160,31 @@ fn from_toml(text: &str) -> Result<ConvertedJson, DocumentError> {
         why: format!("not valid TOML: {}", error.message().replace('\n', "; ")),
     })?;
     let mut to = ConvertedJson::default();
-    toml_table(&mut to, document.get_ref())?;
+    convert_toml_table(&mut to, document.get_ref())?;
     Ok(to)
 }
 
-fn toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DocumentError> {
+fn convert_toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DocumentError> {
     to.write_bracketed(*b"{}", table, |to, (name, value)| {
         to.name(name.get_ref());
-        toml_value(to, value)
+        convert_toml_value(to, value)
     })
 }
 
-fn toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DocumentError> {
+fn convert_toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DocumentError> {
     to.record_offset(Some(value.span()));
     match value.get_ref() {
-        DeValue::String(text) => to.scalar(text.as_ref()),
-        DeValue::Boolean(flag) => to.scalar(flag),
+        DeValue::String(text) => to.write_scalar(text.as_ref()),
+        DeValue::Boolean(flag) => to.write_scalar(flag),
         // A number that does not fit into 64 bits stays a string, which numeric fields reject.
         DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
-            Ok(number) => to.scalar(&number),
-            Err(_too_large) => to.scalar(&number.to_string()),
+            Ok(number) => to.write_scalar(&number),
+            Err(_too_large) => to.write_scalar(&number.to_string()),
         },
-        DeValue::Float(number) => to.scalar(&number.to_string()),
-        DeValue::Datetime(date) => to.scalar(&date.to_string()),
-        DeValue::Array(items) => return to.write_bracketed(*b"[]", items.iter(), toml_value),
-        DeValue::Table(table) => return toml_table(to, table),
+        DeValue::Float(number) => to.write_scalar(&number.to_string()),
+        DeValue::Datetime(date) => to.write_scalar(&date.to_string()),
+        DeValue::Array(items) => return to.write_bracketed(*b"[]", items.iter(), convert_toml_value),
+        DeValue::Table(table) => return convert_toml_table(to, table),
     }
     Ok(())
 }
@@ -194,12 +194,12 @@ fn from_hcl(text: &str) -> Result<ConvertedJson, DocumentError> {
         DocumentError { line: line_of(text, offset), why: format!("not valid HCL: {reason}") }
     })?;
     let mut to = ConvertedJson::default();
-    hcl_object(&mut to, &fields)?;
+    convert_hcl_object(&mut to, &fields)?;
     Ok(to)
 }
 
 /// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
-fn hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DocumentError> {
+fn convert_hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DocumentError> {
     let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
     for (name, value) in fields {
         named.entry(name).or_default().push(value);
@@ -208,8 +208,8 @@ fn hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result
         to.name(name);
         let parts: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
         match (values.as_slice(), parts) {
-            ([last], _) | ([.., last], None) => hcl_value(to, last),
-            (_, parts) => to.write_bracketed(*b"[]", parts.into_iter().flatten().flatten(), hcl_value),
+            ([last], _) | ([.., last], None) => convert_hcl_value(to, last),
+            (_, parts) => to.write_bracketed(*b"[]", parts.into_iter().flatten().flatten(), convert_hcl_value),
         }
     })
 }
@@ -227,16 +227,16 @@ fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
     }
 }
 
-fn hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DocumentError> {
+fn convert_hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DocumentError> {
     to.record_offset(Some(value.offset..value.offset));
     match &value.kind {
         hcl::ValueKind::Null => to.json.extend_from_slice(b"null"),
-        hcl::ValueKind::Bool(flag) => to.scalar(flag),
-        hcl::ValueKind::Integer(number) => to.scalar(number),
-        hcl::ValueKind::Float(number) => to.scalar(number),
-        hcl::ValueKind::Text(text) => to.scalar(text),
-        hcl::ValueKind::List(elements) => return to.write_bracketed(*b"[]", elements, hcl_value),
-        hcl::ValueKind::Object(fields) => return hcl_object(to, fields),
+        hcl::ValueKind::Bool(flag) => to.write_scalar(flag),
+        hcl::ValueKind::Integer(number) => to.write_scalar(number),
+        hcl::ValueKind::Float(number) => to.write_scalar(number),
+        hcl::ValueKind::Text(text) => to.write_scalar(text),
+        hcl::ValueKind::List(elements) => return to.write_bracketed(*b"[]", elements, convert_hcl_value),
+        hcl::ValueKind::Object(fields) => return convert_hcl_object(to, fields),
     }
     Ok(())
 }
@@ -246,13 +246,13 @@ mod tests {
     use super::*;
     use crate::checks::Weights;
 
-    const JSON: &str = r#"{
+    const SAMPLE_JSON: &str = r#"{
         "service": {"name": "web", "port": 80, "tags": ["a"], "check": {"http": "http://127.0.0.1/", "interval": "10s"}},
         "checks": [{"id": "disk", "name": "disk", "ttl": "1m"}]
     }"#;
-    const TOML: &str = "[service]\nname = \"web\"\nport = 80\ntags = [\"a\"]\n[service.check]\nhttp = \"http://127.0.0.1/\"\n\
+    const SAMPLE_TOML: &str = "[service]\nname = \"web\"\nport = 80\ntags = [\"a\"]\n[service.check]\nhttp = \"http://127.0.0.1/\"\n\
                         interval = \"10s\"\n[[checks]]\nid = \"disk\"\nname = \"disk\"\nttl = \"1m\"\n";
-    const HCL: &str = "service {\n  name = \"web\"\n  port = 80\n  tags = [\"a\"]\n  check {\n    http = \"http://127.0.0.1/\"\n    \
+    const SAMPLE_HCL: &str = "service {\n  name = \"web\"\n  port = 80\n  tags = [\"a\"]\n  check {\n    http = \"http://127.0.0.1/\"\n    \
                        interval = \"10s\"\n  }\n}\n# The disk.\ncheck {\n  id = \"disk\"\n  name = \"disk\"\n  ttl = \"1m\"\n}\n";
 
     fn parse(extension: &str, text: &str) -> Result<Document, String> {
@@ -262,12 +262,12 @@ mod tests {
 
     #[test]
     fn json_toml_and_hcl_yield_the_same_definitions() {
-        let expected = parse("json", JSON).unwrap();
+        let expected = parse("json", SAMPLE_JSON).unwrap();
         assert_eq!((expected.services.len(), expected.checks.len()), (1, 1));
         assert_eq!(expected.services[0].checks[0].id, "service:web");
-        assert_eq!(parse("toml", TOML).as_ref(), Ok(&expected));
-        assert_eq!(parse("hcl", HCL).as_ref(), Ok(&expected));
-        assert!(Document::parse("json~", JSON).is_none());
+        assert_eq!(parse("toml", SAMPLE_TOML).as_ref(), Ok(&expected));
+        assert_eq!(parse("hcl", SAMPLE_HCL).as_ref(), Ok(&expected));
+        assert!(Document::parse("json~", SAMPLE_JSON).is_none());
     }
 
     #[test]
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     fn neither_the_case_of_the_extension_nor_the_line_ends_matter() {
-        assert_eq!(parse("JSON", JSON).unwrap(), parse("json", JSON).unwrap());
+        assert_eq!(parse("JSON", SAMPLE_JSON).unwrap(), parse("json", SAMPLE_JSON).unwrap());
         assert_eq!(parse("hcl", "# web\rservice {\r name = \"a\"\r}\r").unwrap().services.len(), 1);
     }
 
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn a_mangled_file_causes_no_panic() {
-        for (extension, sample) in [("hcl", HCL), ("json", JSON)] {
+        for (extension, sample) in [("hcl", SAMPLE_HCL), ("json", SAMPLE_JSON)] {
             crate::mangled::fuzz(&[sample.into()], |bytes| drop(parse(extension, &String::from_utf8_lossy(bytes))));
         }
     }

@@ -6,9 +6,9 @@ use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
 
 /// Returns the reason why the check can never pass, or `None`.
-pub(super) fn refusal(probe: &Probe) -> Option<String> {
+pub(super) fn why_probe_cannot_pass(probe: &Probe) -> Option<String> {
     match probe {
-        Probe::Http(probe) => refusal_of_request(probe),
+        Probe::Http(probe) => why_http_cannot_pass(probe),
         Probe::Tcp { address, .. }
         | Probe::Udp { address }
         | Probe::Grpc { address, .. }
@@ -20,7 +20,7 @@ pub(super) fn refusal(probe: &Probe) -> Option<String> {
     }
 }
 
-fn refusal_of_request(probe: &HttpProbe) -> Option<String> {
+fn why_http_cannot_pass(probe: &HttpProbe) -> Option<String> {
     if let Err(why) = Url::parse(&probe.url) {
         return Some(why);
     }

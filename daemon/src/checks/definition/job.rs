@@ -41,10 +41,10 @@ pub enum Probe {
         address: String,
         /// If set, the check also requires a TLS handshake.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        tls: Option<Tls>,
+        tls: Option<TlsVerification>,
     },
     /// Sends an HTTP/2 ping to `host:port`, with or without TLS.
-    H2Ping { address: String, tls: Option<Tls> },
+    H2Ping { address: String, tls: Option<TlsVerification> },
     /// Sends a datagram to `host:port`. The check passes unless the datagram is refused.
     Udp { address: String },
     /// Queries the gRPC health service at `host:port`.
@@ -75,7 +75,7 @@ pub enum Probe {
 
 /// How the certificate of a server is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Tls {
+pub struct TlsVerification {
     /// Whether to accept any certificate.
     pub skip_verify: bool,
     /// The name that the certificate must have; empty: the host of the address.
@@ -122,9 +122,9 @@ impl Job {
     }
 
     /// Returns the fields of a check that define this job, with Consul's names. Some of them may be empty.
-    pub fn definition(&self) -> Value {
+    pub fn to_consul_json(&self) -> Value {
         let duration = |duration: Duration| (!duration.is_zero()).then(|| go::format_like_go(duration));
-        let mut definition = self.probe.definition();
+        let mut definition = self.probe.to_consul_json();
         definition["Interval"] = duration(self.interval).into();
         definition["Timeout"] = duration(self.timeout).into();
         definition["DeregisterCriticalServiceAfter"] = duration(self.deregister_after).into();
@@ -152,8 +152,8 @@ impl Probe {
         }
     }
 
-    fn definition(&self) -> Value {
-        let with_tls = |mut definition: Value, flag: &str, tls: &Option<Tls>| {
+    fn to_consul_json(&self) -> Value {
+        let with_tls = |mut definition: Value, flag: &str, tls: &Option<TlsVerification>| {
             definition[flag] = tls.is_some().into();
             definition["TLSSkipVerify"] = tls.as_ref().map(|tls| tls.skip_verify).into();
             definition["TLSServerName"] = tls.as_ref().map(|tls| tls.server_name.as_str()).into();

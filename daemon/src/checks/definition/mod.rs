@@ -10,7 +10,7 @@ pub(crate) mod status_word;
 pub use crate::go_format::object::JsonError;
 pub use check::CheckDefinition;
 pub(crate) use document::Document;
-pub use job::{HttpProbe, Job, Probe, Thresholds, Tls};
+pub use job::{HttpProbe, Job, Probe, Thresholds, TlsVerification};
 pub use service::{ServiceDefinition, TaggedAddress, Weights};
 
 use crate::go_format::json::Value;
@@ -22,18 +22,18 @@ use std::borrow::Cow;
 #[derive(Debug, Clone, Copy)]
 struct Located<'j, T> {
     fields: T,
-    table: Value<'j>,
+    source_object: Value<'j>,
 }
 
 impl<T> Located<'_, T> {
     fn is_empty(&self) -> bool {
-        fields(self.table).all(|(_, value)| value.is_null())
+        object_fields(self.source_object).all(|(_, value)| value.is_null())
     }
 }
 
 impl<'j, T: JsonType<'j>> JsonType<'j> for Located<'j, T> {
     fn read(value: Value<'j>, place: FieldContext) -> Result<Located<'j, T>, JsonError> {
-        Ok(Located { fields: T::read(value, place)?, table: value })
+        Ok(Located { fields: T::read(value, place)?, source_object: value })
     }
 
     fn schema() -> Schema {
@@ -41,13 +41,13 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Located<'j, T> {
     }
 }
 
-fn fields(table: Value<'_>) -> impl Iterator<Item = (Cow<'_, [u8]>, Value<'_>)> {
+fn object_fields(table: Value<'_>) -> impl Iterator<Item = (Cow<'_, [u8]>, Value<'_>)> {
     let mut members = table.fields();
-    std::iter::from_fn(move || members.as_mut()?.entry())
+    std::iter::from_fn(move || members.as_mut()?.next_field())
 }
 
 /// Returns an error for a value that is well-formed but invalid. It points at the field, or at the table if the field is missing.
-fn invalid(table: Value<'_>, name: &str, text: impl Into<String>) -> JsonError {
-    let field = fields(table).filter(|(given, _)| NameMatching::File.are_same(name, given)).last();
+fn invalid_field_error(table: Value<'_>, name: &str, text: impl Into<String>) -> JsonError {
+    let field = object_fields(table).filter(|(given, _)| NameMatching::FileDefinition.are_same(name, given)).last();
     JsonError::invalid(field.map_or(table, |(_, value)| value), text)
 }

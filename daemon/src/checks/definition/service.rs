@@ -1,9 +1,9 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, JsonError, Located, fields, invalid};
+use super::{CheckDefinition, JsonError, Located, invalid_field_error, object_fields};
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, FieldList, JsonType as _, NameMatching, Object};
+use crate::go_format::object::{self, FieldVisitor, JsonType as _, NameMatching, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ pub(super) struct ServiceFields<'j> {
 }
 
 impl<'j> Object<'j> for ServiceFields<'j> {
-    fn fields(&mut self, list: &mut FieldList<'j>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'j>) {
         let service = &mut self.service;
         list.field("ID", &mut service.id, "Distinguishes the instances on one host. Default: the name.");
         list.field("Name", &mut service.name, "The name of the service.");
@@ -78,18 +78,18 @@ impl<'j> Object<'j> for ServiceFields<'j> {
         list.field("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
-        list.field_as::<CheckOfService, _>("Check", &mut self.check, Vec::read, "A check of the service.");
+        list.field_with_reader::<CheckOfService, _>("Check", &mut self.check, Vec::read, "A check of the service.");
         list.field("Checks", &mut self.checks, "Several checks of the service.");
         list.field("Kind", &mut self.kind, "Only `typical`: there is no service mesh.");
-        list.ignored::<String>(&["Token"]);
-        list.unsupported(&["Proxy", "Connect", "SocketPath", "Locality", "Ports", "AI"]);
-        list.scope();
+        list.ignored_fields::<String>(&["Token"]);
+        list.unsupported_fields(&["Proxy", "Connect", "SocketPath", "Locality", "Ports", "AI"]);
+        list.enterprise_scope_fields();
         list.require(&["Name"]);
     }
 }
 
 impl Object<'_> for TaggedAddress {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Address", &mut self.address, "An address or a name.");
         list.field("Port", &mut self.port, "Its port.");
     }
@@ -102,7 +102,7 @@ struct WeightFields {
 }
 
 impl Object<'_> for WeightFields {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Passing", &mut self.passing, "The weight while all checks pass, 1 to 65535.");
         list.field("Warning", &mut self.warning, "The weight while a check warns, 0 to 65535.");
     }
@@ -110,19 +110,19 @@ impl Object<'_> for WeightFields {
 
 /// Returns whether a service has `connect { sidecar_service {} }`. A sidecar with settings of its own is refused when it is read.
 fn asks_for_sidecar(service: Value<'_>) -> bool {
-    let connect = fields(service).filter(|(name, _)| NameMatching::File.are_same("Connect", name));
-    let mut settings = connect.flat_map(|(_, value)| fields(value));
-    settings.any(|(name, value)| NameMatching::File.are_same("SidecarService", &name) && !value.is_null())
+    let connect = object_fields(service).filter(|(name, _)| NameMatching::FileDefinition.are_same("Connect", name));
+    let mut settings = connect.flat_map(|(_, value)| object_fields(value));
+    settings.any(|(name, value)| NameMatching::FileDefinition.are_same("SidecarService", &name) && !value.is_null())
 }
 
-const META_MAX: usize = 64;
+const META_PAIRS_MAX: usize = 64;
 const META_NAME_CHARS_MAX: usize = 128;
 const META_VALUE_CHARS_MAX: usize = 512;
 
 impl ServiceDefinition {
     /// Reads a service from the body of a request.
     pub fn parse(text: &[u8]) -> Result<ServiceDefinition, JsonError> {
-        ServiceDefinition::validated(object::read_as(text, NameMatching::Definition)?, false)
+        ServiceDefinition::validated(object::parse_with_matching(text, NameMatching::RequestDefinition)?, false)
     }
 
     /// Returns the JSON schema of this body.
@@ -135,41 +135,47 @@ impl ServiceDefinition {
         written: Located<'_, ServiceFields<'_>>,
         is_in_file: bool,
     ) -> Result<ServiceDefinition, JsonError> {
-        let Located { fields: ServiceFields { mut service, kind, weights, mut check, checks }, table } = written;
+        let Located { fields: ServiceFields { mut service, kind, weights, mut check, checks }, source_object } =
+            written;
         if !matches!(kind.as_str(), "" | "typical") {
-            return Err(invalid(table, "Kind", format!("Kind {kind:?} is not available; there is no service mesh")));
+            return Err(invalid_field_error(
+                source_object,
+                "Kind",
+                format!("Kind {kind:?} is not available; there is no service mesh"),
+            ));
         }
         if service.name.is_empty() {
-            return Err(invalid(table, "Name", "Missing service name"));
+            return Err(invalid_field_error(source_object, "Name", "Missing service name"));
         }
         if is_unspecified(&service.address) {
-            return Err(invalid(table, "Address", "Invalid service address"));
+            return Err(invalid_field_error(source_object, "Address", "Invalid service address"));
         }
         if service.id.is_empty() {
             service.id.clone_from(&service.name);
         }
-        service.tag_address();
+        service.add_tagged_addresses();
         if let Some(weights) = weights {
-            let why = |why: &str| invalid(table, "Weights", format!("Invalid Weights: {why}"));
+            let why = |why: &str| invalid_field_error(source_object, "Weights", format!("Invalid Weights: {why}"));
             service.weights = weights.validated(is_in_file).map_err(why)?;
         }
-        if let Some(why) = refusal_of_meta(&service.meta) {
-            return Err(invalid(table, "Meta", format!("Invalid Service Meta: {why}")));
+        if let Some(why) = why_meta_is_invalid(&service.meta) {
+            return Err(invalid_field_error(source_object, "Meta", format!("Invalid Service Meta: {why}")));
         }
         check.retain(|check| !check.is_empty());
         check.extend(checks);
-        let definitions = check.iter().map(|check| check.fields.0.definition(check.table)).collect::<Result<_, _>>()?;
-        for Located { fields: CheckOfService(fields), table } in &check {
-            fields.refuse_status(*table, "Status for checks must 'passing', 'warning', 'critical'")?;
+        let definitions =
+            check.iter().map(|check| check.fields.0.to_definition(check.source_object)).collect::<Result<_, _>>()?;
+        for Located { fields: CheckOfService(fields), source_object } in &check {
+            fields.reject_unknown_status(*source_object, "Status for checks must 'passing', 'warning', 'critical'")?;
         }
-        if asks_for_sidecar(table) {
+        if asks_for_sidecar(source_object) {
             tracing::warn!(service = service.id, "the service gets no sidecar, because there is no service mesh");
         }
         Ok(service.with_checks(definitions))
     }
 
     /// Adds the address under the names that Consul gives it as well, for clients that select an address by family.
-    fn tag_address(&mut self) {
+    fn add_tagged_addresses(&mut self) {
         let names = match self.address.parse::<IpAddr>() {
             Ok(IpAddr::V4(_)) => ["lan_ipv4", "wan_ipv4"],
             Ok(IpAddr::V6(_)) => ["lan_ipv6", "wan_ipv6"],
@@ -221,9 +227,9 @@ impl WeightFields {
 }
 
 /// Returns the reason why the metadata is invalid, with Consul's limits and messages.
-fn refusal_of_meta(meta: &BTreeMap<String, String>) -> Option<String> {
-    if meta.len() > META_MAX {
-        return Some(format!("Node metadata cannot contain more than {META_MAX} key/value pairs"));
+fn why_meta_is_invalid(meta: &BTreeMap<String, String>) -> Option<String> {
+    if meta.len() > META_PAIRS_MAX {
+        return Some(format!("Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"));
     }
     meta.iter().find_map(|(name, value)| {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));

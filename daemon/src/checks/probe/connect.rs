@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 /// Maximum number of concurrent name lookups. The resolver of the system blocks a thread for each and cannot be cancelled: without
 /// a limit, names whose servers do not answer would occupy the threads that read the state.
-const LOOKUPS_MAX: usize = 64;
-static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
+const CONCURRENT_LOOKUPS_MAX: usize = 64;
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_LOOKUPS_MAX);
 /// Delay before the second address family is tried (RFC 8305 recommends 250 ms, Go waits 300 ms).
-const FALLBACK_DELAY: Duration = Duration::from_millis(300);
+const HAPPY_EYEBALLS_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the addresses of a host, in the order of the system's resolver.
 pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
@@ -38,7 +38,7 @@ pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
             return Ok(here.map(|ip| SocketAddr::new(ip, port)).into());
         }
     }
-    let place = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+    let place = LOOKUP_PERMITS.acquire().await.map_err(io::Error::other)?;
     let looked = tokio::task::spawn_blocking(move || {
         // Held until the thread is free, even if the check has given up.
         let _place = place;
@@ -77,7 +77,7 @@ pub(super) async fn connect(address: &Address) -> io::Result<TcpStream> {
     let refused = Notify::new();
     let mut first = pin!(TcpStream::connect(&preferred[..]));
     let mut second = pin!(async {
-        let _refused_or_over = timeout(FALLBACK_DELAY, refused.notified()).await;
+        let _refused_or_over = timeout(HAPPY_EYEBALLS_DELAY, refused.notified()).await;
         TcpStream::connect(&others[..]).await
     });
     tokio::select! {

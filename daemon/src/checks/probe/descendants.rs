@@ -7,23 +7,23 @@ use rlimit::Resource;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static IS_MARKED: AtomicBool = AtomicBool::new(false);
+static IS_RLIMIT_MARK_SET: AtomicBool = AtomicBool::new(false);
 
 /// Marks this process, and so every program that it starts from now on.
-pub(super) fn mark() -> io::Result<()> {
-    IS_MARKED.store(true, Ordering::SeqCst);
+pub(super) fn set_inherited_rlimit_mark() -> io::Result<()> {
+    IS_RLIMIT_MARK_SET.store(true, Ordering::SeqCst);
     Resource::LOCKS.set(0, 0)
 }
 
 /// Returns whether a check may have started this process. `pid` is `None` for a process outside of this PID namespace.
 pub(crate) fn may_descend_from_check(uid: u32, pid: Option<i32>) -> bool {
-    let is_possible = IS_MARKED.load(Ordering::SeqCst) && uid == rustix::process::geteuid().as_raw();
+    let is_possible = IS_RLIMIT_MARK_SET.load(Ordering::SeqCst) && uid == rustix::process::geteuid().as_raw();
     // A process that has ended may have left its connection to a child.
-    is_possible && pid.is_some_and(|pid| has_mark(pid).unwrap_or(true))
+    is_possible && pid.is_some_and(|pid| has_rlimit_mark(pid).unwrap_or(true))
 }
 
 /// Asks the kernel, because the sandbox of the service hides the processes of other units in `/proc`.
-fn has_mark(pid: i32) -> io::Result<bool> {
+fn has_rlimit_mark(pid: i32) -> io::Result<bool> {
     let (mut soft, mut hard) = (0, 0);
     rlimit::prlimit(pid, Resource::LOCKS, None, Some((&mut soft, &mut hard)))?;
     Ok(hard == 0)

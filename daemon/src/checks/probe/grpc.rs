@@ -2,8 +2,8 @@
 //! so they are encoded by hand.
 
 use super::socket::open;
-use super::{CheckResult, ProbeResult, failed};
-use crate::checks::definition::Tls;
+use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -12,33 +12,38 @@ use hyper::{Method, Request};
 use std::io;
 
 /// The value `SERVING` of `HealthCheckResponse.ServingStatus`, and the names of all values.
-const SERVING: u8 = 1;
+const STATUS_SERVING: u8 = 1;
 const STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 /// Maximum size of a response. A valid one has a few bytes.
 const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// Queries the health of `service`; an empty name stands for the whole server.
-pub(super) async fn probe(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+pub(super) async fn probe(
+    address: &str,
+    service: &str,
+    tls: Option<&TlsVerification>,
+    files: &CheckTls,
+) -> ProbeResult {
     let target = if service.is_empty() { address.to_owned() } else { format!("{address}/{service}") };
     match query_health(address, service, tls, files).await {
-        Ok(SERVING) => Ok(CheckResult::passing(format!("gRPC check {target}: success"))),
+        Ok(STATUS_SERVING) => Ok(CheckResult::passing(format!("gRPC check {target}: success"))),
         Ok(status) => {
             let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
             Ok(CheckResult::critical(format!("gRPC {target} serving status: {name}")))
         }
-        Err(error) => failed(&error, format!("gRPC check {target}: {error}")),
+        Err(error) => critical_or_unavailable(&error, format!("gRPC check {target}: {error}")),
     }
 }
 
 /// Passes if the server answers an HTTP/2 ping.
-pub(super) async fn ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+pub(super) async fn probe_h2_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> ProbeResult {
     match send_ping(address, tls, files).await {
         Ok(()) => Ok(CheckResult::passing(format!("HTTP2 ping {address}: success"))),
-        Err(error) => failed(&error, format!("HTTP2 ping {address}: {error}")),
+        Err(error) => critical_or_unavailable(&error, format!("HTTP2 ping {address}: {error}")),
     }
 }
 
-async fn send_ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<()> {
+async fn send_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> io::Result<()> {
     let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
@@ -49,7 +54,7 @@ async fn send_ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Re
     }
 }
 
-async fn query_health(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<u8> {
+async fn query_health(address: &str, service: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> io::Result<u8> {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
@@ -78,7 +83,7 @@ async fn query_health(address: &str, service: &str, tls: Option<&Tls>, files: &C
         if let Some(trailers) = body.trailers().await.map_err(io::Error::other)? {
             check_grpc_status(&trailers)?;
         }
-        status(&reply)
+        decode_serving_status(&reply)
     };
     // The connection is polled here and dropped with this future, so no task is left behind.
     let (mut talk, mut connection) = (std::pin::pin!(talk), std::pin::pin!(connection));
@@ -118,7 +123,7 @@ fn check_grpc_status(headers: &HeaderMap) -> io::Result<()> {
 }
 
 /// Reads field 1 of `HealthCheckResponse`. A status of 0 is omitted from the message.
-fn status(frame: &[u8]) -> io::Result<u8> {
+fn decode_serving_status(frame: &[u8]) -> io::Result<u8> {
     match frame {
         [0, _, _, _, _] => Ok(0),
         [0, _, _, _, _, 0x08, status, ..] => Ok(*status),

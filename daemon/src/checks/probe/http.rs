@@ -1,9 +1,9 @@
 //! HTTP and HTTPS checks: 2xx passes, 429 warns, every other status is critical. Each probe opens a new connection.
 
-use super::output::Tail;
+use super::output::OutputTail;
 use super::socket::open;
-use super::{CheckResult, ProbeResult, failed};
-use crate::checks::definition::{HttpProbe, Tls};
+use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use crate::checks::definition::{HttpProbe, TlsVerification};
 use crate::checks::target::Url;
 use crate::fetch;
 use crate::telemetry::chain;
@@ -32,22 +32,22 @@ const CHECK_USER_AGENT: HeaderValue = HeaderValue::from_static("Consul Health Ch
 const HEADERS_MAX: usize = 2_000;
 const HEAD_BYTES_MAX: usize = 2 << 20;
 /// Headers that the HTTP client sets itself.
-const OWN_HEADERS: [HeaderName; 3] = [CONTENT_LENGTH, TRANSFER_ENCODING, TRAILER];
+const CLIENT_MANAGED_HEADERS: [HeaderName; 3] = [CONTENT_LENGTH, TRANSFER_ENCODING, TRAILER];
 const DEFAULT_ACCEPT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
 
 /// The request got no response.
 #[derive(Debug, thiserror::Error)]
 enum HttpError {
     #[error("{why}")]
-    Url { why: String },
+    InvalidUrl { why: String },
     #[error("make a request: {what}")]
-    Build { what: String },
+    BuildRequest { what: String },
     #[error("connect to {host}: {source}")]
     Connect { host: String, source: io::Error },
     #[error("read a response from {host}")]
-    Response { host: String, source: hyper::Error },
+    NoResponse { host: String, source: hyper::Error },
     #[error("stopped after {REDIRECTS_MAX} redirects")]
-    Redirects,
+    TooManyRedirects,
 }
 
 /// One request. A redirect turns it into the next one.
@@ -62,7 +62,7 @@ struct ProbeRequest {
 struct ProbeResponse {
     status: StatusCode,
     location: Option<String>,
-    output: Tail,
+    output: OutputTail,
 }
 
 /// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
@@ -77,7 +77,9 @@ pub(super) async fn run(
     match timeout_at(end, follow_redirects(probe, files, end, output_bytes_max)).await {
         // The request itself ends slightly earlier, see `follow_redirects`.
         Err(_elapsed) => Ok(CheckResult::timed_out(timeout)),
-        Ok(Err(HttpError::Connect { host, source })) => failed(&source, format!("connect to {host}: {source}")),
+        Ok(Err(HttpError::Connect { host, source })) => {
+            critical_or_unavailable(&source, format!("connect to {host}: {source}"))
+        }
         Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
         Ok(Ok(ProbeResponse { status, output, .. })) => {
             let found = if status.is_success() {
@@ -100,7 +102,7 @@ async fn follow_redirects(
     output_bytes_max: usize,
 ) -> Result<ProbeResponse, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
-    let limits = Limits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
+    let limits = BodyLimits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
     let mut ask = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
         let response = ask.send(probe, files, limits).await?;
@@ -109,12 +111,12 @@ async fn follow_redirects(
             None => return Ok(response),
         }
     }
-    Err(HttpError::Redirects)
+    Err(HttpError::TooManyRedirects)
 }
 
 /// Limits for reading a body: a time and a size.
 #[derive(Debug, Clone, Copy)]
-struct Limits {
+struct BodyLimits {
     deadline: Instant,
     output_bytes_max: usize,
 }
@@ -126,12 +128,12 @@ fn is_redirect(status: StatusCode) -> bool {
 
 impl ProbeRequest {
     fn of(probe: &HttpProbe) -> Result<ProbeRequest, HttpError> {
-        let made = |what: String| HttpError::Build { what };
+        let made = |what: String| HttpError::BuildRequest { what };
         let mut headers = HeaderMap::new();
         for (name, values) in &probe.header {
             let known =
                 HeaderName::try_from(name.as_str()).map_err(|error| made(format!("header {name:?}: {error}")))?;
-            if OWN_HEADERS.contains(&known) {
+            if CLIENT_MANAGED_HEADERS.contains(&known) {
                 continue;
             }
             for value in values {
@@ -143,7 +145,7 @@ impl ProbeRequest {
         headers.entry(ACCEPT).or_insert(DEFAULT_ACCEPT);
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
         let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
-        let url = Url::parse(&probe.url).map_err(|why| HttpError::Url { why })?;
+        let url = Url::parse(&probe.url).map_err(|why| HttpError::InvalidUrl { why })?;
         if let Some(basic) = basic_authorization(&url)? {
             headers.entry(AUTHORIZATION).or_insert(basic);
         }
@@ -158,7 +160,7 @@ impl ProbeRequest {
     /// Returns the request that follows a redirect, as Go's client does: most redirects become a `GET`, and credentials are not
     /// sent to another host.
     fn redirected(&self, status: StatusCode, location: &str) -> Result<ProbeRequest, HttpError> {
-        let url = self.url.join(location).map_err(|why| HttpError::Url { why })?;
+        let url = self.url.join(location).map_err(|why| HttpError::InvalidUrl { why })?;
         let mut next = ProbeRequest { url, ..self.clone() };
         if !matches!(status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
             next.body.clear();
@@ -174,40 +176,40 @@ impl ProbeRequest {
         if let Some(basic) = basic_authorization(&next.url)? {
             next.headers.insert(AUTHORIZATION, basic);
         }
-        if next.url.host() != self.url.host() {
+        if next.url.host_header() != self.url.host_header() {
             next.headers.insert(HOST, host_header(&next.url)?);
         }
         Ok(next)
     }
 
-    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: Limits) -> Result<ProbeResponse, HttpError> {
+    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: BodyLimits) -> Result<ProbeResponse, HttpError> {
         let address = &self.url.address;
-        let tls = Tls { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
+        let tls = TlsVerification { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
         let stream = open(address, self.url.is_tls.then_some(&tls), files, b"http/1.1").await;
         let stream = stream.map_err(|source| HttpError::Connect { host: address.to_string(), source })?;
-        let request = self.request()?;
+        let request = self.to_http_request()?;
         // Go's client tolerates the same deviations.
         let mut client = http1::Builder::new();
         client.max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).ignore_invalid_headers_in_responses(true);
         client.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
-        let response = fetch::exchange(&client, stream, request, |reply| read(reply, limits)).await;
-        response.map_err(|source| HttpError::Response { host: address.to_string(), source })
+        let response = fetch::exchange(&client, stream, request, |reply| read_response(reply, limits)).await;
+        response.map_err(|source| HttpError::NoResponse { host: address.to_string(), source })
     }
 
-    fn request(&self) -> Result<Request<Full<Bytes>>, HttpError> {
+    fn to_http_request(&self) -> Result<Request<Full<Bytes>>, HttpError> {
         let body = Full::new(Bytes::from(self.body.clone()));
         let request = Request::builder().method(self.method.clone()).uri(&self.url.path).body(body);
-        let mut request = request.map_err(|error| HttpError::Build { what: error.to_string() })?;
+        let mut request = request.map_err(|error| HttpError::BuildRequest { what: error.to_string() })?;
         *request.headers_mut() = self.headers.clone();
         Ok(request)
     }
 }
 
 /// Reads the body until its end or the time limit.
-async fn read(reply: Response<Incoming>, limits: Limits) -> ProbeResponse {
+async fn read_response(reply: Response<Incoming>, limits: BodyLimits) -> ProbeResponse {
     let status = reply.status();
     let location = reply.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let (mut body, mut output) = (reply.into_body(), Tail::new(limits.output_bytes_max));
+    let (mut body, mut output) = (reply.into_body(), OutputTail::new(limits.output_bytes_max));
     while let Ok(Some(Ok(frame))) = timeout_at(limits.deadline, body.frame()).await {
         frame.data_ref().into_iter().for_each(|data| output.push(data));
     }
@@ -217,10 +219,10 @@ async fn read(reply: Response<Incoming>, limits: Limits) -> ProbeResponse {
 /// Returns the `Authorization` header for the credentials in a URL, if it has any.
 fn basic_authorization(url: &Url) -> Result<Option<HeaderValue>, HttpError> {
     let basic = url.credentials.as_ref().map(|credentials| format!("Basic {}", BASE64_STANDARD.encode(credentials)));
-    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::Build { what: error.to_string() })
+    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::BuildRequest { what: error.to_string() })
 }
 
 /// Returns the `Host` header for a URL.
 fn host_header(url: &Url) -> Result<HeaderValue, HttpError> {
-    HeaderValue::try_from(url.host()).map_err(|error| HttpError::Build { what: error.to_string() })
+    HeaderValue::try_from(url.host_header()).map_err(|error| HttpError::BuildRequest { what: error.to_string() })
 }

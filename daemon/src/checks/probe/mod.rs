@@ -11,9 +11,9 @@ mod systemd;
 
 pub(crate) use descendants::may_descend_from_check;
 pub(super) use output::truncated;
-pub use systemd::Units;
+pub use systemd::SystemdClient;
 
-use super::definition::{Job, Probe, Tls};
+use super::definition::{Job, Probe, TlsVerification};
 use crate::go_format::duration;
 use crate::tls::CheckTls;
 use konsul_state::CheckStatus;
@@ -52,30 +52,31 @@ pub(crate) struct ProbeUnavailable(pub(super) String);
 pub(crate) type ProbeResult = Result<CheckResult, ProbeUnavailable>;
 
 /// Returns a critical result for `error`, unless this host caused it by running out of descriptors or memory.
-fn failed(error: &io::Error, output: String) -> ProbeResult {
+fn critical_or_unavailable(error: &io::Error, output: String) -> ProbeResult {
     let own =
         [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN].map(|errno| Some(errno.raw_os_error()));
     if own.contains(&error.raw_os_error()) { Err(ProbeUnavailable(output)) } else { Ok(CheckResult::critical(output)) }
 }
 
 /// Runs one probe. Returns `None` for types of checks that are not polled.
-pub(super) async fn run_probe(job: &Job, units: &Units, files: &CheckTls) -> Option<ProbeResult> {
+pub(super) async fn run_probe(job: &Job, units: &SystemdClient, files: &CheckTls) -> Option<ProbeResult> {
     let max = job.output_bytes_max;
     let look = async {
         Some(match &job.probe {
-            Probe::Tcp { address, tls } => socket::tcp(address, tls.as_ref(), files).await,
+            Probe::Tcp { address, tls } => socket::probe_tcp(address, tls.as_ref(), files).await,
             Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
-                let tls = tls.then(|| Tls { skip_verify: *tls_skip_verify, server_name: tls_server_name.clone() });
+                let tls = tls
+                    .then(|| TlsVerification { skip_verify: *tls_skip_verify, server_name: tls_server_name.clone() });
                 grpc::probe(address, service, tls.as_ref(), files).await
             }
-            Probe::H2Ping { address, tls } => grpc::ping(address, tls.as_ref(), files).await,
+            Probe::H2Ping { address, tls } => grpc::probe_h2_ping(address, tls.as_ref(), files).await,
             Probe::Unit { unit } => match units.status(unit).await {
                 Ok(found) => Ok(found),
                 Err(error) => Err(ProbeUnavailable(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
             Probe::Http(probe) => http::run(probe, files, job.timeout, max).await,
-            Probe::Udp { address } => socket::udp(address, job.timeout).await,
+            Probe::Udp { address } => socket::probe_udp(address, job.timeout).await,
             Probe::Script { args } => script::run(args, job.timeout, max).await,
             Probe::Ttl(_) | Probe::Alias { .. } => return None,
         })

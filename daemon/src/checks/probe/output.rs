@@ -4,19 +4,19 @@ use std::collections::VecDeque;
 
 /// The last bytes of an output.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct OutputTail {
     buffer: VecDeque<u8>,
     bytes_max: usize,
-    total: usize,
+    total_bytes: usize,
 }
 
-impl Tail {
-    pub(super) fn new(bytes_max: usize) -> Tail {
-        Tail { buffer: VecDeque::new(), bytes_max, total: 0 }
+impl OutputTail {
+    pub(super) fn new(bytes_max: usize) -> OutputTail {
+        OutputTail { buffer: VecDeque::new(), bytes_max, total_bytes: 0 }
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
-        self.total += bytes.len();
+        self.total_bytes += bytes.len();
         let bytes = &bytes[bytes.len().saturating_sub(self.bytes_max)..];
         let excess = (self.buffer.len() + bytes.len()).saturating_sub(self.bytes_max);
         self.buffer.drain(..excess);
@@ -30,11 +30,11 @@ impl Tail {
     }
 
     /// Returns the kept output, preceded by Consul's note if it was truncated.
-    pub(super) fn text_with_note(&self) -> String {
-        if self.total <= self.bytes_max {
+    pub(super) fn text_with_truncation_note(&self) -> String {
+        if self.total_bytes <= self.bytes_max {
             return self.text();
         }
-        format!("Captured {} of {} bytes\n...\n{}", self.bytes_max, self.total, self.text())
+        format!("Captured {} of {} bytes\n...\n{}", self.bytes_max, self.total_bytes, self.text())
     }
 }
 
@@ -53,13 +53,13 @@ mod tests {
 
     #[test]
     fn the_last_bytes_are_kept_and_the_rest_is_counted() {
-        let mut tail = Tail::new(4);
+        let mut tail = OutputTail::new(4);
         tail.push(b"ab");
-        assert_eq!(tail.text_with_note(), "ab");
+        assert_eq!(tail.text_with_truncation_note(), "ab");
         tail.push(b"cde");
         assert_eq!(tail.text(), "bcde");
         tail.push(b"0123456789");
-        assert_eq!(tail.text_with_note(), "Captured 4 of 15 bytes\n...\n6789");
+        assert_eq!(tail.text_with_truncation_note(), "Captured 4 of 15 bytes\n...\n6789");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Runs programs as checks: exit code 0 passes, 1 warns, every other code is critical. Nagios uses the same codes, so its plugins
 //! work.
 
-use super::output::Tail;
-use super::{CheckResult, ProbeResult, descendants, failed};
+use super::output::OutputTail;
+use super::{CheckResult, ProbeResult, critical_or_unavailable, descendants};
 use crate::go_format::duration;
 use konsul_state::CheckStatus;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -21,10 +21,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// Runs the program once. After `limit` it is killed, with its process group.
 pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usize) -> ProbeResult {
     let [program, args @ ..] = args else { return Ok(CheckResult::critical("the check contains no command")) };
-    let mut output = Tail::new(output_bytes_max);
+    let mut output = OutputTail::new(output_bytes_max);
     let running = match ScriptProcess::start(program, args) {
         Ok(running) => running,
-        Err(error) => return failed(&error, format!("run {program}: {error}")),
+        Err(error) => return critical_or_unavailable(&error, format!("run {program}: {error}")),
     };
     match timeout(limit, running.wait(&mut output)).await {
         Ok(Ok(code)) => {
@@ -33,11 +33,11 @@ pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usiz
                 Some(1) => CheckStatus::Warning,
                 Some(_) | None => CheckStatus::Critical,
             };
-            Ok(CheckResult { status, output: output.text_with_note() })
+            Ok(CheckResult { status, output: output.text_with_truncation_note() })
         }
-        Ok(Err(error)) => failed(&error, format!("run {program}: {error}")),
+        Ok(Err(error)) => critical_or_unavailable(&error, format!("run {program}: {error}")),
         Err(_elapsed) => {
-            let text = output.text_with_note();
+            let text = output.text_with_truncation_note();
             let gap = if text.is_empty() { "" } else { "\n\n" };
             Ok(CheckResult::critical(format!(
                 "Timed out ({}) running check{gap}{text}",
@@ -57,7 +57,7 @@ struct ScriptProcess {
 
 impl ScriptProcess {
     fn start(program: &str, args: &[String]) -> io::Result<ScriptProcess> {
-        descendants::mark()?;
+        descendants::set_inherited_rlimit_mark()?;
         let (output, writer) = io::pipe()?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
         let sigchld = signal(SignalKind::child())?;
@@ -67,7 +67,7 @@ impl ScriptProcess {
     }
 
     /// Waits for the end of the process. Returns the exit code, or `None` if a signal ended it.
-    async fn wait(mut self, output: &mut Tail) -> io::Result<Option<i32>> {
+    async fn wait(mut self, output: &mut OutputTail) -> io::Result<Option<i32>> {
         let mut buffer = [0; 4096];
         let mut is_open = true;
         loop {

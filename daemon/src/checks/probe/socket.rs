@@ -1,8 +1,8 @@
 //! Checks TCP connections and UDP datagrams.
 
 use super::connect::{connect, resolve};
-use super::{CheckResult, ProbeResult, failed};
-use crate::checks::definition::Tls;
+use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
 use std::io;
@@ -14,11 +14,11 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 /// Passes if the server accepts the connection and, with `tls`, completes the handshake.
-pub(super) async fn tcp(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+pub(super) async fn probe_tcp(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> ProbeResult {
     let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"").await };
     match exchange.await {
         Ok(_connection) => Ok(CheckResult::passing(format!("TCP connect {address}: Success"))),
-        Err(error) => failed(&error, format!("connect to {address}: {error}")),
+        Err(error) => critical_or_unavailable(&error, format!("connect to {address}: {error}")),
     }
 }
 
@@ -28,7 +28,7 @@ pub(super) type Connection = Either<TcpStream, TlsStream<TcpStream>>;
 /// Connects to the server at this address. With `tls`, this includes the handshake, which selects this protocol.
 pub(super) async fn open(
     address: &Address,
-    tls: Option<&Tls>,
+    tls: Option<&TlsVerification>,
     files: &CheckTls,
     protocol: &'static [u8],
 ) -> io::Result<Connection> {
@@ -40,7 +40,7 @@ pub(super) async fn open(
 
 /// Passes if the server answers at one of its addresses, or does not refuse the datagram within `timeout`: most servers ignore an empty
 /// datagram.
-pub(super) async fn udp(address: &str, timeout: Duration) -> ProbeResult {
+pub(super) async fn probe_udp(address: &str, timeout: Duration) -> ProbeResult {
     let end = Instant::now() + timeout;
     let exchange = async {
         let parsed = Address::parse(address).map_err(io::Error::other)?;
@@ -57,7 +57,7 @@ pub(super) async fn udp(address: &str, timeout: Duration) -> ProbeResult {
     };
     match exchange.await {
         Ok(()) => Ok(CheckResult::passing(format!("UDP connect {address}: Success"))),
-        Err(error) => failed(&error, format!("send to {address}: {error}")),
+        Err(error) => critical_or_unavailable(&error, format!("send to {address}: {error}")),
     }
 }
 

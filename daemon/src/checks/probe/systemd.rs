@@ -10,22 +10,22 @@ use zbus::message::Type;
 use zbus::zvariant::DynamicType;
 use zbus::{Connection, MatchRule, Message, MessageStream, OwnedObjectPath, OwnedVariant};
 
-const SYSTEMD: &str = "org.freedesktop.systemd1";
-const MANAGER: &str = "org.freedesktop.systemd1.Manager";
-const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
+const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
+const MANAGER_INTERFACE: &str = "org.freedesktop.systemd1.Manager";
+const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
 /// Timeout for calls to systemd, which answers within milliseconds if it is running.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the queue of signals for one unit.
-const QUEUED_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
+const QUEUED_SIGNALS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
 /// Maximum number of template instances that an output names.
-const INSTANCES_MAX: usize = 3;
+const LISTED_INSTANCES_MAX: usize = 3;
 
 /// A connection to the system bus that all checks of units share.
 #[derive(Debug, Default)]
-pub struct Units {
+pub struct SystemdClient {
     /// The address of another bus than the system bus, for tests.
-    address: Option<String>,
+    bus_address: Option<String>,
     connection: Mutex<Option<Connection>>,
 }
 
@@ -47,10 +47,10 @@ pub struct WatchedUnit {
 /// An element that `ListUnitsByPatterns` returns: first the name, description, `LoadState`, `ActiveState` and `SubState`.
 type ListedUnit = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
-impl Units {
+impl SystemdClient {
     /// Uses the bus at this address instead of the system bus.
-    pub fn on_bus(address: String) -> Units {
-        Units { address: Some(address), connection: Mutex::default() }
+    pub fn on_bus(address: String) -> SystemdClient {
+        SystemdClient { bus_address: Some(address), connection: Mutex::default() }
     }
 
     async fn connection(&self) -> zbus::Result<Connection> {
@@ -58,7 +58,7 @@ impl Units {
         if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok(connection.clone());
         }
-        let bus = match &self.address {
+        let bus = match &self.bus_address {
             Some(address) => zbus::connection::Builder::address(address.as_str()),
             None => zbus::connection::Builder::system(),
         };
@@ -69,7 +69,7 @@ impl Units {
         Ok(connection)
     }
 
-    async fn load(&self, unit: &str) -> zbus::Result<Unit> {
+    async fn load_unit(&self, unit: &str) -> zbus::Result<Unit> {
         let connection = self.connection().await?;
         let loaded = call_manager(&connection, "LoadUnit", &(unit,)).await?;
         let path = loaded.body().deserialize()?;
@@ -78,19 +78,19 @@ impl Units {
 
     /// Returns the current state of a unit.
     pub async fn status(&self, unit: &str) -> zbus::Result<CheckResult> {
-        self.load(unit).await?.status().await
+        self.load_unit(unit).await?.status().await
     }
 
     /// Subscribes to the changes of a unit.
     pub async fn watch(&self, unit: &str) -> zbus::Result<WatchedUnit> {
-        let unit = self.load(unit).await?;
+        let unit = self.load_unit(unit).await?;
         let rule = MatchRule::builder()
             .msg_type(Type::Signal)
-            .interface(PROPERTIES)
+            .interface(PROPERTIES_INTERFACE)
             .member("PropertiesChanged")
             .path(unit.path.clone())
             .build()?;
-        let changes = MessageStream::for_match_rule(rule, &unit.connection, Some(QUEUED_MAX)).await?;
+        let changes = MessageStream::for_match_rule(rule, &unit.connection, Some(QUEUED_SIGNALS_MAX)).await?;
         Ok(WatchedUnit { unit, changes })
     }
 }
@@ -99,7 +99,9 @@ async fn call_manager<B>(connection: &Connection, method: &str, body: &B) -> zbu
 where
     B: serde::Serialize + DynamicType,
 {
-    connection.call_method(Some(SYSTEMD), "/org/freedesktop/systemd1", Some(MANAGER), method, body).await
+    connection
+        .call_method(Some(SYSTEMD_BUS_NAME), "/org/freedesktop/systemd1", Some(MANAGER_INTERFACE), method, body)
+        .await
 }
 
 impl Unit {
@@ -112,8 +114,8 @@ impl Unit {
         let works = matches!(active.as_str(), "active" | "reloading" | "refreshing");
         let output = format!("{}: {active} ({sub})", self.name);
         if works && !self.has_process(&sub).await? {
-            let instances = self.instances().await?;
-            let names: Vec<&str> = instances.iter().map(|unit| unit.0.as_str()).take(INSTANCES_MAX).collect();
+            let instances = self.template_instances().await?;
+            let names: Vec<&str> = instances.iter().map(|unit| unit.0.as_str()).take(LISTED_INSTANCES_MAX).collect();
             let instead =
                 if names.is_empty() { "the unit that runs the program".to_owned() } else { names.join(" or ") };
             let why = "runs no process, so its state does not show the health of a service";
@@ -143,7 +145,7 @@ impl Unit {
 
     /// Returns the loaded instances of the template with the same name. For example, Debian runs PostgreSQL as
     /// `postgresql@15-main.service`.
-    async fn instances(&self) -> zbus::Result<Vec<ListedUnit>> {
+    async fn template_instances(&self) -> zbus::Result<Vec<ListedUnit>> {
         let stem = self.name.rsplit_once('.').map_or(self.name.as_str(), |(stem, _)| stem);
         let (states, patterns) = ([""; 0], [format!("{stem}@*.service")]);
         let listed = match call_manager(&self.connection, "ListUnitsByPatterns", &(&states[..], &patterns[..])).await {
@@ -156,8 +158,10 @@ impl Unit {
 
     async fn property(&self, name: &str) -> zbus::Result<String> {
         let arguments = ("org.freedesktop.systemd1.Unit", name);
-        let response =
-            self.connection.call_method(Some(SYSTEMD), &self.path, Some(PROPERTIES), "Get", &arguments).await?;
+        let response = self
+            .connection
+            .call_method(Some(SYSTEMD_BUS_NAME), &self.path, Some(PROPERTIES_INTERFACE), "Get", &arguments)
+            .await?;
         let value: OwnedVariant = response.body().deserialize()?;
         String::try_from(value)
     }

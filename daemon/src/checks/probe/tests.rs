@@ -27,7 +27,7 @@ async fn probe_result(job: Job) -> (CheckStatus, String) {
 }
 
 async fn probe_result_with(job: Job, files: &CheckTls) -> (CheckStatus, String) {
-    let found = run_probe(&job, &Units::default(), files).await.expect("this type of check looks").unwrap();
+    let found = run_probe(&job, &SystemdClient::default(), files).await.expect("this type of check looks").unwrap();
     (found.status, found.output)
 }
 
@@ -80,7 +80,7 @@ async fn the_handshake_uses_the_configured_server_name() {
         }
     })
     .await;
-    let tls = Tls { skip_verify: true, server_name: "grpc.example.org".to_owned() };
+    let tls = TlsVerification { skip_verify: true, server_name: "grpc.example.org".to_owned() };
     let probes = [
         Probe::Grpc {
             address: address.clone(),
@@ -101,7 +101,8 @@ async fn the_handshake_uses_the_configured_server_name() {
 
 #[test]
 fn a_host_without_free_descriptors_does_not_judge_a_service() {
-    let of = |errno: Errno| failed(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
+    let of =
+        |errno: Errno| critical_or_unavailable(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
     assert_eq!(of(Errno::MFILE), Err(ProbeUnavailable("x".to_owned())));
     assert_eq!(of(Errno::CONNREFUSED), Ok(CheckResult::critical("x")));
 }
@@ -367,7 +368,7 @@ async fn serve_tls(certificate: CertificateDer<'static>, key: &rcgen::KeyPair) -
 #[tokio::test]
 async fn without_verification_the_certificate_is_not_even_parsed() {
     let address = serve_tls(b"no version of X.509".to_vec().into(), &rcgen::KeyPair::generate().unwrap()).await;
-    let tls = Some(Tls { skip_verify: true, server_name: String::new() });
+    let tls = Some(TlsVerification { skip_verify: true, server_name: String::new() });
     let (status, output) = probe_result(job(Probe::Tcp { address, tls })).await;
     assert_eq!(status, CheckStatus::Passing, "{output}");
 }

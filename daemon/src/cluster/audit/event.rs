@@ -31,9 +31,9 @@ pub const IDENTITY_CHANGE: &str = "identity.change";
 /// A client requested signed tokens with wrong secrets.
 pub const IDENTITY_REFUSED: &str = "identity.refused";
 /// All keys under a prefix were deleted.
-pub const KV_DELETE: &str = "kv.delete";
+pub const KV_DELETE_PREFIX: &str = "kv.delete";
 /// Old values were removed from the history of keys.
-pub const KV_FORGET: &str = "kv.forget";
+pub const KV_FORGET_HISTORY: &str = "kv.forget";
 /// All keys were replaced with those of an archive.
 pub const KV_RESTORE: &str = "kv.restore";
 /// The state of a node differs from that of the majority. The node is fenced.
@@ -42,4 +42,4 @@ pub const STATE_DIFFERS: &str = "state.differs";
 pub const CLUSTER_UPGRADE: &str = "cluster.upgrade";
 pub const PEER_REFUSED: &str = "peer.refused";
 /// The number of events that have no row of their own.
-pub const AUDIT: &str = "audit";
+pub const SUPPRESSED_SUMMARY: &str = "audit";

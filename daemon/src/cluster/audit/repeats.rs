@@ -13,102 +13,106 @@ use std::time::Duration;
 /// Number of attempts of one client that get their own rows. After that, one row per [`SUMMARY_INTERVAL`] contains the number of the others.
 const ROWS_PER_CLIENT: u64 = 3;
 /// Number of clients that are counted separately. All others share one count.
-const CLIENTS_MAX: usize = 32;
+const TRACKED_CLIENTS_MAX: usize = 32;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Largest number of rows of refused attempts in the table.
-const ROW_QUOTA: usize = 1_000;
+const REFUSAL_ROW_QUOTA: usize = 1_000;
 /// Rows per day that are allowed beyond the share, so that the table also shows an attack that follows a long one.
 const EXTRA_ROWS_PER_DAY: usize = 8;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Refused attempts since the last sums.
 #[derive(Debug, Default)]
-pub(super) struct Repeats {
-    since: Timestamp,
-    clients: HashMap<Origin, u64>,
-    others: u64,
+pub(super) struct RepeatLimiter {
+    last_summary_at: Timestamp,
+    attempts_by_client: HashMap<AttemptKey, u64>,
+    untracked_attempts: u64,
 }
 
 /// A client, and the kind of request that it tried.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Origin {
-    event: &'static str,
-    who: String,
+struct AttemptKey {
+    event_kind: &'static str,
+    actor: String,
     /// Address of the client, without the port, which differs for each connection.
-    from: String,
+    client_ip: String,
     /// The kind of the refusal, if each kind gets rows of its own.
-    why: String,
+    refusal_kind: String,
 }
 
-impl Origin {
-    fn of(event: &Event, why: &str) -> Origin {
-        let from = event.from.parse::<SocketAddr>().map_or_else(|_| event.from.clone(), |from| from.ip().to_string());
-        Origin { event: event.event, who: event.who.clone(), from, why: why.to_owned() }
+impl AttemptKey {
+    fn of(event: &Event, why: &str) -> AttemptKey {
+        let client_ip = event
+            .client_address
+            .parse::<SocketAddr>()
+            .map_or_else(|_| event.client_address.clone(), |client_ip| client_ip.ip().to_string());
+        AttemptKey { event_kind: event.kind, actor: event.actor.clone(), client_ip, refusal_kind: why.to_owned() }
     }
 }
 
-impl Repeats {
+impl RepeatLimiter {
     /// Counts an attempt. Returns whether it gets a row of its own. `why`: the kind of the refusal; empty: all kinds count together.
-    pub(super) fn has_row(&mut self, event: &Event, why: &str) -> bool {
-        let origin = Origin::of(event, why);
-        if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&origin) {
-            self.others += 1;
+    pub(super) fn try_claim_row(&mut self, event: &Event, why: &str) -> bool {
+        let origin = AttemptKey::of(event, why);
+        if self.attempts_by_client.len() >= TRACKED_CLIENTS_MAX && !self.attempts_by_client.contains_key(&origin) {
+            self.untracked_attempts += 1;
             return false;
         }
-        let tried = self.clients.entry(origin).or_default();
+        let tried = self.attempts_by_client.entry(origin).or_default();
         *tried += 1;
         *tried <= ROWS_PER_CLIENT
     }
 
     /// Returns a row for each client with attempts that were only counted, once per [`SUMMARY_INTERVAL`].
-    pub(super) fn summaries(&mut self, now: Timestamp) -> Vec<Event> {
-        if now.since(self.since) < SUMMARY_INTERVAL {
+    pub(super) fn take_due_summaries(&mut self, now: Timestamp) -> Vec<Event> {
+        if now.since(self.last_summary_at) < SUMMARY_INTERVAL {
             return Vec::new();
         }
-        self.since = now;
-        let sum = |Origin { event, who, from, .. }: Origin, count: u64| {
-            let (what, outcome) = (format!("and {count} more attempts"), Outcome::Refused("left out".to_owned()));
-            Event { event, who, from, what, outcome }
+        self.last_summary_at = now;
+        let sum = |AttemptKey { event_kind, actor, client_ip, .. }: AttemptKey, count: u64| {
+            let (target, outcome) = (format!("and {count} more attempts"), Outcome::Refused("left out".to_owned()));
+            Event { kind: event_kind, actor, client_address: client_ip, target, outcome }
         };
-        let clients = std::mem::take(&mut self.clients).into_iter();
+        let clients = std::mem::take(&mut self.attempts_by_client).into_iter();
         let counted = clients.filter_map(|(origin, tried)| Some((origin, tried.checked_sub(ROWS_PER_CLIENT)?)));
-        let (who, from, why) = ("other clients".to_owned(), String::new(), String::new());
-        let other = Origin { event: super::event::AUDIT, who, from, why };
-        let all = counted.chain([(other, std::mem::take(&mut self.others))]);
+        let (actor, client_ip, refusal_kind) = ("other clients".to_owned(), String::new(), String::new());
+        let other = AttemptKey { event_kind: super::event::SUPPRESSED_SUMMARY, actor, client_ip, refusal_kind };
+        let all = counted.chain([(other, std::mem::take(&mut self.untracked_attempts))]);
         all.filter(|(_, count)| *count > 0).map(|(origin, count)| sum(origin, count)).collect()
     }
 }
 
 /// Number of clients and topics with a row in one day. More rows would push older ones of other kinds out of the table within weeks.
-const ROUTINE_MAX: usize = 32;
+const ROUTINE_ROWS_PER_DAY_MAX: usize = 32;
 const DAY: Duration = Duration::from_millis(DAY_MS);
 
 /// The operations of the current day that programs repeat all the time, by client and topic.
 #[derive(Debug, Default)]
-pub(super) struct FirstOfDay {
-    since: Timestamp,
-    seen: HashSet<(Origin, String)>,
+pub(super) struct OncePerDayLimiter {
+    day_started_at: Timestamp,
+    recorded_topics: HashSet<(AttemptKey, String)>,
 }
 
-impl FirstOfDay {
+impl OncePerDayLimiter {
     /// Returns whether the event gets a row, because it is the first one of its client about this topic in a day.
-    pub(super) fn has_row(&mut self, event: &Event, topic: String, now: Timestamp) -> bool {
-        if now.since(self.since) >= DAY {
-            *self = FirstOfDay { since: now, seen: HashSet::new() };
+    pub(super) fn try_claim_row(&mut self, event: &Event, topic: String, now: Timestamp) -> bool {
+        if now.since(self.day_started_at) >= DAY {
+            *self = OncePerDayLimiter { day_started_at: now, recorded_topics: HashSet::new() };
         }
-        self.seen.len() < ROUTINE_MAX && self.seen.insert((Origin::of(event, ""), topic))
+        self.recorded_topics.len() < ROUTINE_ROWS_PER_DAY_MAX
+            && self.recorded_topics.insert((AttemptKey::of(event, ""), topic))
     }
 }
 
 /// Removes refused attempts for which the table has no space. The log of the node contains them.
-pub(super) fn within_quota(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -> Vec<Row> {
-    let is_attempt = |row: &Row| is_attempt(row.event.event, &row.outcome);
+pub(super) fn drop_rows_over_quota(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -> Vec<Row> {
+    let is_attempt = |row: &Row| is_failed_attempt(row.event.kind, &row.outcome);
     if !rows.iter().any(is_attempt) {
         return rows;
     }
     // If the state cannot be read, all rows are written.
-    let mut left = consensus.state().view().and_then(|view| rows_left(&view, now_ms)).unwrap_or(usize::MAX);
+    let mut left = consensus.state().view().and_then(|view| refusal_rows_left(&view, now_ms)).unwrap_or(usize::MAX);
     let has_room = |row: &Row| {
         let is_kept = !is_attempt(row) || left > 0;
         left = left.saturating_sub(usize::from(is_attempt(row)));
@@ -118,21 +122,21 @@ pub(super) fn within_quota(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -
 }
 
 /// Returns whether the event is an unsuccessful attempt of a client. `STATE_DIFFERS` is a finding of the cluster itself.
-fn is_attempt(event: &str, outcome: &str) -> bool {
+fn is_failed_attempt(event: &str, outcome: &str) -> bool {
     outcome != OUTCOME_OK && event != super::event::STATE_DIFFERS
 }
 
 /// Returns how many more rows of refused attempts the table may take.
-fn rows_left(view: &View, now_ms: u64) -> Result<usize, StateError> {
+fn refusal_rows_left(view: &View, now_ms: u64) -> Result<usize, StateError> {
     let rows = view.audit(None, usize::try_from(AUDIT_ROWS_MAX).unwrap_or(usize::MAX))?;
-    let attempts = rows.iter().map(|row| row.event).filter(|event| is_attempt(event.event, event.outcome));
+    let attempts = rows.iter().map(|row| row.event).filter(|event| is_failed_attempt(event.event, event.outcome));
     let times: Vec<u64> = attempts.map(|event| event.time_ms).collect();
     Ok(quota_left(&times, now_ms))
 }
 
 fn quota_left(times: &[u64], now_ms: u64) -> usize {
     let of_today = times.iter().filter(|time_ms| now_ms.saturating_sub(**time_ms) < DAY_MS).count();
-    ROW_QUOTA.saturating_sub(times.len()).max(EXTRA_ROWS_PER_DAY.saturating_sub(of_today))
+    REFUSAL_ROW_QUOTA.saturating_sub(times.len()).max(EXTRA_ROWS_PER_DAY.saturating_sub(of_today))
 }
 
 #[cfg(test)]
@@ -142,10 +146,10 @@ mod tests {
     fn attempt_from(from: &str) -> Event {
         let outcome = Outcome::Refused("Permission denied".to_owned());
         Event {
-            event: super::super::event::ACL_CHANGE,
-            who: "http client".into(),
-            from: from.into(),
-            what: "x".into(),
+            kind: super::super::event::ACL_CHANGE,
+            actor: "http client".into(),
+            client_address: from.into(),
+            target: "x".into(),
             outcome,
         }
     }
@@ -153,36 +157,43 @@ mod tests {
     #[test]
     fn the_first_attempts_get_rows_and_the_rest_are_summarized() {
         let at = |secs| Timestamp::from_start(Duration::from_secs(secs));
-        let mut repeats = Repeats::default();
-        let with_row = |repeats: &mut Repeats, n: u16| {
-            (0..n).filter(|port| repeats.has_row(&attempt_from(&format!("10.0.0.9:{port}")), "")).count()
+        let mut repeats = RepeatLimiter::default();
+        let with_row = |repeats: &mut RepeatLimiter, n: u16| {
+            (0..n).filter(|port| repeats.try_claim_row(&attempt_from(&format!("10.0.0.9:{port}")), "")).count()
         };
         assert_eq!(with_row(&mut repeats, 1000), 3);
-        assert!(repeats.has_row(&attempt_from("10.0.0.8:1"), ""), "another client");
-        assert_eq!(Origin::of(&attempt_from("[2001:db8::9]:1"), ""), Origin::of(&attempt_from("2001:db8::9"), ""));
-        assert!(repeats.summaries(at(599)).is_empty());
-        let sums = repeats.summaries(at(600));
-        let reported: Vec<(&str, &str)> = sums.iter().map(|sum| (sum.from.as_str(), sum.what.as_str())).collect();
+        assert!(repeats.try_claim_row(&attempt_from("10.0.0.8:1"), ""), "another client");
+        assert_eq!(
+            AttemptKey::of(&attempt_from("[2001:db8::9]:1"), ""),
+            AttemptKey::of(&attempt_from("2001:db8::9"), "")
+        );
+        assert!(repeats.take_due_summaries(at(599)).is_empty());
+        let sums = repeats.take_due_summaries(at(600));
+        let reported: Vec<(&str, &str)> =
+            sums.iter().map(|sum| (sum.client_address.as_str(), sum.target.as_str())).collect();
         assert_eq!(reported, [("10.0.0.9", "and 997 more attempts")]);
         assert_eq!(with_row(&mut repeats, 10), 3, "the next period");
         for client in 0..100 {
-            repeats.has_row(&attempt_from(&format!("10.0.1.{client}:1")), "");
+            repeats.try_claim_row(&attempt_from(&format!("10.0.1.{client}:1")), "");
         }
-        let sums = repeats.summaries(at(1200));
-        assert!(sums.iter().any(|sum| sum.who == "other clients" && sum.what == "and 69 more attempts"), "{sums:?}");
+        let sums = repeats.take_due_summaries(at(1200));
+        assert!(
+            sums.iter().any(|sum| sum.actor == "other clients" && sum.target == "and 69 more attempts"),
+            "{sums:?}"
+        );
     }
 
     #[test]
     fn routine_operations_get_one_row_a_day_per_client_and_prefix() {
         let at = |hours: u64| Timestamp::from_start(Duration::from_secs(hours * 3600));
-        let mut routine = FirstOfDay::default();
+        let mut routine = OncePerDayLimiter::default();
         let mut has_row =
-            |from: &str, topic: &str, hours| routine.has_row(&attempt_from(from), topic.to_owned(), at(hours));
+            |from: &str, topic: &str, hours| routine.try_claim_row(&attempt_from(from), topic.to_owned(), at(hours));
         assert!(has_row("10.0.0.9:1", "app", 0) && !has_row("10.0.0.9:2", "app", 23), "one client");
         assert!(has_row("10.0.0.9:1", "jobs", 23) && has_row("10.0.0.8:1", "app", 23));
         assert!(has_row("10.0.0.9:3", "app", 24), "the next day");
         let rows = (0..100).filter(|n| has_row("10.0.0.9:1", &n.to_string(), 25)).count();
-        assert_eq!(rows, ROUTINE_MAX - 1);
+        assert_eq!(rows, ROUTINE_ROWS_PER_DAY_MAX - 1);
     }
 
     #[test]

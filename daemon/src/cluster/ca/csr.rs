@@ -7,19 +7,19 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
 /// Longest request. One for a P-256 key has about 250 bytes.
-const BYTES_MAX: usize = 4 << 10;
+const CSR_BYTES_MAX: usize = 4 << 10;
 
 /// The reason why a request is not signed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
-    #[error("the certificate signing request has {bytes} bytes, more than {BYTES_MAX}")]
+    #[error("the certificate signing request has {bytes} bytes, more than {CSR_BYTES_MAX}")]
     TooLong { bytes: usize },
     #[error("the certificate signing request is malformed: {reason}")]
     Malformed { reason: String },
     #[error("the certificate signing request is not signed by its own key")]
-    NotProven,
+    BadSignature,
     #[error("the certificate signing request has a key of another kind than ECDSA P-256")]
-    KeyKind,
+    UnsupportedKeyType,
 }
 
 /// A public key whose private half the client has proven to hold.
@@ -29,7 +29,7 @@ pub struct ProvenKey(SubjectPublicKeyInfo);
 impl ProvenKey {
     /// Checks a certificate signing request (DER) and returns its key.
     pub fn of_csr(csr: &[u8]) -> Result<ProvenKey, CsrError> {
-        if csr.len() > BYTES_MAX {
+        if csr.len() > CSR_BYTES_MAX {
             return Err(CsrError::TooLong { bytes: csr.len() });
         }
         let malformed = |reason: String| CsrError::Malformed { reason };
@@ -38,11 +38,11 @@ impl ProvenKey {
             return Err(malformed(format!("{} bytes follow it", rest.len())));
         }
         let key = SubjectPublicKeyInfo::from_der(request.certification_request_info.subject_pki.raw);
-        let key = key.map_err(|_| CsrError::KeyKind)?;
+        let key = key.map_err(|_| CsrError::UnsupportedKeyType)?;
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-            return Err(CsrError::KeyKind);
+            return Err(CsrError::UnsupportedKeyType);
         }
-        request.verify_signature().map_err(|_| CsrError::NotProven)?;
+        request.verify_signature().map_err(|_| CsrError::BadSignature)?;
         Ok(ProvenKey(key))
     }
 
@@ -80,10 +80,10 @@ mod tests {
         let other = csr(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
         let their = X509CertificationRequest::from_der(&other).unwrap().1.certification_request_info.subject_pki.raw;
         foreign[at + 1 - spki.len()..=at].copy_from_slice(their);
-        assert_eq!(ProvenKey::of_csr(&foreign), Err(CsrError::NotProven));
+        assert_eq!(ProvenKey::of_csr(&foreign), Err(CsrError::BadSignature));
         let mut damaged = good.clone();
         *damaged.last_mut().unwrap() ^= 1;
-        assert_eq!(ProvenKey::of_csr(&damaged), Err(CsrError::NotProven));
+        assert_eq!(ProvenKey::of_csr(&damaged), Err(CsrError::BadSignature));
     }
 
     #[test]
@@ -94,10 +94,10 @@ mod tests {
         assert!(matches!(ProvenKey::of_csr(&longer), Err(CsrError::Malformed { .. })));
         assert!(matches!(ProvenKey::of_csr(&good[..good.len() - 1]), Err(CsrError::Malformed { .. })));
         assert!(matches!(ProvenKey::of_csr(b""), Err(CsrError::Malformed { .. })));
-        assert_eq!(ProvenKey::of_csr(&[0; BYTES_MAX + 1]), Err(CsrError::TooLong { bytes: BYTES_MAX + 1 }));
+        assert_eq!(ProvenKey::of_csr(&[0; CSR_BYTES_MAX + 1]), Err(CsrError::TooLong { bytes: CSR_BYTES_MAX + 1 }));
         for other in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
             let key = KeyPair::generate_for(other).unwrap();
-            assert_eq!(ProvenKey::of_csr(&csr(&key)), Err(CsrError::KeyKind));
+            assert_eq!(ProvenKey::of_csr(&csr(&key)), Err(CsrError::UnsupportedKeyType));
         }
     }
 }

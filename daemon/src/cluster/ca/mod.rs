@@ -8,7 +8,7 @@ mod record;
 mod sealing;
 
 pub use csr::{CsrError, ProvenKey};
-pub use record::{BRIDGES_KEY, Bridge, CaRecord, Generation, KEY, RotationError, Stage};
+pub use record::{CA_RECORD_KEY, CROSS_CERTS_KEY, CaRecord, CrossCert, Generation, RotationError, RotationStage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
 use crate::tls::{self, CertInfo, MemberId, NODE_URI_PREFIX, Validity, is_node_name};
@@ -17,7 +17,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,
 };
-use record::BRIDGES_MAX;
+use record::CROSS_CERTS_MAX;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use sha2::{Digest as _, Sha256};
@@ -36,11 +36,11 @@ pub enum CaError {
     #[error("{what}")]
     Crypto { what: &'static str, source: rcgen::Error },
     #[error("the CA certificate")]
-    Certificate(#[source] tls::NotX509),
+    InvalidCertificate(#[source] tls::NotX509),
     #[error("the sealed key does not match the CA certificate")]
     KeyMismatch,
     #[error("{name:?} is not valid in a certificate; a node name has 1 to 63 letters, digits, '-', '_' and '.'")]
-    Name { name: String },
+    InvalidName { name: String },
     #[error(
         "the certificate authority expired on {not_after}, so its certificates would be rejected; replace it with \
          `konsulctl ca rotate`"
@@ -57,7 +57,7 @@ pub enum CaError {
 /// A CA with its private key, which can sign.
 pub struct Ca {
     certificate: CertificateDer<'static>,
-    facts: CertInfo,
+    cert_info: CertInfo,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -67,7 +67,7 @@ pub struct Subject {
     pub member: MemberId,
     pub name: String,
     /// Names and addresses by which clients reach the host, in addition to its name and those that every host has.
-    pub hosts: Vec<String>,
+    pub extra_host_names: Vec<String>,
 }
 
 /// The time of signing, and how long the certificate is valid after it.
@@ -84,7 +84,7 @@ impl Subject {
     /// Returns the host names and addresses in the certificate, which clients of the API check.
     fn host_names(&self) -> Vec<SanType> {
         let mut names: Vec<&str> = vec![&self.name];
-        names.extend(self.hosts.iter().map(String::as_str).chain(LOOPBACK_NAMES));
+        names.extend(self.extra_host_names.iter().map(String::as_str).chain(LOOPBACK_NAMES));
         let in_dns = format!("{}.node.consul", self.name.trim_end_matches('.'));
         names.extend([in_dns.as_str(), "consul.service.consul"]);
         let mut seen = BTreeSet::new();
@@ -106,12 +106,12 @@ impl Ca {
     }
 
     fn of(certificate: CertificateDer<'static>, key: KeyPair) -> Result<Ca, CaError> {
-        let facts = CertInfo::parse(&certificate).map_err(CaError::Certificate)?;
-        if spki_sha256(&key) != facts.spki_sha256 {
+        let cert_info = CertInfo::parse(&certificate).map_err(CaError::InvalidCertificate)?;
+        if spki_sha256(&key) != cert_info.spki_sha256 {
             return Err(CaError::KeyMismatch);
         }
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(crypto_error("read the CA certificate"))?;
-        Ok(Ca { certificate, facts, issuer })
+        Ok(Ca { certificate, cert_info, issuer })
     }
 
     /// Opens the CA in a record with the sealing key.
@@ -127,28 +127,29 @@ impl Ca {
     pub fn seal(
         &self,
         cluster_id: [u8; 16],
-        place: (u64, Stage),
+        place: (u64, RotationStage),
         under: &SealingKey,
         predecessor: Option<&Ca>,
     ) -> Result<Generation, CaError> {
         let sealed_key =
             under.seal(self.issuer.key().serialized_der(), &associated_data(cluster_id, &self.certificate))?;
-        let bridge = predecessor.map(|predecessor| predecessor.bridge_to(self, cluster_id)).transpose()?;
+        let cross_cert = predecessor.map(|predecessor| predecessor.cross_sign(self, cluster_id)).transpose()?;
         let (number, stage) = place;
         let certificate = self.certificate.clone();
-        Ok(Generation { number, stage, certificate, sealed_key, sealing_key: under.id(), bridge })
+        Ok(Generation { number, stage, certificate, sealed_key, sealing_key: under.id(), cross_cert })
     }
 
-    fn bridge_to(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<Bridge, CaError> {
-        let validity = successor.facts.validity;
-        let until_ms = validity.not_after_ms.min(self.facts.validity.not_after_ms);
+    fn cross_sign(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<CrossCert, CaError> {
+        let validity = successor.cert_info.validity;
+        let until_ms = validity.not_after_ms.min(self.cert_info.validity.not_after_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
         // The successor may sign a bridge itself, and so on.
-        let mut params = ca_params(cluster_id, IssuePeriod { now_ms: validity.not_before_ms, lifetime }, BRIDGES_MAX)?;
+        let mut params =
+            ca_params(cluster_id, IssuePeriod { now_ms: validity.not_before_ms, lifetime }, CROSS_CERTS_MAX)?;
         params.use_authority_key_identifier_extension = true;
         let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
         let crossed = crossed.map_err(crypto_error("sign the certificate of the next CA"))?;
-        Ok(Bridge { predecessor: self.certificate.clone(), cross_signed: crossed.into() })
+        Ok(CrossCert { predecessor: self.certificate.clone(), cross_signed: crossed.into() })
     }
 
     /// Returns the certificate of the CA.
@@ -157,22 +158,22 @@ impl Ca {
     }
 
     /// Returns the SHA-256 of the CA's `SubjectPublicKeyInfo`, which join tokens pin.
-    pub fn pin(&self) -> [u8; 32] {
-        self.facts.spki_sha256
+    pub fn public_key_pin(&self) -> [u8; 32] {
+        self.cert_info.spki_sha256
     }
 
     /// Signs a certificate. Only the key is taken from the request; `subject` says who the certificate is for.
     pub fn issue(&self, csr: &[u8], subject: &Subject, term: IssuePeriod) -> Result<CertificateDer<'static>, CaError> {
         let key = ProvenKey::of_csr(csr)?;
         if !is_node_name(&subject.name) {
-            return Err(CaError::Name { name: subject.name.clone() });
+            return Err(CaError::InvalidName { name: subject.name.clone() });
         }
-        let ca_ends_ms = self.facts.validity.not_after_ms;
+        let ca_ends_ms = self.cert_info.validity.not_after_ms;
         if term.now_ms >= ca_ends_ms {
             return Err(CaError::Expired { not_after: tls::format_date(ca_ends_ms) });
         }
         let left = Duration::from_millis(ca_ends_ms - term.now_ms);
-        let mut params = params(&subject.name, IssuePeriod { lifetime: term.lifetime.min(left), ..term })?;
+        let mut params = base_cert_params(&subject.name, IssuePeriod { lifetime: term.lifetime.min(left), ..term })?;
         let uri = |text: String| -> Result<SanType, CaError> {
             Ok(SanType::URI(text.as_str().try_into().map_err(crypto_error("write the node's URI"))?))
         };
@@ -230,13 +231,13 @@ fn associated_data(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Ve
 }
 
 fn ca_params(cluster_id: [u8; 16], term: IssuePeriod, path_len: u8) -> Result<CertificateParams, CaError> {
-    let mut params = params(&format!("Konsul CA {}", uuid::Uuid::from_bytes(cluster_id)), term)?;
+    let mut params = base_cert_params(&format!("Konsul CA {}", uuid::Uuid::from_bytes(cluster_id)), term)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn params(common_name: &str, term: IssuePeriod) -> Result<CertificateParams, CaError> {
+fn base_cert_params(common_name: &str, term: IssuePeriod) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let mut serial = [0; 16];

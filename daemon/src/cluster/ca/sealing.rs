@@ -16,9 +16,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// First word of each line of the file.
-const LINE_PREFIX: &str = "konsul-sealing-key-v1";
+const KEY_FILE_LINE_PREFIX: &str = "konsul-sealing-key-v1";
 /// Version of the format of sealed data: this version, a nonce, and the ciphertext with its tag.
-const SEALED_VERSION: u8 = 1;
+const SEALED_FORMAT_VERSION: u8 = 1;
 
 /// Identifies a sealing key without revealing anything about it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,20 +59,20 @@ pub enum SealingError {
         "the CA key cannot be decrypted with sealing key {id}: the record was changed, or belongs to another \
          cluster"
     )]
-    NotUnsealed { id: SealingKeyId },
+    UnsealFailed { id: SealingKeyId },
     #[error("read the sealing keys {path}; check that the file exists and that this process may read it")]
     Read { path: PathBuf, source: io::Error },
-    #[error("{path} line {line} is not a sealing key; a line consists of `{LINE_PREFIX}` and 64 hex digits")]
+    #[error("{path} line {line} is not a sealing key; a line consists of `{KEY_FILE_LINE_PREFIX}` and 64 hex digits")]
     Malformed { path: PathBuf, line: usize },
-    #[error("{path} contains no sealing key; add a line with `{LINE_PREFIX}` and 64 hex digits")]
-    Empty { path: PathBuf },
+    #[error("{path} contains no sealing key; add a line with `{KEY_FILE_LINE_PREFIX}` and 64 hex digits")]
+    EmptyKeyFile { path: PathBuf },
     #[error("write the sealing keys")]
     Write(#[source] DurableError),
     #[error(
         "the sealing keys are managed outside of Konsul, in {path}, so this node cannot add a new one; add a line to \
          the file"
     )]
-    External { path: PathBuf },
+    ExternalFileReadOnly { path: PathBuf },
 }
 
 impl SealingKey {
@@ -104,7 +104,7 @@ impl SealingKey {
         let sealed =
             self.cipher().seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(bound_to), &mut body);
         sealed.expect("far shorter than the cipher's limit");
-        let mut out = vec![SEALED_VERSION];
+        let mut out = vec![SEALED_FORMAT_VERSION];
         out.extend_from_slice(&nonce);
         out.extend_from_slice(&body);
         Ok(out)
@@ -112,10 +112,10 @@ impl SealingKey {
 
     /// Unseals the result of [`SealingKey::seal`].
     pub fn unseal(&self, sealed: &[u8], bound_to: &[u8]) -> Result<Vec<u8>, SealingError> {
-        let not_unsealed = || SealingError::NotUnsealed { id: self.id() };
+        let not_unsealed = || SealingError::UnsealFailed { id: self.id() };
         let (version, rest) = sealed.split_first().ok_or_else(not_unsealed)?;
         let (nonce, body) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(not_unsealed)?;
-        if *version != SEALED_VERSION {
+        if *version != SEALED_FORMAT_VERSION {
             return Err(not_unsealed());
         }
         let mut body = body.to_vec();
@@ -167,7 +167,7 @@ impl SealingKeys {
         let text = text.map_err(|source| SealingError::Read { path: path.clone(), source })?;
         let keys = parse(&path, &text)?;
         if keys.is_empty() {
-            return Err(SealingError::Empty { path });
+            return Err(SealingError::EmptyKeyFile { path });
         }
         warn_if_exposed("the sealing key", &path);
         Ok(SealingKeys { path, external: true, keys })
@@ -204,7 +204,7 @@ impl SealingKeys {
             return Ok(());
         }
         if self.external {
-            return Err(SealingError::External { path: self.path.clone() });
+            return Err(SealingError::ExternalFileReadOnly { path: self.path.clone() });
         }
         let mut keys = self.keys.clone();
         keys.push(key);
@@ -214,19 +214,19 @@ impl SealingKeys {
     fn store(&mut self, keys: Vec<SealingKey>) -> Result<(), SealingError> {
         let dir = self.path.parent().expect("it was made from a directory and a name");
         durable::create_dir_all(dir).map_err(SealingError::Write)?;
-        durable::write(&self.path, render(&keys).as_bytes()).map_err(SealingError::Write)?;
+        durable::write(&self.path, format_key_file(&keys).as_bytes()).map_err(SealingError::Write)?;
         self.keys = keys;
         Ok(())
     }
 }
 
-fn render(keys: &[SealingKey]) -> String {
+fn format_key_file(keys: &[SealingKey]) -> String {
     let mut text = String::from(
         "# With this key and a copy of the cluster's data, anyone can issue certificates. Keep it apart from \
          backups.\n",
     );
     for key in keys {
-        text.push_str(LINE_PREFIX);
+        text.push_str(KEY_FILE_LINE_PREFIX);
         text.push(' ');
         text.push_str(&hex(&key.0));
         text.push('\n');
@@ -238,7 +238,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<SealingKey>, SealingError> {
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let keys = lines.map(|(at, line)| {
         let malformed = || SealingError::Malformed { path: path.to_owned(), line: at + 1 };
-        let hex = line.strip_prefix(LINE_PREFIX).ok_or_else(malformed)?.trim();
+        let hex = line.strip_prefix(KEY_FILE_LINE_PREFIX).ok_or_else(malformed)?.trim();
         hex.parse::<Digest>().map(|key| SealingKey(key.0)).map_err(|_| malformed())
     });
     keys.collect()
@@ -269,14 +269,15 @@ mod tests {
     #[test]
     fn data_sealed_by_the_first_version_still_opens() {
         let key = SealingKey::from_bytes(std::array::from_fn(|at| u8::try_from(at).unwrap()));
-        assert_eq!(key.id().to_string(), FIXTURE_ID);
-        let sealed: Vec<u8> =
-            (0..FIXTURE.len() / 2).map(|at| u8::from_str_radix(&FIXTURE[2 * at..2 * at + 2], 16).unwrap()).collect();
+        assert_eq!(key.id().to_string(), V1_KEY_ID_HEX);
+        let sealed: Vec<u8> = (0..V1_SEALED_HEX.len() / 2)
+            .map(|at| u8::from_str_radix(&V1_SEALED_HEX[2 * at..2 * at + 2], 16).unwrap())
+            .collect();
         assert_eq!(key.unseal(&sealed, b"cluster").unwrap(), b"secret");
     }
 
-    const FIXTURE_ID: &str = "a543dc54100fc292";
-    const FIXTURE: &str = "01000102030405060708090a0bfa9e6b724c63abe66bd5402efae3aca2780e1bb28644";
+    const V1_KEY_ID_HEX: &str = "a543dc54100fc292";
+    const V1_SEALED_HEX: &str = "01000102030405060708090a0bfa9e6b724c63abe66bd5402efae3aca2780e1bb28644";
 
     #[test]
     fn stored_keys_are_private_and_can_be_reloaded() {
@@ -301,15 +302,16 @@ mod tests {
         let path = dir.path().join("credential");
         assert!(matches!(SealingKeys::external(&path), Err(SealingError::Read { .. })));
         std::fs::write(&path, "# nothing\n\n").unwrap();
-        assert!(matches!(SealingKeys::external(&path), Err(SealingError::Empty { .. })));
-        std::fs::write(&path, format!("{LINE_PREFIX} {}\n{LINE_PREFIX} zz\n", "ab".repeat(32))).unwrap();
+        assert!(matches!(SealingKeys::external(&path), Err(SealingError::EmptyKeyFile { .. })));
+        std::fs::write(&path, format!("{KEY_FILE_LINE_PREFIX} {}\n{KEY_FILE_LINE_PREFIX} zz\n", "ab".repeat(32)))
+            .unwrap();
         assert!(matches!(SealingKeys::external(&path), Err(SealingError::Malformed { line: 2, .. })));
-        std::fs::write(&path, format!("{LINE_PREFIX} {}\n", "ab".repeat(32))).unwrap();
+        std::fs::write(&path, format!("{KEY_FILE_LINE_PREFIX} {}\n", "ab".repeat(32))).unwrap();
         let mut keys = SealingKeys::external(&path).unwrap();
         assert_eq!(keys.newest(), Some(&SealingKey([0xab; 32])));
         // Editors on Windows save the file like this.
-        std::fs::write(&path, format!("\u{feff}{LINE_PREFIX} {}\r\n\r\n", "ab".repeat(32))).unwrap();
+        std::fs::write(&path, format!("\u{feff}{KEY_FILE_LINE_PREFIX} {}\r\n\r\n", "ab".repeat(32))).unwrap();
         assert_eq!(SealingKeys::external(&path).unwrap().newest(), Some(&SealingKey([0xab; 32])));
-        assert!(matches!(keys.add(SealingKey::create().unwrap()), Err(SealingError::External { .. })));
+        assert!(matches!(keys.add(SealingKey::create().unwrap()), Err(SealingError::ExternalFileReadOnly { .. })));
     }
 }

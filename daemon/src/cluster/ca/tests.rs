@@ -10,7 +10,7 @@ const CLUSTER: [u8; 16] = [7; 16];
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 fn subject(node_id: u64, name: &str) -> Subject {
-    Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() }
+    Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), extra_host_names: Vec::new() }
 }
 
 fn term(lifetime: Duration) -> IssuePeriod {
@@ -76,7 +76,7 @@ fn nothing_but_the_key_is_taken_from_a_request() {
     assert!(usage.digital_signature() && !usage.key_cert_sign());
     // So certificates that this key signs are not accepted.
     let issuer = Issuer::from_ca_cert_der(&certificate, key).unwrap();
-    let params = params("n8", term(DAY)).unwrap();
+    let params = base_cert_params("n8", term(DAY)).unwrap();
     let forged: CertificateDer<'static> = params.signed_by(&new_key().unwrap(), &issuer).unwrap().into();
     assert!(!accepted(&[ca.certificate()], &[&forged, &certificate], NOW_MS));
 }
@@ -85,7 +85,7 @@ fn nothing_but_the_key_is_taken_from_a_request() {
 fn a_sealed_ca_opens_only_with_its_key_and_cluster() {
     let (key, other) = (SealingKey::create().unwrap(), SealingKey::create().unwrap());
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
-    let generation = ca.seal(CLUSTER, (1, Stage::Active), &key, None).unwrap();
+    let generation = ca.seal(CLUSTER, (1, RotationStage::Active), &key, None).unwrap();
     assert_eq!(generation.sealing_key, key.id());
     let secret = ca.issuer.key().serialized_der();
     assert!(!generation.sealed_key.windows(16).any(|window| secret.windows(16).any(|part| part == window)));
@@ -103,7 +103,7 @@ fn a_sealed_ca_opens_only_with_its_key_and_cluster() {
 fn a_bridge_leads_from_the_old_ca_to_certificates_of_the_new() {
     let key = SealingKey::create().unwrap();
     let (old, new) = (Ca::create(CLUSTER, NOW_MS).unwrap(), Ca::create(CLUSTER, NOW_MS).unwrap());
-    let bridge = new.seal(CLUSTER, (2, Stage::Next), &key, Some(&old)).unwrap().bridge.unwrap();
+    let bridge = new.seal(CLUSTER, (2, RotationStage::Next), &key, Some(&old)).unwrap().cross_cert.unwrap();
     assert_eq!(bridge.predecessor, *old.certificate());
     let certificate = new.issue(&new_csr().unwrap().1, &subject(1, "n1"), term(DAY)).unwrap();
     assert!(accepted(&[old.certificate()], &[&certificate, &bridge.cross_signed], NOW_MS));
@@ -132,7 +132,7 @@ fn a_ca_signs_nothing_that_outlives_it_nor_after_its_end() {
     let late = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms, lifetime: DAY });
     assert!(matches!(late, Err(CaError::Expired { .. })));
     for name in ["", "a/b", "ä", &"x".repeat(64)] {
-        assert!(matches!(ca.issue(&csr, &subject(1, name), term(DAY)), Err(CaError::Name { .. })), "{name}");
+        assert!(matches!(ca.issue(&csr, &subject(1, name), term(DAY)), Err(CaError::InvalidName { .. })), "{name}");
     }
 }
 

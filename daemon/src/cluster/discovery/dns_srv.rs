@@ -4,7 +4,7 @@
 //! configuration sets the port for them.
 
 use super::method_state::DiscoveryResult;
-use super::resolver::{addresses, ttl};
+use super::resolver::{lookup_addresses, shortest_ttl};
 use futures_util::future::join_all;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::NetError;
@@ -54,7 +54,7 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
         Err(error) if error.is_no_records_found() => return domain_addresses(config, resolver, &domain).await,
         Err(source) => return Err(DnsError { name, source: Box::new(source) }),
     };
-    let holds = ttl(records.answers());
+    let holds = shortest_ttl(records.answers());
     let services = records.answers().iter().filter_map(|record| match &record.data {
         RData::SRV(srv) => {
             Some(Srv { priority: srv.priority, weight: srv.weight, port: srv.port, target: srv.target.to_ascii() })
@@ -63,15 +63,15 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
         _ => None,
     });
     let (usable, mut wrong) = partition_usable(&name, services.take(RECORDS_MAX));
-    let ordered = order(usable, &mut rand::rng());
-    let resolved = join_all(ordered.iter().map(|srv| addresses(resolver, &srv.target))).await;
-    let mut answer = DiscoveryResult { points: Vec::new(), ttl: holds, warnings: Vec::new() };
+    let ordered = order_by_priority_weight(usable, &mut rand::rng());
+    let resolved = join_all(ordered.iter().map(|srv| lookup_addresses(resolver, &srv.target))).await;
+    let mut answer = DiscoveryResult { contact_points: Vec::new(), ttl: holds, warnings: Vec::new() };
     let mut failed = None;
     for (srv, found) in ordered.iter().zip(resolved) {
         match found {
             Ok(Some((addresses, holds))) => {
                 answer.ttl = answer.ttl.min(holds);
-                answer.points.extend(contact_points(&addresses, srv.port));
+                answer.contact_points.extend(contact_points(&addresses, srv.port));
             }
             Ok(None) => wrong.push(format!("{name} names {}, which has no address", srv.target)),
             Err(source) => {
@@ -83,7 +83,7 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
     answer.warnings = wrong;
     match failed {
         // An error, not an empty answer: the contact points that were found before stay in use.
-        Some(error) if answer.points.is_empty() => Err(error),
+        Some(error) if answer.contact_points.is_empty() => Err(error),
         Some(_) | None => Ok(answer),
     }
 }
@@ -94,14 +94,14 @@ async fn domain_addresses(
     resolver: &TokioResolver,
     domain: &str,
 ) -> Result<DiscoveryResult, DnsError> {
-    let nothing = DiscoveryResult { points: Vec::new(), ttl: Duration::ZERO, warnings: Vec::new() };
+    let nothing = DiscoveryResult { contact_points: Vec::new(), ttl: Duration::ZERO, warnings: Vec::new() };
     let Some(port) = config.port else {
         return Ok(nothing);
     };
-    let found = addresses(resolver, domain).await;
+    let found = lookup_addresses(resolver, domain).await;
     let found = found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })?;
     Ok(found.map_or(nothing, |(addresses, ttl)| DiscoveryResult {
-        points: contact_points(&addresses, port),
+        contact_points: contact_points(&addresses, port),
         ttl,
         warnings: Vec::new(),
     }))
@@ -128,7 +128,7 @@ fn partition_usable(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>
 
 /// Orders records by priority value, lowest first, and randomly by weight within one priority: a record of weight 20 comes before
 /// one of weight 10 twice as often as after it, and one of weight 0 is almost always last (RFC 2782).
-fn order(mut records: Vec<Srv>, chance: &mut impl RngExt) -> Vec<Srv> {
+fn order_by_priority_weight(mut records: Vec<Srv>, chance: &mut impl RngExt) -> Vec<Srv> {
     // Weight 0 comes first, as the RFC requires. Sorting by target as well makes the result depend on `chance` alone.
     records.sort_by(|a, b| (a.priority, a.weight, &a.target, a.port).cmp(&(b.priority, b.weight, &b.target, b.port)));
     records.dedup();
@@ -164,11 +164,11 @@ mod tests {
     }
 
     /// Returns how often each order results in 10,000 draws.
-    fn orders(records: &[Srv]) -> BTreeMap<String, u32> {
+    fn count_random_orderings(records: &[Srv]) -> BTreeMap<String, u32> {
         let mut chance = StdRng::seed_from_u64(7);
         let mut found = BTreeMap::new();
         for _ in 0..10_000 {
-            *found.entry(targets(&order(records.to_vec(), &mut chance))).or_default() += 1;
+            *found.entry(targets(&order_by_priority_weight(records.to_vec(), &mut chance))).or_default() += 1;
         }
         found
     }
@@ -182,24 +182,24 @@ mod tests {
             (&[srv(2, 1, "x"), srv(1, 1, "b"), srv(1, 1, "a")], &["a b x", "b a x"]),
         ];
         for (records, expected) in table {
-            let found = orders(records);
+            let found = count_random_orderings(records);
             assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), expected, "{records:?}");
         }
     }
 
     #[test]
     fn records_come_first_in_proportion_to_their_weight() {
-        let found = orders(&[srv(1, 30, "a"), srv(1, 10, "b")]);
+        let found = count_random_orderings(&[srv(1, 30, "a"), srv(1, 10, "b")]);
         // The draw is from 0..=40. Record a comes first for 11..=40, which is 30 of 41 cases.
         let share = f64::from(found["a b"]) / 10_000.0;
         assert!((0.70..0.77).contains(&share), "{found:?}");
-        let found = orders(&[srv(1, 99, "a"), srv(1, 0, "b")]);
+        let found = count_random_orderings(&[srv(1, 99, "a"), srv(1, 0, "b")]);
         assert!((50..200).contains(&found["b a"]), "weight 0 is seldom first, but not never: {found:?}");
     }
 
     #[test]
     fn equal_weights_of_zero_do_not_starve_the_rest() {
-        let found = orders(&[srv(1, 0, "a"), srv(1, 0, "b")]);
+        let found = count_random_orderings(&[srv(1, 0, "a"), srv(1, 0, "b")]);
         // With a sum of 0 the order is fixed, and both records are present.
         assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), ["a b"]);
     }

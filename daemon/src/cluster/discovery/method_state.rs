@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DiscoveryResult {
     /// Contact points as `ip:port`, in the order in which to try them.
-    pub(super) points: Vec<String>,
+    pub(super) contact_points: Vec<String>,
     /// How long the response is valid, according to the server.
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
@@ -20,28 +20,28 @@ pub(super) struct DiscoveryResult {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failure {
     /// The operation that failed. Stays the same while the same operation fails.
-    pub(super) what: String,
+    pub(super) operation: String,
     /// The error with all its causes, which may differ each time.
     pub(super) why: String,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum LoggedState {
-    Nothing,
-    Points,
-    Empty,
-    Failing { what: String, why: String },
+    NotLoggedYet,
+    FoundContacts,
+    NoContacts,
+    Failing { operation: String, why: String },
 }
 
 /// The state of one method.
 #[derive(Debug)]
 pub(super) struct MethodState {
-    points: Vec<String>,
+    contact_points: Vec<String>,
     warnings: BTreeSet<String>,
-    due: Timestamp,
+    next_query_at: Timestamp,
     /// Number of successive attempts without contact points.
-    failures: u32,
-    logged: LoggedState,
+    consecutive_failures: u32,
+    last_logged: LoggedState,
 }
 
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -51,7 +51,7 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(15);
 const RESULT_TTL_MIN: Duration = Duration::from_secs(1);
 const RESULT_TTL_MAX: Duration = Duration::from_secs(3600);
 /// Longest time that a response with unusable records is used, because they may be corrected at any time.
-const INVALID_TTL_MAX: Duration = Duration::from_secs(30);
+const BAD_RECORDS_TTL_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the pause after this number of unsuccessful tries. It doubles up to `max`. `chance`, from 0 to 1, shortens it by up to
 /// a half, so that nodes that were started together do not send requests together.
@@ -63,27 +63,27 @@ pub(super) fn backoff(tries: u32, max: Duration, chance: f64) -> Duration {
 impl MethodState {
     pub(super) fn new() -> MethodState {
         MethodState {
-            points: Vec::new(),
+            contact_points: Vec::new(),
             warnings: BTreeSet::new(),
-            due: Timestamp::default(),
-            failures: 0,
-            logged: LoggedState::Nothing,
+            next_query_at: Timestamp::default(),
+            consecutive_failures: 0,
+            last_logged: LoggedState::NotLoggedYet,
         }
     }
 
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        self.due <= now
+        self.next_query_at <= now
     }
 
-    pub(super) fn points(&self) -> &[String] {
-        &self.points
+    pub(super) fn contact_points(&self) -> &[String] {
+        &self.contact_points
     }
 
     /// Returns why the last attempt failed, if it did.
     pub(super) fn failure(&self) -> Option<&str> {
-        match &self.logged {
+        match &self.last_logged {
             LoggedState::Failing { why, .. } => Some(why),
-            LoggedState::Nothing | LoggedState::Points | LoggedState::Empty => None,
+            LoggedState::NotLoggedYet | LoggedState::FoundContacts | LoggedState::NoContacts => None,
         }
     }
 
@@ -96,30 +96,32 @@ impl MethodState {
     ) -> (bool, Vec<String>) {
         let wrong: BTreeSet<String> = response.warnings.into_iter().collect();
         let new_wrong = wrong.difference(&self.warnings).cloned().collect();
-        let pause = if response.points.is_empty() {
+        let pause = if response.contact_points.is_empty() {
             // The TTL of an empty answer is ignored, because records are added while nodes wait for them.
-            let pause = backoff(self.failures, RETRY_BACKOFF_MAX, chance);
-            self.failures = self.failures.saturating_add(1);
+            let pause = backoff(self.consecutive_failures, RETRY_BACKOFF_MAX, chance);
+            self.consecutive_failures = self.consecutive_failures.saturating_add(1);
             pause
         } else {
-            self.failures = 0;
-            response.ttl.clamp(RESULT_TTL_MIN, if wrong.is_empty() { RESULT_TTL_MAX } else { INVALID_TTL_MAX })
+            self.consecutive_failures = 0;
+            response.ttl.clamp(RESULT_TTL_MIN, if wrong.is_empty() { RESULT_TTL_MAX } else { BAD_RECORDS_TTL_MAX })
         };
-        let text = if response.points.is_empty() { LoggedState::Empty } else { LoggedState::Points };
-        let is_new = text != self.logged || sorted(&self.points) != sorted(&response.points);
-        self.due = now.plus(pause);
+        let text =
+            if response.contact_points.is_empty() { LoggedState::NoContacts } else { LoggedState::FoundContacts };
+        let is_new = text != self.last_logged || sorted(&self.contact_points) != sorted(&response.contact_points);
+        self.next_query_at = now.plus(pause);
         self.warnings = wrong;
-        self.points = response.points;
-        self.logged = text;
+        self.contact_points = response.contact_points;
+        self.last_logged = text;
         (is_new, new_wrong)
     }
 
     /// Processes a failure, and returns whether it is a new one. The earlier contact points are kept: old ones are better than none.
     pub(super) fn record_failure(&mut self, failure: Failure, now: Timestamp, chance: f64) -> bool {
-        self.due = now.plus(backoff(self.failures, RETRY_BACKOFF_MAX, chance));
-        self.failures = self.failures.saturating_add(1);
-        let same = matches!(&self.logged, LoggedState::Failing { what, .. } if *what == failure.what);
-        self.logged = LoggedState::Failing { what: failure.what, why: failure.why };
+        self.next_query_at = now.plus(backoff(self.consecutive_failures, RETRY_BACKOFF_MAX, chance));
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        let same =
+            matches!(&self.last_logged, LoggedState::Failing { operation, .. } if *operation == failure.operation);
+        self.last_logged = LoggedState::Failing { operation: failure.operation, why: failure.why };
         !same
     }
 }
@@ -141,15 +143,15 @@ mod tests {
 
     fn response(points: &[&str], ttl_s: u64, wrong: &[&str]) -> DiscoveryResult {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        DiscoveryResult { points: owned(points), ttl: Duration::from_secs(ttl_s), warnings: owned(wrong) }
+        DiscoveryResult { contact_points: owned(points), ttl: Duration::from_secs(ttl_s), warnings: owned(wrong) }
     }
 
     fn failure(what: &str) -> Failure {
-        Failure { what: what.into(), why: format!("{what}: refused") }
+        Failure { operation: what.into(), why: format!("{what}: refused") }
     }
 
     /// Returns when the next query is due, in milliseconds.
-    fn due(track: &MethodState) -> u64 {
+    fn next_query_ms(track: &MethodState) -> u64 {
         (0..10_000_000).step_by(125).find(|ms| track.is_due(at(*ms))).unwrap()
     }
 
@@ -176,7 +178,7 @@ mod tests {
             let mut track = MethodState::new();
             assert!(track.is_due(at(0)));
             track.record_result(reply.clone(), at(0), 0.0);
-            assert_eq!(due(&track), ms, "{reply:?}");
+            assert_eq!(next_query_ms(&track), ms, "{reply:?}");
         }
     }
 
@@ -202,14 +204,14 @@ mod tests {
         track.record_result(response(&["a:1"], 60, &[]), at(0), 0.0);
         assert!(track.record_failure(failure("ask x"), at(60_000), 0.0));
         assert!(!track.record_failure(failure("ask x"), at(60_250), 0.0));
-        assert_eq!(due(&track), 60_750, "the second pause is twice the first");
+        assert_eq!(next_query_ms(&track), 60_750, "the second pause is twice the first");
         assert!(track.record_failure(failure("ask y"), at(60_750), 0.0));
-        assert_eq!(track.points(), ["a:1"]);
+        assert_eq!(track.contact_points(), ["a:1"]);
         assert_eq!(track.failure(), Some("ask y: refused"));
         let (news, _) = track.record_result(response(&["a:1"], 60, &[]), at(70_000), 0.0);
         assert_eq!((news, track.failure()), (true, None), "the same points after a failure are news");
         assert!(track.record_failure(failure("ask x"), at(130_000), 0.0));
-        assert_eq!(due(&track), 130_250, "pauses start again");
+        assert_eq!(next_query_ms(&track), 130_250, "pauses start again");
     }
 
     #[test]

@@ -116,15 +116,15 @@ pub struct ContactPoint {
 /// All configured methods and their results.
 #[derive(Debug)]
 pub struct Discovery {
-    sources: Vec<Source>,
+    providers: Vec<ProviderWithState>,
     clock: Clock,
     metrics: DiscoveryMetrics,
     /// Number of successive rounds without a new contact point.
-    idle_rounds: Mutex<u32>,
+    rounds_without_new_contact: Mutex<u32>,
 }
 
 #[derive(Debug)]
-struct Source {
+struct ProviderWithState {
     provider: Provider,
     state: Mutex<MethodState>,
 }
@@ -132,8 +132,8 @@ struct Source {
 #[derive(Debug)]
 enum Provider {
     Dns { config: DnsConfig, server: Option<SocketAddr> },
-    Static { seeds: Vec<String>, server: Option<SocketAddr> },
-    Aws(aws::Aws),
+    Static { seeds: Vec<String>, dns_server: Option<SocketAddr> },
+    Aws(aws::AwsDiscovery),
 }
 
 /// Time limit for one method in a round. Failing methods delay the others by this time at most.
@@ -151,36 +151,38 @@ impl DiscoveryConfig {
 impl Discovery {
     /// Creates the methods. Sends no request yet.
     pub fn new(config: &DiscoveryConfig, clock: Clock, metrics: DiscoveryMetrics) -> Discovery {
-        let server = config.dns_server;
+        let dns_server = config.dns_server;
         let mut ways = Vec::new();
-        ways.extend(config.dns.clone().map(|config| Provider::Dns { config, server }));
+        ways.extend(config.dns.clone().map(|config| Provider::Dns { config, server: dns_server }));
         if !config.seeds.is_empty() {
-            ways.push(Provider::Static { seeds: config.seeds.clone(), server });
+            ways.push(Provider::Static { seeds: config.seeds.clone(), dns_server });
         }
-        ways.extend(config.aws.clone().map(|config| Provider::Aws(aws::Aws::new(config, clock))));
-        let sources =
-            ways.into_iter().map(|provider| Source { provider, state: Mutex::new(MethodState::new()) }).collect();
-        Discovery { sources, clock, metrics, idle_rounds: Mutex::new(0) }
+        ways.extend(config.aws.clone().map(|config| Provider::Aws(aws::AwsDiscovery::new(config, clock))));
+        let providers = ways
+            .into_iter()
+            .map(|provider| ProviderWithState { provider, state: Mutex::new(MethodState::new()) })
+            .collect();
+        Discovery { providers, clock, metrics, rounds_without_new_contact: Mutex::new(0) }
     }
 
     /// Returns whether no method is configured.
     pub fn is_off(&self) -> bool {
-        self.sources.is_empty()
+        self.providers.is_empty()
     }
 
     /// Queries the methods whose results have expired. Returns the contact points of all methods, each address once and in the order
     /// in which to try them. Never fails, and ends within seconds.
-    pub async fn round(&self) -> Vec<ContactPoint> {
+    pub async fn find_contact_points(&self) -> Vec<ContactPoint> {
         self.metrics.rounds.inc();
-        let before = self.cached();
+        let before = self.cached_contact_points();
         let now = self.clock.now();
-        join_all(self.sources.iter().filter(|source| source.state().is_due(now)).map(|source| self.query(source)))
+        join_all(self.providers.iter().filter(|source| source.state().is_due(now)).map(|source| self.query(source)))
             .await;
-        let found = self.cached();
+        let found = self.cached_contact_points();
         let addresses = |points: &[ContactPoint]| -> BTreeSet<String> {
             points.iter().map(|point| point.address.clone()).collect()
         };
-        let mut still = lock(&self.idle_rounds);
+        let mut still = lock(&self.rounds_without_new_contact);
         *still = if addresses(&before) == addresses(&found) { still.saturating_add(1) } else { 0 };
         found
     }
@@ -188,35 +190,35 @@ impl Discovery {
     /// Returns the pause before the next round, for a caller that reached no contact point. It grows while nothing new is found,
     /// and is random, so that nodes do not send requests at the same time.
     pub fn next_pause(&self) -> Duration {
-        method_state::backoff(*lock(&self.idle_rounds), ROUND_INTERVAL_MAX, jitter())
+        method_state::backoff(*lock(&self.rounds_without_new_contact), ROUND_INTERVAL_MAX, jitter())
     }
 
     /// Returns the results of the last rounds without sending a request.
-    pub fn cached(&self) -> Vec<ContactPoint> {
+    pub fn cached_contact_points(&self) -> Vec<ContactPoint> {
         let mut seen = BTreeSet::new();
-        let points = self.sources.iter().flat_map(|source| {
-            let points = source.state().points().to_vec();
+        let points = self.providers.iter().flat_map(|source| {
+            let points = source.state().contact_points().to_vec();
             points.into_iter().map(|address| ContactPoint { address, source: source.provider.method() })
         });
         points.filter(|point| seen.insert(point.address.clone())).collect()
     }
 
     /// Returns the methods whose last query failed, each with the reason.
-    pub fn failing(&self) -> Vec<(Method, String)> {
-        let failure = |source: &Source| {
+    pub fn failing_methods(&self) -> Vec<(Method, String)> {
+        let failure = |source: &ProviderWithState| {
             let why = source.state().failure()?.to_owned();
             Some((source.provider.method(), why))
         };
-        self.sources.iter().filter_map(failure).collect()
+        self.providers.iter().filter_map(failure).collect()
     }
 
-    async fn query(&self, source: &Source) {
+    async fn query(&self, source: &ProviderWithState) {
         let method = source.provider.method();
         let outcome = match tokio::time::timeout(QUERY_TIMEOUT, source.provider.query()).await {
             Ok(outcome) => outcome,
             Err(_elapsed) => {
-                let what = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
-                Err(Failure { why: what.clone(), what })
+                let operation = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
+                Err(Failure { why: operation.clone(), operation })
             }
         };
         let label = [("method", method.name())];
@@ -225,20 +227,20 @@ impl Discovery {
         match outcome {
             Ok(response) => {
                 let (is_new, wrong) = track.record_result(response, now, jitter());
-                log_result(method, is_new, &wrong, track.points());
+                log_result(method, is_new, &wrong, track.contact_points());
             }
             Err(failure) => {
                 self.metrics.failures.get_or_create(&label).inc();
                 let why = failure.why.clone();
-                log_failure(method, track.record_failure(failure, now, jitter()), &why, track.points().len());
+                log_failure(method, track.record_failure(failure, now, jitter()), &why, track.contact_points().len());
             }
         }
-        let points = to_u64(track.points().len());
+        let points = to_u64(track.contact_points().len());
         self.metrics.contact_points.get_or_create(&label).set(points);
     }
 }
 
-impl Source {
+impl ProviderWithState {
     fn state(&self) -> MutexGuard<'_, MethodState> {
         lock(&self.state)
     }
@@ -255,12 +257,12 @@ impl Provider {
 
     async fn query(&self) -> Result<DiscoveryResult, Failure> {
         match self {
-            Provider::Dns { config, server } => {
-                let resolver = resolver::resolver(*server).map_err(|e| failure(&e))?;
+            Provider::Dns { config, server: dns_server } => {
+                let resolver = resolver::resolver(*dns_server).map_err(|e| failure(&e))?;
                 dns_srv::discover(config, &resolver).await.map_err(|e| failure(&e))
             }
-            Provider::Static { seeds, server } => {
-                let resolver = resolver::resolver(*server).map_err(|e| failure(&e))?;
+            Provider::Static { seeds, dns_server } => {
+                let resolver = resolver::resolver(*dns_server).map_err(|e| failure(&e))?;
                 static_list::discover(seeds, &resolver).await.map_err(|e| failure(&e))
             }
             Provider::Aws(aws) => aws.discover().await.map_err(|e| failure(&e)),
@@ -269,7 +271,7 @@ impl Provider {
 }
 
 fn failure(error: &(dyn Error + 'static)) -> Failure {
-    Failure { what: error.to_string(), why: chain(error) }
+    Failure { operation: error.to_string(), why: chain(error) }
 }
 
 fn log_result(method: Method, is_new: bool, new_wrong: &[String], points: &[String]) {

@@ -38,14 +38,14 @@ fn single_server(server: SocketAddr) -> ResolverConfig {
 }
 
 /// Returns the addresses of a host, and how long they are valid; `None`: there is no such host.
-pub(super) async fn addresses(
+pub(super) async fn lookup_addresses(
     resolver: &TokioResolver,
     host: &str,
 ) -> Result<Option<(Vec<IpAddr>, Duration)>, NetError> {
     match resolver.lookup_ip(host).await {
         Ok(found) => {
             let addresses: Vec<IpAddr> = found.iter().collect();
-            let ttl = ttl(found.as_lookup().answers());
+            let ttl = shortest_ttl(found.as_lookup().answers());
             Ok(Some((addresses, ttl)).filter(|(addresses, _)| !addresses.is_empty()))
         }
         Err(error) if error.is_no_records_found() => Ok(None),
@@ -54,6 +54,6 @@ pub(super) async fn addresses(
 }
 
 /// Returns how long all of these records are valid.
-pub(super) fn ttl(records: &[Record]) -> Duration {
+pub(super) fn shortest_ttl(records: &[Record]) -> Duration {
     Duration::from_secs(records.iter().map(|record| u64::from(record.ttl)).min().unwrap_or(0))
 }

@@ -2,14 +2,14 @@
 //! have new addresses.
 
 use super::method_state::DiscoveryResult;
-use super::resolver::addresses;
+use super::resolver::lookup_addresses;
 use futures_util::future::join_all;
 use hickory_resolver::TokioResolver;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// How long the result for a list of IP addresses is valid. It never changes, so any long time will do.
-const LITERAL_TTL: Duration = Duration::from_secs(3600);
+const IP_LITERAL_TTL: Duration = Duration::from_secs(3600);
 
 /// The error if no seed could be resolved, for another reason than that the names do not exist.
 #[derive(Debug, thiserror::Error)]
@@ -21,13 +21,13 @@ pub(super) struct SeedsError {
 
 /// Returns the addresses of the seeds, in the order of the list.
 pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Result<DiscoveryResult, SeedsError> {
-    let mut response = DiscoveryResult { points: Vec::new(), ttl: LITERAL_TTL, warnings: Vec::new() };
+    let mut response = DiscoveryResult { contact_points: Vec::new(), ttl: IP_LITERAL_TTL, warnings: Vec::new() };
     let mut failed = None;
     for (seed, found) in seeds.iter().zip(join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await) {
         match found {
             Ok(Some((points, ttl))) => {
                 response.ttl = response.ttl.min(ttl);
-                response.points.extend(points);
+                response.contact_points.extend(points);
             }
             Ok(None) => response.warnings.push(format!("the seed {seed} has no address")),
             Err(source) => {
@@ -37,7 +37,7 @@ pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Resu
         }
     }
     match failed {
-        Some(source) if response.points.is_empty() => {
+        Some(source) if response.contact_points.is_empty() => {
             Err(SeedsError { seeds: seeds.join(", "), source: Box::new(source) })
         }
         Some(_) | None => Ok(response),
@@ -49,12 +49,12 @@ async fn resolve(
     resolver: &TokioResolver,
 ) -> Result<Option<(Vec<String>, Duration)>, hickory_resolver::net::NetError> {
     if seed.parse::<SocketAddr>().is_ok() {
-        return Ok(Some((vec![seed.to_owned()], LITERAL_TTL)));
+        return Ok(Some((vec![seed.to_owned()], IP_LITERAL_TTL)));
     }
     let (host, port) = seed.rsplit_once(':').expect("the configuration takes host:port only");
     let port: u16 = port.parse().expect("the configuration takes ports only");
     let point = |address: IpAddr| SocketAddr::new(address, port).to_string();
-    let found = addresses(resolver, host).await?;
+    let found = lookup_addresses(resolver, host).await?;
     Ok(found.map(|(addresses, ttl)| (addresses.into_iter().map(point).collect(), ttl)))
 }
 
@@ -69,7 +69,7 @@ mod tests {
         let nobody = resolver(Some("127.0.0.1:9".parse().unwrap())).unwrap();
         let seeds = ["10.0.0.2:8300".to_owned(), "[fd00::1]:8300".to_owned()];
         let response = discover(&seeds, &nobody).await.unwrap();
-        assert_eq!(response.points, seeds);
-        assert_eq!((response.ttl, response.warnings.len()), (LITERAL_TTL, 0));
+        assert_eq!(response.contact_points, seeds);
+        assert_eq!((response.ttl, response.warnings.len()), (IP_LITERAL_TTL, 0));
     }
 }

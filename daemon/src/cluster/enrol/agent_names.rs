@@ -14,29 +14,29 @@ use std::time::Duration;
 /// The leader hears a host for at most this time after the host has stopped.
 const HEARTBEAT_LAG_MAX: Duration = Duration::from_secs(4);
 /// A host that was refused replaces the silent one after this time, unless both were alive at the same time. Restarts usually take less.
-const REPLACE_DELAY: Duration = Duration::from_secs(30);
+const NAME_TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 /// The most refused hosts that are remembered. Then all are forgotten, and the next refusal is the first one again.
-const REFUSED_MAX: usize = 1_000;
+const REFUSED_HOSTS_MAX: usize = 1_000;
 
 /// A host that wants to join.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Applicant<'a> {
     pub(super) name: &'a str,
     /// SHA-256 of its public key.
-    pub(super) spki: &'a [u8; 32],
-    pub(super) from: IpAddr,
+    pub(super) spki_sha256: &'a [u8; 32],
+    pub(super) address: IpAddr,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Granted,
     /// The host replaces a critical host of clients, which has to be deregistered with its services.
-    Replaces,
+    ReplacesExternalHost,
     /// The text says what to do.
     Refused(String),
 }
 
-pub(super) struct AgentNames {
+pub(super) struct AgentNameArbiter {
     liveness: AgentLiveness,
     clock: Clock,
     refused: Mutex<RefusedHosts>,
@@ -50,14 +50,14 @@ struct RefusedHosts(HashMap<(String, [u8; 32]), RefusedHost>);
 #[derive(Debug)]
 struct RefusedHost {
     /// The time of the first refusal.
-    first: Timestamp,
+    first_refused_at: Timestamp,
     /// Whether the other host was heard after that, so that there are two hosts with this name.
     is_duplicate: bool,
 }
 
-impl AgentNames {
-    pub(super) fn new(liveness: AgentLiveness, clock: Clock) -> AgentNames {
-        AgentNames { liveness, clock, refused: Mutex::default() }
+impl AgentNameArbiter {
+    pub(super) fn new(liveness: AgentLiveness, clock: Clock) -> AgentNameArbiter {
+        AgentNameArbiter { liveness, clock, refused: Mutex::default() }
     }
 
     pub(super) fn decide(&self, consensus: &Consensus, host: Applicant<'_>) -> Result<Decision, StateError> {
@@ -66,20 +66,20 @@ impl AgentNames {
             Some(ClusterHost::Member) => {
                 Ok(Decision::Refused(format!("a member of the cluster is named {name:?}; give this host another name")))
             }
-            Some(ClusterHost::Agent) => self.replaces_agent(&view, host),
-            None => replaces_host_of_clients(&view, host),
+            Some(ClusterHost::Agent) => self.decide_agent_takeover(&view, host),
+            None => decide_external_takeover(&view, host),
         }
     }
 
     /// A host may replace a silent one. If both were alive at the same time, they are two hosts with one name, and only an operator decides
     /// which one has it.
-    fn replaces_agent(&self, view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
-        let Applicant { name, spki, .. } = host;
-        if view.agent_host(name)?.is_some_and(|known| known.value.spki_hash == *spki) {
+    fn decide_agent_takeover(&self, view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
+        let Applicant { name, spki_sha256, .. } = host;
+        if view.agent_host(name)?.is_some_and(|known| known.value.spki_hash == *spki_sha256) {
             return Ok(Decision::Granted);
         }
         let is_alive = !is_critical(view, name)?;
-        let silence = self.liveness.silence(name).unwrap_or(Duration::MAX);
+        let silence = self.liveness.time_since_heard(name).unwrap_or(Duration::MAX);
         if lock(&self.refused).may_replace(host, is_alive, silence, self.clock.now()) {
             return Ok(Decision::Granted);
         }
@@ -95,28 +95,28 @@ impl AgentNames {
 impl RefusedHosts {
     /// Returns whether a host may replace the one with its name, and notes a refusal while that one is alive.
     fn may_replace(&mut self, host: Applicant<'_>, is_alive: bool, silence: Duration, now: Timestamp) -> bool {
-        let key = (host.name.to_ascii_lowercase(), *host.spki);
+        let key = (host.name.to_ascii_lowercase(), *host.spki_sha256);
         let Some(known) = self.0.get_mut(&key) else {
             if is_alive {
-                if self.0.len() >= REFUSED_MAX {
+                if self.0.len() >= REFUSED_HOSTS_MAX {
                     self.0.clear();
                 }
-                self.0.insert(key, RefusedHost { first: now, is_duplicate: false });
+                self.0.insert(key, RefusedHost { first_refused_at: now, is_duplicate: false });
             }
             return !is_alive;
         };
-        if !known.is_duplicate && now.since(known.first) >= silence.saturating_add(HEARTBEAT_LAG_MAX) {
-            let Applicant { name, from, .. } = host;
+        if !known.is_duplicate && now.since(known.first_refused_at) >= silence.saturating_add(HEARTBEAT_LAG_MAX) {
+            let Applicant { name, address: from, .. } = host;
             tracing::warn!(host = name, %from, "a second host with the name of an agent wants to join, and is refused");
             known.is_duplicate = true;
         }
-        !is_alive && !known.is_duplicate && silence >= REPLACE_DELAY
+        !is_alive && !known.is_duplicate && silence >= NAME_TAKEOVER_DELAY
     }
 }
 
 /// A host may take over the entry that clients registered for it. It may replace a critical one, without its services.
-fn replaces_host_of_clients(view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
-    let Applicant { name, from, .. } = host;
+fn decide_external_takeover(view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
+    let Applicant { name, address: from, .. } = host;
     let Some(known) = view.node(name)? else { return Ok(Decision::Granted) };
     let tagged = known.value.tagged_addresses.iter().flatten().map(|(_, address)| *address);
     let has_address = |address: &str| address.parse() == Ok(from.to_canonical());
@@ -124,7 +124,7 @@ fn replaces_host_of_clients(view: &View, host: Applicant<'_>) -> Result<Decision
         return Ok(Decision::Granted);
     }
     if is_critical(view, name)? {
-        return Ok(Decision::Replaces);
+        return Ok(Decision::ReplacesExternalHost);
     }
     Ok(Decision::Refused(format!(
         "clients registered another host named {name:?}, with the address {}; change the host name of this one, or set \
@@ -145,14 +145,14 @@ mod tests {
     #[test]
     fn a_host_replaces_a_dead_namesake_but_not_a_concurrent_one() {
         let at = |seconds| Timestamp::from_start(Duration::from_secs(seconds));
-        let host = Applicant { name: "Web7", spki: &[7; 32], from: IpAddr::from([10, 0, 0, 7]) };
+        let host = Applicant { name: "Web7", spki_sha256: &[7; 32], address: IpAddr::from([10, 0, 0, 7]) };
         // The second in which the first host was heard last, the present one, and whether the second host may replace it then.
         for (heard, now, expected) in [(100, 120, false), (100, 130, true), (103, 140, true), (110, 140, false)] {
             let mut refused = RefusedHosts::default();
             let silence = Duration::from_secs(now - heard);
             assert!(!refused.may_replace(host, true, Duration::ZERO, at(100)), "the first host is alive");
             assert_eq!(refused.may_replace(host, false, silence, at(now)), expected, "{heard} {now}");
-            let newcomer = Applicant { spki: &[8; 32], ..host };
+            let newcomer = Applicant { spki_sha256: &[8; 32], ..host };
             assert!(refused.may_replace(newcomer, false, silence, at(now)), "it was never refused");
         }
     }

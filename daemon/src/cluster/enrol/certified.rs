@@ -3,7 +3,7 @@
 //! is replaced, so each such join is recorded in the audit.
 
 use super::server::Enroller;
-use crate::cluster::audit::Refusal;
+use crate::cluster::audit::JoinRefusalReason;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};
@@ -14,39 +14,41 @@ use konsul_state::JoinRole;
 
 impl Enroller {
     /// Admits the node as a member, if this node leads.
-    pub async fn admit_certified(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
-        let response = self.decide_certified(request).await;
-        let (audit, address) = (&self.parts.audit, from.address.ip().to_canonical().to_string());
+    pub async fn admit_without_token(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
+        let response = self.decide_without_token(request).await;
+        let (audit, address) = (&self.deps.audit, from.address.ip().to_canonical().to_string());
         match &response {
             JoinResponse::Granted { node_id, .. } => {
                 let by = if from.encryption == Encryption::Plain { "in the clear" } else { "by its certificate" };
                 audit.join_granted(&address, &from.name, by, *node_id);
             }
-            JoinResponse::Refused { .. } => audit.join_refused(&address, &from.name, None, Refusal::NotAllowed),
+            JoinResponse::Refused { .. } => {
+                audit.join_refused(&address, &from.name, None, JoinRefusalReason::NodeIdNotAllowed)
+            }
             // The node continues with another member.
             JoinResponse::NotLeader { .. } | JoinResponse::NotMember { .. } => {}
         }
         response
     }
 
-    async fn decide_certified(&self, request: JoinRequest) -> JoinResponse {
-        let consensus = &self.parts.consensus;
+    async fn decide_without_token(&self, request: JoinRequest) -> JoinResponse {
+        let consensus = &self.deps.consensus;
         match consensus.cluster_version().map(|version| request.versions.incompatibility(version)) {
             Ok(None) => {}
             Ok(Some(why)) => return JoinResponse::Refused { why },
             Err(error) => return JoinResponse::Refused { why: chain(&error) },
         }
-        if let Some(why) = request.datacenter.mismatch(&self.parts.datacenter) {
+        if let Some(why) = request.datacenter.describe_mismatch(&self.deps.datacenter) {
             return JoinResponse::Refused { why };
         }
-        let info = NodeInfo { name: request.name, peer_address: request.rpc, http_url: request.http };
+        let info = NodeInfo { name: request.name, peer_address: request.rpc_address, http_url: request.http_url };
         match consensus.membership().admit(request.preferred_id, info, JoinRole::Voter).await {
             Ok(node_id) => {
                 let identity = consensus.identity();
                 let (cluster_id, epoch) = (identity.cluster_id, identity.epoch);
                 match consensus.cluster_version() {
                     Ok(version) => {
-                        let datacenter = ReportedDatacenter(Some(self.parts.datacenter.clone()));
+                        let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
                         JoinResponse::Granted {
                             cluster_id,
                             epoch,
@@ -59,7 +61,7 @@ impl Enroller {
                 }
             }
             Err(AdmitError::NotLeader) => JoinResponse::NotLeader {
-                rpc: consensus.leader().map(|leader| leader.info.peer_address).unwrap_or_default(),
+                leader_address: consensus.leader().map(|leader| leader.info.peer_address).unwrap_or_default(),
             },
             Err(error) => JoinResponse::Refused { why: error.to_string() },
         }

@@ -1,11 +1,11 @@
 //! Joins a cluster with a token: proves the token's secret, and trusts only a node that the token identifies.
 
-use super::message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
+use super::message::{EnrolRequest, EnrolResponse, Envelope, JoinGrant, RefusalCode};
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
-use crate::cluster::take_over::ReportedFork;
-use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, prove, public_key};
+use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
@@ -18,17 +18,17 @@ use std::time::Duration;
 /// Time limit for one request. The leader writes log entries and changes the membership for it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of redirections to a leader that are followed in a row.
-const HOPS_MAX: usize = 3;
+const LEADER_REDIRECTS_MAX: usize = 3;
 
 /// The node that wants to join.
 pub struct Applicant {
     pub name: String,
     /// Address of its peer listener, `host:port`.
-    pub rpc: String,
+    pub rpc_address: String,
     /// URL of its HTTP API.
-    pub http: String,
+    pub http_url: String,
     /// Whether it forms a cluster if a majority of the nodes that it asks is in none and promises not to form one.
-    pub wants_to_form: bool,
+    pub wants_to_form_cluster: bool,
     /// The cluster versions that its binary supports.
     pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
@@ -45,13 +45,13 @@ pub enum JoinOutcome {
     AgentAdmitted {
         cluster_id: [u8; 16],
         /// Addresses of the members, `host:port`.
-        contacts: Vec<String>,
+        member_addresses: Vec<String>,
         datacenter: ReportedDatacenter,
     },
-    /// The node is in no cluster itself. `promised`: it lets the applicant form one.
-    NotMember { promised: bool },
+    /// The node is in no cluster itself. `allows_founding`: it lets the applicant form one.
+    NotMember { allows_founding: bool },
     /// The node is a member, but not the leader. `rpc` is the leader's address, if it is known.
-    NotLeader { rpc: Option<String> },
+    NotLeader { leader_address: Option<String> },
     /// This node or host is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },
 }
@@ -62,47 +62,56 @@ pub struct Admitted {
     pub epoch: u32,
     pub node_id: u64,
     /// The certificate and key, which must be stored and used from now on.
-    pub material: TlsCredentials,
+    pub tls_credentials: TlsCredentials,
     pub datacenter: ReportedDatacenter,
-    pub fork: ReportedFork,
+    pub last_retained_entry: ReportedRetainedEntry,
 }
 
 /// The reason why there is no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinCallError {
     #[error("make a certificate signing request")]
-    Request(#[source] CaError),
+    CreateCsr(#[source] CaError),
     #[error("ask {address} for admission")]
-    Call { address: String, source: EnrolError },
+    RpcFailed { address: String, source: EnrolError },
     #[error("the response from {address} is malformed")]
     Malformed { address: SocketAddr, source: DecodeError },
     #[error("{address} does not know the token of this node, so its response is ignored")]
-    NotProven { address: SocketAddr },
+    TokenNotProven { address: SocketAddr },
     #[error("{address} did not grant the request, but returned {what}")]
     BadGrant { address: SocketAddr, what: &'static str },
     #[error(
         "the certificate from {address} was not issued by the CA in the token; is the clock of this host \
          correct?"
     )]
-    Chain { address: SocketAddr, source: rustls::Error },
+    InvalidCertChain { address: SocketAddr, source: rustls::Error },
 }
 
 impl Applicant {
-    fn request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
-        let csr = ca::csr_for(&self.key).map_err(JoinCallError::Request)?;
-        let (name, rpc, http) = (self.name.clone(), self.rpc.clone(), self.http.clone());
-        let (wants_to_form, versions) = (self.wants_to_form, self.versions);
+    fn enrol_request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
+        let csr = ca::csr_for(&self.key).map_err(JoinCallError::CreateCsr)?;
+        let (name, rpc_address, http_url) = (self.name.clone(), self.rpc_address.clone(), self.http_url.clone());
+        let (wants_to_form_cluster, versions) = (self.wants_to_form_cluster, self.versions);
         let datacenter = self.datacenter.clone();
-        Ok(EnrolRequest { token: token.id().bytes(), name, rpc, http, wants_to_form, csr, versions, datacenter })
+        Ok(EnrolRequest {
+            token_id: token.id().bytes(),
+            name,
+            rpc_address,
+            http_url,
+            wants_to_form_cluster,
+            csr,
+            versions,
+            datacenter,
+        })
     }
 }
 
 /// Sends a request to join to the node at `address`, and then to the leader that it names.
 pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
-    for _ in 1..HOPS_MAX {
+    for _ in 1..LEADER_REDIRECTS_MAX {
         match request_join(token, &address, me).await? {
-            JoinOutcome::NotLeader { rpc: Some(rpc) } if rpc != address => address = rpc,
+            JoinOutcome::NotLeader { leader_address: Some(rpc) } if rpc != address => address = rpc,
             response => return Ok(response),
         }
     }
@@ -111,36 +120,40 @@ pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOu
 
 /// Sends a request to join to the node at `address`.
 pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
-    let body = me.request(token)?.encode();
+    let body = me.enrol_request(token)?.encode();
     let trust = match token.purpose() {
         Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } => JoinTrust::Pinned(ca_pin),
         Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
     };
-    let request = |exporter: &[u8; 32]| {
-        let proof = prove(token, Signer::Requester, ProofBinding { exporter, request: &body });
+    let request = |tls_keying_material: &[u8; 32]| {
+        let proof = sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         Envelope { body: &body, proof: Some(proof) }.encode()
     };
     let enrolled = peer::enrol(address, &trust, request, JOIN_TIMEOUT).await;
-    let enrolled = enrolled.map_err(|source| JoinCallError::Call { address: address.to_owned(), source })?;
+    let enrolled = enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
     let address = enrolled.address;
     let malformed = |source| JoinCallError::Malformed { address, source };
     let envelope = Envelope::decode(&enrolled.payload).map_err(malformed)?;
     let response = EnrolResponse::decode(envelope.body).map_err(malformed)?;
     let proven = match trust {
         JoinTrust::Pinned(_) => true,
-        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Responder, &enrolled.tls_exporter),
+        JoinTrust::BootstrapSecret => {
+            envelope.has_valid_proof(&public_key(token), SignerRole::Responder, &enrolled.tls_exporter)
+        }
     };
     match response {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
-        EnrolResponse::NotLeader { rpc } => Ok(JoinOutcome::NotLeader { rpc: Some(rpc).filter(|rpc| !rpc.is_empty()) }),
+        EnrolResponse::NotLeader { leader_address } => Ok(JoinOutcome::NotLeader {
+            leader_address: Some(leader_address).filter(|leader_address| !leader_address.is_empty()),
+        }),
         EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
         EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !proven => {
-            Err(JoinCallError::NotProven { address })
+            Err(JoinCallError::TokenNotProven { address })
         }
-        EnrolResponse::NotMember { promised } => Ok(JoinOutcome::NotMember { promised }),
+        EnrolResponse::NotMember { allows_founding } => Ok(JoinOutcome::NotMember { allows_founding }),
         EnrolResponse::Granted(granted) if granted.role == JoinRole::Agent => {
-            let Granted { cluster_id, contacts, datacenter, .. } = granted;
-            Ok(JoinOutcome::AgentAdmitted { cluster_id, contacts, datacenter })
+            let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
+            Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })
         }
         EnrolResponse::Granted(granted) => verify_grant(granted, &trust, me, address),
     }
@@ -148,18 +161,18 @@ pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Resul
 
 /// Checks the granted membership and certificate against the request and the token.
 fn verify_grant(
-    granted: Granted,
+    granted: JoinGrant,
     trust: &JoinTrust,
     me: &Applicant,
     address: SocketAddr,
 ) -> Result<JoinOutcome, JoinCallError> {
-    let Granted {
+    let JoinGrant {
         cluster_id,
         epoch,
         node_id,
-        signed: SignedChain { chain, roots, bridges: cross_signed },
+        certificates: SignedChain { chain, roots, cross_certs: cross_signed },
         datacenter,
-        fork,
+        last_retained_entry,
         ..
     } = granted;
     let other = |what| JoinCallError::BadGrant { address, what };
@@ -179,8 +192,16 @@ fn verify_grant(
         }
         JoinTrust::BootstrapSecret => roots.clone(),
     };
-    verify_chain(leaf, &cross_signed, &anchors).map_err(|source| JoinCallError::Chain { address, source })?;
+    verify_chain(leaf, &cross_signed, &anchors)
+        .map_err(|source| JoinCallError::InvalidCertChain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
-    let material = TlsCredentials { chain, key, roots, cross_signed };
-    Ok(JoinOutcome::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
+    let tls_credentials = TlsCredentials { chain, key, roots, cross_signed };
+    Ok(JoinOutcome::Admitted(Box::new(Admitted {
+        cluster_id,
+        epoch,
+        node_id,
+        tls_credentials,
+        datacenter,
+        last_retained_entry,
+    })))
 }

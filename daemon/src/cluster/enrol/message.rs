@@ -10,15 +10,15 @@
 
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
-use crate::cluster::take_over::ReportedFork;
-use crate::cluster::token::{PROOF_BYTES, ProofBinding, Signer, verify_proof};
+use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::token::{PROOF_BYTES, ProofBinding, SignerRole, verify_proof};
 use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
     variants,
 };
 
-const VERSION: u8 = 1;
+const WIRE_VERSION: u8 = 1;
 
 /// A body with a proof that a node which holds the token sent it on this connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,16 +31,16 @@ fields!(Envelope<'a> { body, proof });
 
 impl<'a> Envelope<'a> {
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(WIRE_VERSION, self)
     }
 
     pub fn decode(bytes: &'a [u8]) -> Result<Envelope<'a>, DecodeError> {
-        decode_versioned(VERSION, "enrolment", bytes)
+        decode_versioned(WIRE_VERSION, "enrolment", bytes)
     }
 
     /// Returns whether the owner of this public key sent the body on the connection with this exporter.
-    pub fn is_proven(&self, key: &[u8; 32], signer: Signer, exporter: &[u8; 32]) -> bool {
-        let bound = ProofBinding { exporter, request: self.body };
+    pub fn has_valid_proof(&self, key: &[u8; 32], signer: SignerRole, tls_keying_material: &[u8; 32]) -> bool {
+        let bound = ProofBinding { tls_keying_material, request: self.body };
         self.proof.is_some_and(|proof| verify_proof(key, signer, bound, &proof).is_ok())
     }
 }
@@ -49,14 +49,14 @@ impl<'a> Envelope<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolRequest {
     /// Id of the token, in the form that users see.
-    pub token: [u8; 8],
+    pub token_id: [u8; 8],
     pub name: String,
     /// Address of its peer listener, `host:port`.
-    pub rpc: String,
+    pub rpc_address: String,
     /// URL of its HTTP API.
-    pub http: String,
+    pub http_url: String,
     /// Whether it forms the cluster if a majority of the nodes that it asks is in none and promises not to form one.
-    pub wants_to_form: bool,
+    pub wants_to_form_cluster: bool,
     /// The certificate signing request (DER).
     pub csr: Vec<u8>,
     /// The cluster versions that its binary supports.
@@ -65,7 +65,7 @@ pub struct EnrolRequest {
     pub datacenter: ReportedDatacenter,
 }
 
-fields!(EnrolRequest { token, name, rpc, http, wants_to_form, csr, versions, datacenter });
+fields!(EnrolRequest { token_id, name, rpc_address, http_url, wants_to_form_cluster, csr, versions, datacenter });
 
 impl EnrolRequest {
     pub fn encode(&self) -> Vec<u8> {
@@ -80,31 +80,31 @@ impl EnrolRequest {
 /// The granted membership, with everything that a member needs. An agent is no member: its node id is 0, and it gets no
 /// certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Granted {
+pub struct JoinGrant {
     pub cluster_id: [u8; 16],
     pub epoch: u32,
     pub node_id: u64,
     /// The role of the node once it has caught up.
     pub role: JoinRole,
     /// Its certificate. The bridges may begin at an older CA, which the token pins.
-    pub signed: SignedChain,
+    pub certificates: SignedChain,
     /// Addresses of the members, `host:port`.
-    pub contacts: Vec<String>,
+    pub member_addresses: Vec<String>,
     pub cluster_version: ReportedClusterVersion,
     pub datacenter: ReportedDatacenter,
     /// Sent only after a datacenter.
-    pub fork: ReportedFork,
+    pub last_retained_entry: ReportedRetainedEntry,
 }
 
 /// The response to an [`EnrolRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnrolResponse {
     /// The node is a member, or the host is served by the cluster.
-    Granted(Granted),
-    /// The node is in no cluster itself. `promised`: it lets the client form one.
-    NotMember { promised: bool },
+    Granted(JoinGrant),
+    /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
+    NotMember { allows_founding: bool },
     /// The node is a member, but not the leader. `rpc` is the leader's address; empty: it is unknown.
-    NotLeader { rpc: String },
+    NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },
 }
@@ -115,25 +115,25 @@ pub enum RefusalCode {
     /// The request cannot be decoded.
     Malformed,
     /// The token is unknown, or the proof is invalid. An unknown client does not learn which.
-    Token,
+    InvalidToken,
     /// The token was valid, but has expired, was used up or revoked.
-    Spent,
+    TokenNoLongerValid,
     /// The name is invalid, or another running node has it.
-    Name,
+    NameInvalidOrTaken,
     /// The certificate signing request is invalid.
-    Csr,
+    InvalidCsr,
     /// There were too many attempts from this address.
-    TooMany,
+    TooManyAttempts,
     /// The cluster has no CA of its own, because it uses external certificates.
     NoCa,
     /// The node cannot be admitted at the moment. It may try again.
     TryLater,
     /// The binary of the node is too old for commands that the log may contain, or too new.
-    Version,
+    IncompatibleVersion,
     /// The leader cannot connect to the address of the node.
-    Port,
+    PeerPortUnreachable,
     /// The node is configured with another name of the datacenter.
-    Datacenter,
+    DatacenterMismatch,
     /// A code from a newer version.
     Other(u8),
 }
@@ -142,16 +142,16 @@ impl RefusalCode {
     fn byte(self) -> u8 {
         match self {
             RefusalCode::Malformed => 1,
-            RefusalCode::Token => 2,
-            RefusalCode::Spent => 3,
-            RefusalCode::Name => 4,
-            RefusalCode::Csr => 5,
-            RefusalCode::TooMany => 6,
+            RefusalCode::InvalidToken => 2,
+            RefusalCode::TokenNoLongerValid => 3,
+            RefusalCode::NameInvalidOrTaken => 4,
+            RefusalCode::InvalidCsr => 5,
+            RefusalCode::TooManyAttempts => 6,
             RefusalCode::NoCa => 7,
             RefusalCode::TryLater => 8,
-            RefusalCode::Version => 9,
-            RefusalCode::Port => 10,
-            RefusalCode::Datacenter => 11,
+            RefusalCode::IncompatibleVersion => 9,
+            RefusalCode::PeerPortUnreachable => 10,
+            RefusalCode::DatacenterMismatch => 11,
             RefusalCode::Other(byte) => byte,
         }
     }
@@ -159,16 +159,16 @@ impl RefusalCode {
     fn from_byte(byte: u8) -> RefusalCode {
         match byte {
             1 => RefusalCode::Malformed,
-            2 => RefusalCode::Token,
-            3 => RefusalCode::Spent,
-            4 => RefusalCode::Name,
-            5 => RefusalCode::Csr,
-            6 => RefusalCode::TooMany,
+            2 => RefusalCode::InvalidToken,
+            3 => RefusalCode::TokenNoLongerValid,
+            4 => RefusalCode::NameInvalidOrTaken,
+            5 => RefusalCode::InvalidCsr,
+            6 => RefusalCode::TooManyAttempts,
             7 => RefusalCode::NoCa,
             8 => RefusalCode::TryLater,
-            9 => RefusalCode::Version,
-            10 => RefusalCode::Port,
-            11 => RefusalCode::Datacenter,
+            9 => RefusalCode::IncompatibleVersion,
+            10 => RefusalCode::PeerPortUnreachable,
+            11 => RefusalCode::DatacenterMismatch,
             other => RefusalCode::Other(other),
         }
     }
@@ -188,8 +188,8 @@ impl Decode<'_> for RefusalCode {
 
 variants!(EnrolResponse {
     1 => Granted(granted),
-    2 => NotMember { promised },
-    3 => NotLeader { rpc },
+    2 => NotMember { allows_founding },
+    3 => NotLeader { leader_address },
     4 => Refused { code, why },
 });
 
@@ -203,25 +203,35 @@ impl EnrolResponse {
     }
 }
 
-fields!(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter, fork });
+fields!(JoinGrant {
+    cluster_id,
+    epoch,
+    node_id,
+    role,
+    certificates,
+    member_addresses,
+    cluster_version,
+    datacenter,
+    last_retained_entry
+});
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::take_over::Fork;
+    use crate::cluster::take_over::LastRetainedEntry;
     use proptest::prelude::*;
     use rustls::pki_types::CertificateDer;
 
     fn request() -> EnrolRequest {
-        let (name, rpc, http) = ("n4".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
+        let (name, rpc_address, http_url) = ("n4".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let versions = SupportedVersions { oldest: 1, newest: 2 };
         let datacenter = ReportedDatacenter(None);
         EnrolRequest {
-            token: *b"abcdefgh",
+            token_id: *b"abcdefgh",
             name,
-            rpc,
-            http,
-            wants_to_form: true,
+            rpc_address,
+            http_url,
+            wants_to_form_cluster: true,
             csr: vec![1, 2, 3],
             versions,
             datacenter,
@@ -230,28 +240,28 @@ mod tests {
 
     fn responses() -> Vec<EnrolResponse> {
         let certificate = |byte| CertificateDer::from(vec![byte; 2]);
-        let granted = Granted {
+        let granted = JoinGrant {
             cluster_id: [7; 16],
             epoch: 3,
             node_id: 9,
             role: JoinRole::Learner,
-            signed: SignedChain {
+            certificates: SignedChain {
                 chain: vec![certificate(1)],
                 roots: vec![certificate(2), certificate(3)],
-                bridges: vec![certificate(4)],
+                cross_certs: vec![certificate(4)],
             },
-            contacts: vec!["h:1".to_owned()],
+            member_addresses: vec!["h:1".to_owned()],
             cluster_version: ReportedClusterVersion(3),
             datacenter: ReportedDatacenter(None),
-            fork: ReportedFork(None),
+            last_retained_entry: ReportedRetainedEntry(None),
         };
         let codes =
             (1..=12).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
             EnrolResponse::Granted(granted),
-            EnrolResponse::NotMember { promised: true },
-            EnrolResponse::NotLeader { rpc: String::new() },
-            EnrolResponse::NotLeader { rpc: "h:1".to_owned() },
+            EnrolResponse::NotMember { allows_founding: true },
+            EnrolResponse::NotLeader { leader_address: String::new() },
+            EnrolResponse::NotLeader { leader_address: "h:1".to_owned() },
         ];
         others.into_iter().chain(codes).collect()
     }
@@ -302,17 +312,20 @@ mod tests {
         assert_eq!(named.encode(), [request().encode().as_slice(), b"\x03eu1"].concat());
         assert_eq!(EnrolRequest::decode(&named.encode()), Ok(named));
         let EnrolResponse::Granted(granted) = responses().remove(0) else { panic!("not granted") };
-        let named = EnrolResponse::Granted(Granted { datacenter, ..granted });
+        let named = EnrolResponse::Granted(JoinGrant { datacenter, ..granted });
         assert_eq!(named.encode(), [responses()[0].encode().as_slice(), b"\x03eu1"].concat());
         assert_eq!(EnrolResponse::decode(&named.encode()), Ok(named));
     }
 
     #[test]
-    fn the_fork_follows_the_datacenter() {
+    fn the_fork_point_is_encoded_after_the_datacenter() {
         let EnrolResponse::Granted(granted) = responses().remove(0) else { panic!("not granted") };
-        let fork = ReportedFork(Some(Fork { epoch: 2, term: 4, index: 9 }));
-        let reported =
-            EnrolResponse::Granted(Granted { datacenter: ReportedDatacenter(Some("eu1".to_owned())), fork, ..granted });
+        let last_retained_entry = ReportedRetainedEntry(Some(LastRetainedEntry { ended_epoch: 2, term: 4, index: 9 }));
+        let reported = EnrolResponse::Granted(JoinGrant {
+            datacenter: ReportedDatacenter(Some("eu1".to_owned())),
+            last_retained_entry,
+            ..granted
+        });
         assert_eq!(reported.encode(), [responses()[0].encode().as_slice(), b"\x03eu1\x02\x04\x09"].concat());
         assert_eq!(EnrolResponse::decode(&reported.encode()), Ok(reported));
     }

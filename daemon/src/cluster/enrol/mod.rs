@@ -7,5 +7,5 @@ mod message;
 mod server;
 
 pub use client::{Admitted, Applicant, JoinCallError, JoinOutcome, join, request_join};
-pub use message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
-pub use server::{Enroller, EnrollerParts, respond_as_newcomer};
+pub use message::{EnrolRequest, EnrolResponse, Envelope, JoinGrant, RefusalCode};
+pub use server::{Enroller, EnrollerDeps, respond_as_non_member};

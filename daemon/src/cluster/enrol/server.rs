@@ -4,18 +4,18 @@
 //! Before the proof, a client learns nothing: the refusal is the same for an unknown token and a wrong secret. After it, every
 //! refusal contains the reason.
 
-use super::agent_names::{self, AgentNames, Decision};
-use super::message::{EnrolRequest, EnrolResponse, Envelope, Granted, RefusalCode};
+use super::agent_names::{self, AgentNameArbiter, Decision};
+use super::message::{EnrolRequest, EnrolResponse, Envelope, JoinGrant, RefusalCode};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::FoundingPromise;
-use crate::cluster::audit::{Audit, Refusal, by_token, origin};
+use crate::cluster::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::cluster::ca::ProvenKey;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::take_over::ReportedFork;
-use crate::cluster::token::{ProofBinding, Purpose, Signer, Token, TokenId, prove, public_key};
+use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
@@ -33,37 +33,37 @@ const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Components that a member needs to admit nodes.
-pub struct EnrollerParts {
+pub struct EnrollerDeps {
     pub consensus: Consensus,
     /// The certificate authority; `None`: this cluster uses external certificates.
     pub ca: Option<ClusterCa>,
     pub audit: Audit,
     pub clock: Clock,
     /// Rate limit for each address.
-    pub rate: RateConfig,
+    pub rate_limit: RateConfig,
     /// The bootstrap token that this node was started with, if any. Nodes that join with it require a proof of it in the response.
-    pub token: Option<Token>,
+    pub bootstrap_token: Option<Token>,
     /// The epoch of the cluster.
     pub epoch: u32,
     /// When each agent was heard last.
-    pub agents: AgentLiveness,
+    pub agent_liveness: AgentLiveness,
     /// The name of the datacenter that this member uses.
     pub datacenter: String,
 }
 
 /// Admits nodes to this cluster.
 pub struct Enroller {
-    pub(super) parts: EnrollerParts,
+    pub(super) deps: EnrollerDeps,
     /// The only limit. Wrong tokens do not keep other nodes at the same address from joining, and a secret is too long to be guessed.
-    rate: RateLimit,
-    agent_names: AgentNames,
+    rate_limit: RateLimit,
+    agent_names: AgentNameArbiter,
 }
 
 /// A refusal, with the parts for the client and for the audit.
 struct Denied {
     code: RefusalCode,
     why: String,
-    audited: Refusal,
+    audit_reason: JoinRefusalReason,
 }
 
 /// The reason why a request was not granted.
@@ -78,54 +78,54 @@ impl From<Denied> for NotGranted {
     }
 }
 
-fn denied(code: RefusalCode, audited: Refusal, why: impl Into<String>) -> Denied {
-    Denied { code, why: why.into(), audited }
+fn denied(code: RefusalCode, audit_reason: JoinRefusalReason, why: impl Into<String>) -> Denied {
+    Denied { code, why: why.into(), audit_reason }
 }
 
 fn try_later(why: impl Into<String>) -> Denied {
-    denied(RefusalCode::TryLater, Refusal::NotAllowed, why)
+    denied(RefusalCode::TryLater, JoinRefusalReason::NodeIdNotAllowed, why)
 }
 
 /// Returns the refusal for an unknown token, which is the same as that for an invalid proof.
-fn no_token(audited: Refusal) -> Denied {
+fn invalid_token_denial(audited: JoinRefusalReason) -> Denied {
     let why = "this cluster does not know the token, or it was damaged on the way; copy it again, or create one with \
                `konsulctl cluster generate-token`";
-    denied(RefusalCode::Token, audited, why)
+    denied(RefusalCode::InvalidToken, audited, why)
 }
 
 impl Enroller {
-    pub fn new(parts: EnrollerParts) -> Enroller {
-        let agent_names = AgentNames::new(parts.agents.clone(), parts.clock);
-        Enroller { rate: RateLimit::new(parts.rate.clone()), agent_names, parts }
+    pub fn new(deps: EnrollerDeps) -> Enroller {
+        let agent_names = AgentNameArbiter::new(deps.agent_liveness.clone(), deps.clock);
+        Enroller { rate_limit: RateLimit::new(deps.rate_limit.clone()), agent_names, deps }
     }
 
     /// Returns whether a client at this address may try to join. Called before any costly step.
-    pub fn may_try(&self, from: IpAddr) -> bool {
-        let may = self.rate.check(from).is_ok();
+    pub fn is_within_rate_limit(&self, from: IpAddr) -> bool {
+        let may = self.rate_limit.check(from).is_ok();
         if !may {
-            self.parts.audit.join_refused(&from.to_string(), "", None, Refusal::TooMany);
+            self.deps.audit.join_refused(&from.to_string(), "", None, JoinRefusalReason::TooManyAttempts);
         }
         may
     }
 
     /// Records that a client was refused at the peer port before it could send a request.
     pub fn record_rejection(&self, from: SocketAddr, why: &str) {
-        self.parts.audit.peer_rejected(&from.ip().to_string(), why);
+        self.deps.audit.peer_rejected(&from.ip().to_string(), why);
     }
 
     /// Answers a request that arrived on a connection with this exporter.
     pub async fn respond(&self, from: SocketAddr, exporter: &[u8; 32], request: &[u8]) -> Bytes {
-        let (response, token) = match read(request) {
+        let (response, token) = match decode_request(request) {
             Ok((envelope, request)) => {
                 let token = token_id(&request);
                 (self.decide(from, exporter, &envelope, &request).await, token)
             }
             Err(why) => {
-                self.parts.audit.join_refused(&from.ip().to_string(), "", None, Refusal::Malformed);
+                self.deps.audit.join_refused(&from.ip().to_string(), "", None, JoinRefusalReason::Malformed);
                 (EnrolResponse::Refused { code: RefusalCode::Malformed, why }, None)
             }
         };
-        let own = self.parts.token.as_ref().filter(|own| Some(own.id()) == token);
+        let own = self.deps.bootstrap_token.as_ref().filter(|own| Some(own.id()) == token);
         Bytes::from(encode_response(&response, own, exporter))
     }
 
@@ -137,94 +137,111 @@ impl Enroller {
         request: &EnrolRequest,
     ) -> EnrolResponse {
         let token = token_id(request);
-        match self.grant(from, exporter, envelope, request).await {
+        match self.verify_and_admit(from, exporter, envelope, request).await {
             Ok(granted) => {
-                let by = by_token(token);
-                self.parts.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
+                let by = describe_token(token);
+                self.deps.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
                 EnrolResponse::Granted(granted)
             }
             Err(NotGranted::NotLeader) => {
-                let leader = self.parts.consensus.leader();
-                EnrolResponse::NotLeader { rpc: leader.map(|leader| leader.info.peer_address).unwrap_or_default() }
+                let leader = self.deps.consensus.leader();
+                EnrolResponse::NotLeader {
+                    leader_address: leader.map(|leader| leader.info.peer_address).unwrap_or_default(),
+                }
             }
-            Err(NotGranted::Denied(Denied { code, why, audited })) => {
-                self.parts.audit.join_refused(&from.ip().to_string(), &request.name, token, audited);
+            Err(NotGranted::Denied(Denied { code, why, audit_reason })) => {
+                self.deps.audit.join_refused(&from.ip().to_string(), &request.name, token, audit_reason);
                 EnrolResponse::Refused { code, why }
             }
         }
     }
 
-    async fn grant(
+    async fn verify_and_admit(
         &self,
         from: SocketAddr,
         exporter: &[u8; 32],
         envelope: &Envelope<'_>,
         request: &EnrolRequest,
-    ) -> Result<Granted, NotGranted> {
-        let consensus = &self.parts.consensus;
+    ) -> Result<JoinGrant, NotGranted> {
+        let consensus = &self.deps.consensus;
         if !consensus.leader_contact().is_leader {
             return Err(NotGranted::NotLeader);
         }
-        let Some(ca) = &self.parts.ca else {
+        let Some(ca) = &self.deps.ca else {
             let why = "this cluster has no certificate authority of its own: configure a certificate from the \
                        CA of its nodes (tls.cert_file), and join with that";
-            return Err(denied(RefusalCode::NoCa, Refusal::NotAllowed, why).into());
+            return Err(denied(RefusalCode::NoCa, JoinRefusalReason::NodeIdNotAllowed, why).into());
         };
-        let token = self.verify(exporter, envelope, request).await?;
+        let token = self.verify_token_proof(exporter, envelope, request).await?;
         let key = ProvenKey::of_csr(&request.csr);
-        let key = key.map_err(|error| denied(RefusalCode::Csr, Refusal::Malformed, error.to_string()))?;
+        let key =
+            key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
         let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
-        let now_ms = self.parts.clock.wall().as_millis();
-        token.authorize_join(now_ms, has_joined || token.role == JoinRole::Agent).map_err(spent_token)?;
+        let now_ms = self.deps.clock.wall().as_millis();
+        token.authorize_join(now_ms, has_joined || token.role == JoinRole::Agent).map_err(unusable_token_denial)?;
         self.check_name(request)?;
         if token.role == JoinRole::Agent {
             return self.admit_agent(from, request, spki).await;
         }
-        self.check_member(&request.name)?;
+        self.check_member_name_free(&request.name)?;
         self.check_versions(request)?;
-        if let Some(why) = request.datacenter.mismatch(&self.parts.datacenter) {
-            return Err(denied(RefusalCode::Datacenter, Refusal::NotAllowed, why).into());
+        if let Some(why) = request.datacenter.describe_mismatch(&self.deps.datacenter) {
+            return Err(denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki).await?;
-        let node_id = match self.admitted_before(request).filter(|_| has_joined) {
+        let node_id = match self.previously_admitted_id(request).filter(|_| has_joined) {
             Some(node_id) => node_id,
             None => self.admit(request, role).await?,
         };
         let signed = ca.sign(&request.csr, node_id, &request.name);
         let signed = signed.map_err(|error: ClusterCaError| try_later(chain(&error)))?;
-        Ok(self.granted(node_id, role, signed)?)
+        Ok(self.build_grant(node_id, role, signed)?)
     }
 
     /// Returns the response for an admitted node.
-    fn granted(&self, node_id: u64, role: JoinRole, signed: SignedChain) -> Result<Granted, Denied> {
-        let consensus = &self.parts.consensus;
-        let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
-        let (cluster_id, epoch) = (consensus.identity().cluster_id, self.parts.epoch);
+    fn build_grant(&self, node_id: u64, role: JoinRole, certificates: SignedChain) -> Result<JoinGrant, Denied> {
+        let consensus = &self.deps.consensus;
+        let member_addresses =
+            consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
+        let (cluster_id, epoch) = (consensus.identity().cluster_id, self.deps.epoch);
         let cluster_version = consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
         let cluster_version = ReportedClusterVersion(cluster_version);
-        let datacenter = ReportedDatacenter(Some(self.parts.datacenter.clone()));
-        let fork = consensus.state().view().and_then(|view| ReportedFork::of(&view, epoch));
-        let fork = fork.map_err(|error| try_later(chain(&error)))?;
-        Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter, fork })
+        let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
+        let last_retained_entry =
+            consensus.state().view().and_then(|view| ReportedRetainedEntry::read_for_epoch(&view, epoch));
+        let last_retained_entry = last_retained_entry.map_err(|error| try_later(chain(&error)))?;
+        Ok(JoinGrant {
+            cluster_id,
+            epoch,
+            node_id,
+            role,
+            certificates,
+            member_addresses,
+            cluster_version,
+            datacenter,
+            last_retained_entry,
+        })
     }
 
     /// Verifies that the client holds the token's secret. Returns the token as it was before this request.
-    async fn verify(
+    async fn verify_token_proof(
         &self,
         exporter: &[u8; 32],
         envelope: &Envelope<'_>,
         request: &EnrolRequest,
     ) -> Result<JoinToken, NotGranted> {
-        let consensus = &self.parts.consensus;
+        let consensus = &self.deps.consensus;
         // This node first applies what earlier leaders wrote, so that no existing token is reported as unknown.
         let permit = consensus.permit(Consistency::Leader).await.map_err(|error| try_later(chain(&error)))?;
         let view = consensus.view(&permit).map_err(|error| try_later(chain(&error)))?;
-        let token = view.join_token(&request.token).map_err(|error| try_later(chain(&error)))?;
-        let Some(token) = token else { return Err(no_token(Refusal::Token(JoinTokenRefusal::Unknown)).into()) };
-        if !envelope.is_proven(&token.public_key, Signer::Requester, exporter) {
-            return Err(no_token(Refusal::BadProof).into());
+        let token = view.join_token(&request.token_id).map_err(|error| try_later(chain(&error)))?;
+        let Some(token) = token else {
+            return Err(invalid_token_denial(JoinRefusalReason::Token(JoinTokenRefusal::Unknown)).into());
+        };
+        if !envelope.has_valid_proof(&token.public_key, SignerRole::Requester, exporter) {
+            return Err(invalid_token_denial(JoinRefusalReason::BadProof).into());
         }
         Ok(token)
     }
@@ -233,25 +250,26 @@ impl Enroller {
         let name = &request.name;
         if !is_node_name(name) {
             let why = format!("{name:?} is not a valid node name, which has 1 to 63 letters, digits, '-', '_' and '.'");
-            return Err(denied(RefusalCode::Name, Refusal::NotAllowed, why));
+            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
         }
         Ok(())
     }
 
     /// Checks whether a new member may have this name. It may replace a member that is silent.
-    fn check_member(&self, name: &str) -> Result<(), Denied> {
-        let refused = |why: String| Err(denied(RefusalCode::Name, Refusal::NotAllowed, why));
+    fn check_member_name_free(&self, name: &str) -> Result<(), Denied> {
+        let refused =
+            |why: String| Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
         let alive = |member: &MemberStatus| {
             member.is_leader || member.last_contact.is_some_and(|since| since < LIVENESS_WINDOW)
         };
-        let members = self.parts.consensus.status().members;
+        let members = self.deps.consensus.status().members;
         if members.iter().any(|member| member.peer.info.name == *name && alive(member)) {
             return refused(format!(
                 "a member named {name:?} is running; give the node another name, or, if it is the same host, wait \
                  until the old process has stopped"
             ));
         }
-        let agent = self.parts.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
+        let agent = self.deps.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
         if agent.map_err(|error| try_later(chain(&error)))? {
             return refused(format!(
                 "an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
@@ -267,27 +285,27 @@ impl Enroller {
         from: SocketAddr,
         request: &EnrolRequest,
         spki: [u8; 32],
-    ) -> Result<Granted, NotGranted> {
-        let (consensus, name) = (&self.parts.consensus, request.name.as_str());
-        let host = agent_names::Applicant { name, spki: &spki, from: from.ip() };
+    ) -> Result<JoinGrant, NotGranted> {
+        let (consensus, name) = (&self.deps.consensus, request.name.as_str());
+        let host = agent_names::Applicant { name, spki_sha256: &spki, address: from.ip() };
         let decision = self.agent_names.decide(consensus, host).map_err(|error| try_later(chain(&error)))?;
         if let Decision::Refused(why) = decision {
-            return Err(denied(RefusalCode::Name, Refusal::NotAllowed, why).into());
+            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki).await?;
-        if decision == Decision::Replaces {
+        if decision == Decision::ReplacesExternalHost {
             let former = CatalogWrite::Deregister(Deregistration { node: name, service_id: "", check_id: "" });
             consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
         }
-        Ok(self.granted(0, role, SignedChain::default())?)
+        Ok(self.build_grant(0, role, SignedChain::default())?)
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
     fn check_versions(&self, request: &EnrolRequest) -> Result<(), Denied> {
-        let version = self.parts.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
+        let version = self.deps.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
         match request.versions.incompatibility(version) {
             None => Ok(()),
-            Some(why) => Err(denied(RefusalCode::Version, Refusal::NotAllowed, why)),
+            Some(why) => Err(denied(RefusalCode::IncompatibleVersion, JoinRefusalReason::NodeIdNotAllowed, why)),
         }
     }
 
@@ -297,27 +315,30 @@ impl Enroller {
         request: &EnrolRequest,
         spki_hash: [u8; 32],
     ) -> Result<JoinRole, NotGranted> {
-        let (id, name) = (request.token, request.name.as_str());
-        let address = origin(&from.ip().to_string(), &self.parts.consensus.identity().name);
-        let now_ms = self.parts.clock.wall().as_millis();
+        let (id, name) = (request.token_id, request.name.as_str());
+        let address = format_origin(&from.ip().to_string(), &self.deps.consensus.identity().name);
+        let now_ms = self.deps.clock.wall().as_millis();
         let used = UseJoinToken { id, now_ms, name, spki_hash, node_address: &address };
-        let committed = self.parts.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
-        Ok(committed.outcome.map_err(spent_token)?)
+        let committed = self.deps.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
+        Ok(committed.outcome.map_err(unusable_token_denial)?)
     }
 
     /// Returns the id of a node that was admitted before but did not receive the response.
-    fn admitted_before(&self, request: &EnrolRequest) -> Option<u64> {
-        let members = self.parts.consensus.status().members.into_iter();
+    fn previously_admitted_id(&self, request: &EnrolRequest) -> Option<u64> {
+        let members = self.deps.consensus.status().members.into_iter();
         let mut same = members.filter(|member| {
-            !member.is_voter && member.peer.info.name == request.name && member.peer.info.peer_address == request.rpc
+            !member.is_voter
+                && member.peer.info.name == request.name
+                && member.peer.info.peer_address == request.rpc_address
         });
         same.next().map(|member| member.peer.id)
     }
 
     async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, NotGranted> {
-        check_port(&request.rpc).await?;
-        let (name, peer_address, http_url) = (request.name.clone(), request.rpc.clone(), request.http.clone());
-        match self.parts.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
+        check_peer_reachable(&request.rpc_address).await?;
+        let (name, peer_address, http_url) =
+            (request.name.clone(), request.rpc_address.clone(), request.http_url.clone());
+        match self.deps.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
             Ok(node_id) => Ok(node_id),
             Err(AdmitError::NotLeader) => Err(NotGranted::NotLeader),
             Err(error) => Err(try_later(chain(&error)).into()),
@@ -326,7 +347,7 @@ impl Enroller {
 }
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
-async fn check_port(rpc: &str) -> Result<(), Denied> {
+async fn check_peer_reachable(rpc: &str) -> Result<(), Denied> {
     let cause = match timeout(CONNECT_TIMEOUT, TcpStream::connect(rpc)).await {
         Ok(Ok(_connected)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
@@ -336,52 +357,55 @@ async fn check_port(rpc: &str) -> Result<(), Denied> {
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \
          the firewalls, or set peer.advertise to an address that the members reach"
     );
-    Err(denied(RefusalCode::Port, Refusal::NotAllowed, why))
+    Err(denied(RefusalCode::PeerPortUnreachable, JoinRefusalReason::NodeIdNotAllowed, why))
 }
 
-fn spent_token(refusal: JoinTokenRefusal) -> Denied {
-    denied(RefusalCode::Spent, Refusal::Token(refusal), refusal.to_string())
+fn unusable_token_denial(refusal: JoinTokenRefusal) -> Denied {
+    denied(RefusalCode::TokenNoLongerValid, JoinRefusalReason::Token(refusal), refusal.to_string())
 }
 
 /// Returns the id of the token; `None`: the bytes are not a valid id.
 fn token_id(request: &EnrolRequest) -> Option<TokenId> {
-    TokenId::parse(std::str::from_utf8(&request.token).ok()?)
+    TokenId::parse(std::str::from_utf8(&request.token_id).ok()?)
 }
 
-fn read(request: &[u8]) -> Result<(Envelope<'_>, EnrolRequest), String> {
+fn decode_request(request: &[u8]) -> Result<(Envelope<'_>, EnrolRequest), String> {
     let envelope = Envelope::decode(request).map_err(|error| error.to_string())?;
     let request = EnrolRequest::decode(envelope.body).map_err(|error| error.to_string())?;
     Ok((envelope, request))
 }
 
 /// Encodes a response. It contains a proof if the client needs one because it could not verify a certificate.
-fn encode_response(response: &EnrolResponse, token: Option<&Token>, exporter: &[u8; 32]) -> Vec<u8> {
+fn encode_response(response: &EnrolResponse, token: Option<&Token>, tls_keying_material: &[u8; 32]) -> Vec<u8> {
     let body = response.encode();
     let proof = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
-    let proof = proof.map(|token| prove(token, Signer::Responder, ProofBinding { exporter, request: &body }));
+    let proof = proof
+        .map(|token| sign_proof(token, SignerRole::Responder, ProofBinding { tls_keying_material, request: &body }));
     Envelope { body: &body, proof }.encode()
 }
 
 /// Answers a request while this node is not a member itself. Nodes with the same bootstrap token agree in this way on which of them forms
 /// the cluster.
-pub fn respond_as_newcomer(
+pub fn respond_as_non_member(
     token: Option<&Token>,
     promise: &FoundingPromise,
     exporter: &[u8; 32],
     request: &[u8],
 ) -> Bytes {
     let refused = |code, why: &str| EnrolResponse::Refused { code, why: why.to_owned() };
-    let (envelope, request) = match read(request) {
+    let (envelope, request) = match decode_request(request) {
         Ok(read) => read,
         Err(why) => return Bytes::from(encode_response(&refused(RefusalCode::Malformed, &why), None, exporter)),
     };
-    let own = token.filter(|token| token.id().bytes() == request.token);
-    let proven = own.is_some_and(|token| envelope.is_proven(&public_key(token), Signer::Requester, exporter));
+    let own = token.filter(|token| token.id().bytes() == request.token_id);
+    let proven = own.is_some_and(|token| envelope.has_valid_proof(&public_key(token), SignerRole::Requester, exporter));
     let response = match proven {
-        true if request.wants_to_form => EnrolResponse::NotMember { promised: promise.give(&request.name) },
+        true if request.wants_to_form_cluster => {
+            EnrolResponse::NotMember { allows_founding: promise.try_grant(&request.name) }
+        }
         true => {
             promise.release(&request.name);
-            EnrolResponse::NotMember { promised: false }
+            EnrolResponse::NotMember { allows_founding: false }
         }
         // Without a cluster there is nothing to join. A client with another token continues with other nodes.
         false => refused(RefusalCode::TryLater, "this node is not in a cluster yet, and does not know the token"),

@@ -32,9 +32,9 @@ struct Inner {
 #[derive(Default)]
 struct PollState {
     /// State of the files at the last check.
-    last: Option<FileStamp>,
+    stamp_at_last_poll: Option<FileStamp>,
     /// State of the files when they were last read, whether they were accepted or not.
-    read: Option<FileStamp>,
+    stamp_at_last_read: Option<FileStamp>,
     /// The reason why they were not accepted.
     last_error: Option<String>,
 }
@@ -59,9 +59,9 @@ impl FileStamp {
 
 impl CertificateFiles {
     /// Creates this for a node that has just read its files; `None`: it uses no files.
-    pub fn of(tls: &Tls, metrics: &Metrics) -> Option<CertificateFiles> {
+    pub fn if_configured(tls: &Tls, metrics: &Metrics) -> Option<CertificateFiles> {
         let config = tls.files()?;
-        let seen = PollState { read: Some(FileStamp::of(&config)), ..PollState::default() };
+        let seen = PollState { stamp_at_last_read: Some(FileStamp::of(&config)), ..PollState::default() };
         let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
         let cert_files = CertificateFiles { inner: Arc::new(inner) };
         cert_files.update_metrics();
@@ -81,24 +81,24 @@ impl CertificateFiles {
     }
 
     /// Reads and validates these files, without using them yet. If they are invalid, that is logged, and the old certificate stays in use.
-    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, ReadStamp), TlsError> {
+    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, FileStampAtRead), TlsError> {
         let stamp = FileStamp::of(config);
         match self.inner.tls.stage(config.clone()) {
-            Ok(fresh) => Ok((fresh, ReadStamp(stamp))),
+            Ok(fresh) => Ok((fresh, FileStampAtRead(stamp))),
             Err(error) => {
-                self.refuse(stamp, &error);
+                self.record_invalid_files(stamp, &error);
                 Err(error)
             }
         }
     }
 
     /// Uses the new certificate for all further connections. Returns whether it differs from the old one.
-    pub fn install(&self, fresh: StagedTls, read: ReadStamp) -> bool {
+    pub fn install(&self, fresh: StagedTls, read: FileStampAtRead) -> bool {
         let new = self.inner.tls.activate(fresh);
         let mut seen = self.state();
-        (seen.read, seen.last_error) = (Some(read.0), None);
+        (seen.stamp_at_last_read, seen.last_error) = (Some(read.0), None);
         drop(seen);
-        self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, true);
+        self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, true);
         self.update_metrics();
         if let Some(own) = self.inner.tls.own_cert().filter(|_| new) {
             tracing::info!(valid_until = format_date(own.validity.not_after_ms), "new certificate files are in use");
@@ -115,9 +115,9 @@ impl CertificateFiles {
         let Some(config) = self.inner.tls.files() else { return };
         let now = FileStamp::of(&config);
         let mut seen = self.state();
-        let quiet = seen.last.as_ref() == Some(&now);
-        let known = seen.read.as_ref() == Some(&now);
-        seen.last = Some(now);
+        let quiet = seen.stamp_at_last_poll.as_ref() == Some(&now);
+        let known = seen.stamp_at_last_read.as_ref() == Some(&now);
+        seen.stamp_at_last_poll = Some(now);
         drop(seen);
         if known || !quiet {
             return;
@@ -127,12 +127,12 @@ impl CertificateFiles {
         }
     }
 
-    fn refuse(&self, stamp: FileStamp, error: &TlsError) {
+    fn record_invalid_files(&self, stamp: FileStamp, error: &TlsError) {
         let why = chain(error);
         let mut seen = self.state();
-        (seen.read, seen.last_error) = (Some(stamp), Some(why.clone()));
+        (seen.stamp_at_last_read, seen.last_error) = (Some(stamp), Some(why.clone()));
         drop(seen);
-        self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, false);
+        self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, false);
         tracing::error!(error = why, "changed certificate files cannot be used; the old certificate stays in use");
     }
 
@@ -152,4 +152,4 @@ impl CertificateFiles {
 
 /// The state of the files that were read.
 #[derive(Debug)]
-pub struct ReadStamp(FileStamp);
+pub struct FileStampAtRead(FileStamp);

@@ -27,27 +27,27 @@ pub struct CertificateStatus {
 /// This node's own certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnCertificate {
-    pub facts: CertInfo,
+    pub info: CertInfo,
     /// Number of the cluster's CA that signed it; `None`: an external CA did.
-    pub ca: Option<u64>,
+    pub ca_generation: Option<u64>,
     /// Time until it expires; zero if it has expired.
-    pub remaining: Duration,
+    pub expires_in: Duration,
 }
 
 impl CertificateStatus {
     /// Returns this node's own certificate, if it has one.
     pub fn certificate(&self) -> Option<OwnCertificate> {
-        let facts = self.tls.as_ref()?.own_cert()?;
-        let stored = self.ca.as_ref().and_then(|ca| ca.stored().ok().flatten());
+        let info = self.tls.as_ref()?.own_cert()?;
+        let stored = self.ca.as_ref().and_then(|ca| ca.read_record().ok().flatten());
         let signer = stored.as_ref().and_then(|stored| {
-            let signed = |certificate| CertInfo::parse(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
+            let signed = |certificate| CertInfo::parse(certificate).is_ok_and(|signer| info.is_signed_by(&signer));
             stored.record.generations().iter().find(|generation| signed(&generation.certificate))
         });
-        let left_ms = facts.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
+        let left_ms = info.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
         Some(OwnCertificate {
-            ca: signer.map(|generation| generation.number),
-            remaining: Duration::from_millis(left_ms),
-            facts,
+            ca_generation: signer.map(|generation| generation.number),
+            expires_in: Duration::from_millis(left_ms),
+            info,
         })
     }
 
@@ -57,13 +57,16 @@ impl CertificateStatus {
     }
 
     /// Returns the reason why this node's certificate keeps it from working, if there is one.
-    pub fn not_ready(&self) -> Option<String> {
+    pub fn not_ready_reason(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
-        let replaced = self.ca.as_ref().and_then(ClusterCa::premature_certificate);
+        let replaced = self.ca.as_ref().and_then(ClusterCa::premature_cert_validity);
         let leaderless = || self.ca.as_ref().is_some_and(|own| !own.consensus().leader_contact().is_leader_known);
         let own = self.tls.as_ref()?.own_cert()?;
-        invalid(own.validity, now_ms, self.advice())
-            .or_else(|| replaced.filter(|_| leaderless()).and_then(|before| invalid(before, now_ms, REPLACED_ADVICE)))
+        why_not_valid_now(own.validity, now_ms, self.renewal_advice()).or_else(|| {
+            replaced
+                .filter(|_| leaderless())
+                .and_then(|before| why_not_valid_now(before, now_ms, SELF_ISSUED_CERT_ADVICE))
+        })
     }
 
     /// Returns problems that will stop this node from working unless an operator acts.
@@ -72,10 +75,10 @@ impl CertificateStatus {
         let refused = refused.map(|why| {
             format!("the changed certificate files cannot be used, so the previous ones stay in use: {why}")
         });
-        refused.into_iter().chain(self.expiry_warning()).chain(self.exposed_secrets()).collect()
+        refused.into_iter().chain(self.expiry_warning()).chain(self.exposed_secret_warnings()).collect()
     }
 
-    fn exposed_secrets(&self) -> impl Iterator<Item = String> {
+    fn exposed_secret_warnings(&self) -> impl Iterator<Item = String> {
         let key = self.tls.as_ref().and_then(Tls::files).map(|files| ("the private key", files.key_file));
         let sealing = self.ca.as_ref().map(|ca| ("the sealing key", ca.sealing_key_file()));
         let secrets = key.into_iter().chain(sealing);
@@ -84,18 +87,18 @@ impl CertificateStatus {
 
     fn expiry_warning(&self) -> Option<String> {
         let own = self.certificate()?;
-        let validity = own.facts.validity;
+        let validity = own.info.validity;
         // Certificates from files may be dated back as well, but it is unknown by how much.
         let lifetime = if self.ca.is_some() { lifetime_of(validity) } else { validity.length() };
         // Certificates are renewed at a third of their life. If less than a fifth is left, the renewal failed.
-        let short = own.remaining < lifetime / 5;
-        (short && !own.remaining.is_zero()).then(|| {
-            let until = format_date(own.facts.validity.not_after_ms);
-            format!("this node's certificate expires on {until} and was not renewed; {}", self.advice())
+        let short = own.expires_in < lifetime / 5;
+        (short && !own.expires_in.is_zero()).then(|| {
+            let until = format_date(own.info.validity.not_after_ms);
+            format!("this node's certificate expires on {until} and was not renewed; {}", self.renewal_advice())
         })
     }
 
-    fn advice(&self) -> &'static str {
+    fn renewal_advice(&self) -> &'static str {
         match self.ca {
             Some(_) => "see its log, and `konsulctl ca status`",
             None => "put a new one into the files of tls.cert_file and tls.key_file",
@@ -104,10 +107,10 @@ impl CertificateStatus {
 }
 
 /// Advice for a node that signed itself another certificate, because the old one was not valid yet.
-const REPLACED_ADVICE: &str = "this node has issued itself a temporary certificate by its own clock";
+const SELF_ISSUED_CERT_ADVICE: &str = "this node has issued itself a temporary certificate by its own clock";
 
 /// Returns the reason why a certificate is not valid now, if it is not.
-fn invalid(validity: Validity, now_ms: u64, advice: &str) -> Option<String> {
+fn why_not_valid_now(validity: Validity, now_ms: u64, advice: &str) -> Option<String> {
     let Validity { not_before_ms, not_after_ms } = validity;
     if now_ms >= not_after_ms {
         let end = format_date(not_after_ms);
@@ -130,7 +133,7 @@ mod tests {
     #[test]
     fn a_certificate_that_is_not_valid_is_named_with_its_date_and_the_clock() {
         let validity = Validity { not_before_ms: 1_800_000_000_000, not_after_ms: 1_800_100_000_000 };
-        let reported = |now_ms| invalid(validity, now_ms, "renew it");
+        let reported = |now_ms| why_not_valid_now(validity, now_ms, "renew it");
         assert_eq!(reported(1_800_000_000_000), None);
         let early = reported(1_799_999_999_000).unwrap();
         assert!(early.starts_with("the certificate is not valid before Jan 15 08:00:00 2027"), "{early}");

@@ -5,12 +5,12 @@
 //! sealing key if it is a member.
 
 use super::files::{IdentityError, IdentityFiles};
-use super::message::{MemberRequest, MemberResponse, PendingMember, SignedChain, TrustState};
+use super::message::{MemberRequest, MemberResponse, RotationBlocker, SignedChain, TrustState};
 use super::new_ca::{CreateCaError, NewCa, generate};
 use crate::clock::Clock;
 use crate::cluster::ca::{
-    BRIDGES_KEY, Ca, CaError, CaRecord, Generation, IssuePeriod, KEY, RotationError, SealingError, SealingKey,
-    SealingKeyId, SealingKeys, Stage, Subject,
+    CA_RECORD_KEY, CROSS_CERTS_KEY, Ca, CaError, CaRecord, Generation, IssuePeriod, RotationError, RotationStage,
+    SealingError, SealingKey, SealingKeyId, SealingKeys, Subject,
 };
 use crate::raft::{Consensus, MemberCallError, MemberService, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
@@ -32,7 +32,7 @@ pub enum ClusterCaError {
     #[error("read the CA record from the state")]
     State(#[from] StateError),
     #[error("the CA record cannot be read")]
-    Record(#[from] DecodeError),
+    DecodeRecord(#[from] DecodeError),
     #[error(
         "this cluster has no certificate authority of its own: its nodes use certificates from files (tls.cert_file), \
          or none; in a cluster of one node, `konsulctl cluster generate-token` creates a CA"
@@ -64,7 +64,7 @@ pub enum ClusterCaError {
     #[error("write the CA record")]
     Propose(#[from] ProposeError),
     #[error("another client changed the CA at the same time; see `konsulctl ca status`")]
-    Raced,
+    ConcurrentChange,
     #[error("no cluster leader, which is needed for this operation; try again")]
     NoLeader,
     #[error("the leader refused: {why}")]
@@ -95,20 +95,31 @@ struct Inner {
     clock: Clock,
     keys: Mutex<SealingKeys>,
     /// The unsealed active CA, with the fingerprint of its certificate.
-    unsealed: Mutex<Option<([u8; 32], Arc<Ca>)>>,
+    unsealed_ca: Mutex<Option<([u8; 32], Arc<Ca>)>>,
     /// The members that a rotation waits for. Used on the leader.
-    waiting: Mutex<Vec<PendingMember>>,
+    rotation_blockers: Mutex<Vec<RotationBlocker>>,
     /// Validity of a certificate that this node replaced before it became valid.
-    replaced: Mutex<Option<Validity>>,
+    premature_cert_validity: Mutex<Option<Validity>>,
 }
 
 impl ClusterCa {
     /// Creates the access of this node. `tls`: its certificate, and the CAs that it trusts. `cert_lifetime`: how long certificates that it
     /// signs are valid.
     pub fn new(consensus: Consensus, tls: Tls, keys: SealingKeys, cert_lifetime: Duration, clock: Clock) -> ClusterCa {
-        let (unsealed, waiting, replaced) = Default::default();
+        let (unsealed_ca, rotation_blockers, premature_cert_validity) = Default::default();
         let keys = Mutex::new(keys);
-        ClusterCa { inner: Arc::new(Inner { consensus, tls, cert_lifetime, clock, keys, unsealed, waiting, replaced }) }
+        ClusterCa {
+            inner: Arc::new(Inner {
+                consensus,
+                tls,
+                cert_lifetime,
+                clock,
+                keys,
+                unsealed_ca,
+                rotation_blockers,
+                premature_cert_validity,
+            }),
+        }
     }
 
     pub fn consensus(&self) -> &Consensus {
@@ -120,12 +131,12 @@ impl ClusterCa {
     }
 
     /// Returns the validity of a certificate that this node replaced before it became valid. This node's clock may be wrong then.
-    pub(super) fn premature_certificate(&self) -> Option<Validity> {
-        *lock(&self.inner.replaced)
+    pub(super) fn premature_cert_validity(&self) -> Option<Validity> {
+        *lock(&self.inner.premature_cert_validity)
     }
 
-    pub(super) fn record_premature(&self, validity: Validity) {
-        *lock(&self.inner.replaced) = Some(validity);
+    pub(super) fn record_premature_cert(&self, validity: Validity) {
+        *lock(&self.inner.premature_cert_validity) = Some(validity);
     }
 
     pub(super) fn cert_lifetime(&self) -> Duration {
@@ -137,59 +148,60 @@ impl ClusterCa {
     }
 
     /// Returns the record in this node's state; `None`: the cluster has no CA, or not yet.
-    pub fn stored(&self) -> Result<Option<StoredCa>, ClusterCaError> {
+    pub fn read_record(&self) -> Result<Option<StoredCa>, ClusterCaError> {
         let view = self.inner.consensus.state().view()?;
-        let Some((value, index)) = view.cluster_record(KEY.as_bytes())? else { return Ok(None) };
+        let Some((value, index)) = view.cluster_record(CA_RECORD_KEY.as_bytes())? else { return Ok(None) };
         let record = CaRecord::decode(value)?;
-        let record = match view.cluster_record(BRIDGES_KEY.as_bytes())? {
-            Some((bridges, _)) => record.with_bridges(bridges)?,
+        let record = match view.cluster_record(CROSS_CERTS_KEY.as_bytes())? {
+            Some((bridges, _)) => record.with_cross_certs(bridges)?,
             None => record,
         };
         Ok(Some(StoredCa { record, index: index.get() }))
     }
 
     /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
-    pub fn pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
-        let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
-        let facts = CertInfo::parse(&record.active().certificate).map_err(CaError::Certificate)?;
+    pub fn active_ca_pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
+        let Some(StoredCa { record, .. }) = self.read_record()? else { return Ok(None) };
+        let facts = CertInfo::parse(&record.active().certificate).map_err(CaError::InvalidCertificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
     /// Returns the public key by which an agent recognizes every member. During a rotation it is that of the retiring
     /// CA: some members still use its certificates, and those of the new CA lead back to it.
-    pub fn common_pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
-        let Some(StoredCa { record, .. }) = self.stored()? else { return Ok(None) };
-        let trusted = record.in_stage(Stage::Retiring).unwrap_or_else(|| record.active());
-        let facts = CertInfo::parse(&trusted.certificate).map_err(CaError::Certificate)?;
+    pub fn pin_valid_for_all_members(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
+        let Some(StoredCa { record, .. }) = self.read_record()? else { return Ok(None) };
+        let trusted = record.in_stage(RotationStage::Retiring).unwrap_or_else(|| record.active());
+        let facts = CertInfo::parse(&trusted.certificate).map_err(CaError::InvalidCertificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
     /// Signs a certificate for this member. This node must have the sealing key.
     pub fn sign(&self, csr: &[u8], node_id: u64, name: &str) -> Result<SignedChain, ClusterCaError> {
-        let StoredCa { record, .. } = self.stored()?.ok_or(ClusterCaError::NoCa)?;
-        let ca = self.unsealed(record.active())?;
+        let StoredCa { record, .. } = self.read_record()?.ok_or(ClusterCaError::NoCa)?;
+        let ca = self.unseal_cached(record.active())?;
         let member = MemberId { cluster_id: self.cluster_id(), node_id };
         let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         // Nothing is known yet about a node that is about to become a member. It will request another certificate.
-        let hosts = self.inner.consensus.member(node_id).map(|peer| hosts_of(&peer.info)).unwrap_or_default();
-        let certificate = ca.issue(csr, &Subject { member, name: name.to_owned(), hosts }, term)?;
+        let extra_host_names =
+            self.inner.consensus.member(node_id).map(|peer| hosts_of(&peer.info)).unwrap_or_default();
+        let certificate = ca.issue(csr, &Subject { member, name: name.to_owned(), extra_host_names }, term)?;
         tracing::info!(node = node_id, name, authority = record.active().number, "certificate signed");
-        Ok(SignedChain { chain: vec![certificate], roots: record.roots(), bridges: record.bridges() })
+        Ok(SignedChain { chain: vec![certificate], roots: record.roots(), cross_certs: record.cross_cert_chain() })
     }
 
     fn cluster_id(&self) -> [u8; 16] {
         self.inner.consensus.identity().cluster_id
     }
 
-    fn unsealed(&self, generation: &Generation) -> Result<Arc<Ca>, ClusterCaError> {
+    fn unseal_cached(&self, generation: &Generation) -> Result<Arc<Ca>, ClusterCaError> {
         let print = fingerprint(&generation.certificate);
-        if let Some((kept, ca)) = lock(&self.inner.unsealed).as_ref()
+        if let Some((kept, ca)) = lock(&self.inner.unsealed_ca).as_ref()
             && *kept == print
         {
             return Ok(Arc::clone(ca));
         }
         let ca = Arc::new(self.unseal(generation)?);
-        *lock(&self.inner.unsealed) = Some((print, Arc::clone(&ca)));
+        *lock(&self.inner.unsealed_ca) = Some((print, Arc::clone(&ca)));
         Ok(ca)
     }
 
@@ -207,8 +219,8 @@ impl ClusterCa {
     }
 
     /// Returns the sealing keys that the record or sealed secrets need, and that this node lacks.
-    pub(super) fn lacking_keys(&self, record: &CaRecord, of_secrets: Vec<SealingKeyId>) -> Vec<SealingKeyId> {
-        let generations = record.generations().iter().filter(|generation| generation.stage != Stage::Retiring);
+    pub(super) fn missing_sealing_keys(&self, record: &CaRecord, of_secrets: Vec<SealingKeyId>) -> Vec<SealingKeyId> {
+        let generations = record.generations().iter().filter(|generation| generation.stage != RotationStage::Retiring);
         let mut needed: Vec<_> = generations.map(|generation| generation.sealing_key).chain(of_secrets).collect();
         needed.sort_unstable();
         needed.dedup();
@@ -235,9 +247,9 @@ impl ClusterCa {
         let own = self.inner.tls.own_cert();
         let keys = lock(&self.inner.keys);
         TrustState {
-            issuer: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
+            issuer_key_id: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
             not_after_ms: own.map_or(0, |facts| facts.validity.not_after_ms),
-            roots: self.inner.tls.roots().iter().map(fingerprint).collect(),
+            root_fingerprints: self.inner.tls.roots().iter().map(fingerprint).collect(),
             sealing_keys: keys.ids(),
         }
     }
@@ -271,25 +283,27 @@ impl ClusterCa {
         }
         match request {
             MemberRequest::GetTrustState => MemberResponse::TrustState(self.trust_state()),
-            MemberRequest::SealingKey { id } => self.share_sealing_key(from, id),
-            MemberRequest::Renew { .. } | MemberRequest::Rotate | MemberRequest::Progress
+            MemberRequest::GetSealingKey { id } => self.share_sealing_key(from, id),
+            MemberRequest::RenewCertificate { .. } | MemberRequest::RotateCa | MemberRequest::GetRotationProgress
                 if !self.inner.consensus.leader_contact().is_leader =>
             {
                 MemberResponse::NotLeader
             }
-            MemberRequest::Renew { csr } => match self.renew(from, &csr) {
+            MemberRequest::RenewCertificate { csr } => match self.renew_member_certificate(from, &csr) {
                 Ok(signed) => MemberResponse::Signed(signed),
-                Err(error) => self.refused(from, "renew", &error),
+                Err(error) => self.refusal_response(from, "renew", &error),
             },
-            MemberRequest::Rotate => match self.begin_rotation().await {
-                Ok(number) => MemberResponse::Rotating { number },
-                Err(error) => self.refused(from, "rotate", &error),
+            MemberRequest::RotateCa => match self.begin_rotation().await {
+                Ok(ca_generation) => MemberResponse::RotationStarted { ca_generation },
+                Err(error) => self.refusal_response(from, "rotate", &error),
             },
-            MemberRequest::Progress => MemberResponse::Progress { waiting: lock(&self.inner.waiting).clone() },
+            MemberRequest::GetRotationProgress => {
+                MemberResponse::RotationProgress { blockers: lock(&self.inner.rotation_blockers).clone() }
+            }
         }
     }
 
-    fn refused(&self, from: &RequestingMember, what: &str, error: &ClusterCaError) -> MemberResponse {
+    fn refusal_response(&self, from: &RequestingMember, what: &str, error: &ClusterCaError) -> MemberResponse {
         let why = chain(error);
         tracing::warn!(node = from.node_id, name = %from.name, what, %why, "a member's request to the certificate \
                                                                             authority failed");
@@ -297,7 +311,7 @@ impl ClusterCa {
     }
 
     /// Signs a new certificate for the node id and name that the connection proved, if a member still has them.
-    fn renew(&self, from: &RequestingMember, csr: &[u8]) -> Result<SignedChain, ClusterCaError> {
+    fn renew_member_certificate(&self, from: &RequestingMember, csr: &[u8]) -> Result<SignedChain, ClusterCaError> {
         let member = self.inner.consensus.member(from.node_id).filter(|member| member.info.name == from.name);
         if member.is_none() {
             let why = format!("node {} ({:?}) is not a member of this cluster", from.node_id, from.name);
@@ -334,64 +348,64 @@ impl MemberService for ClusterCa {
 /// Changes of the CA.
 impl ClusterCa {
     /// Writes the record of a new cluster into the replicated state, unless there is one. It is safe to repeat this.
-    pub async fn write_initial(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
-        match self.write(record, 0).await {
-            Ok(()) | Err(ClusterCaError::Raced) => Ok(()),
+    pub async fn write_record_if_absent(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
+        match self.compare_and_set_record(record, 0).await {
+            Ok(()) | Err(ClusterCaError::ConcurrentChange) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Creates the CA of a single-node cluster that was formed without one, and this node's certificate. A CA from a
     /// restored state is replaced, because its key was lost with the former cluster.
-    pub async fn create_late(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
-        let before = self.stored()?.map_or(0, |stored| stored.index);
+    pub async fn create_for_single_node(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
+        let before = self.read_record()?.map_or(0, |stored| stored.index);
         let identity = self.inner.consensus.identity();
         let member = MemberId { cluster_id: identity.cluster_id, node_id: identity.node_id };
-        let first = Subject { member, name: identity.name.clone(), hosts: Vec::new() };
+        let first = Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() };
         let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         let this = self.clone();
-        let made = blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
-        let NewCa { record, material } = made?;
+        let made = run_blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
+        let NewCa { record, node_tls_credentials } = made?;
         // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
-        self.write(&record, before).await?;
-        let (files, kept) = (files.clone(), material.clone());
-        blocking(move || files.store(&kept)).await?;
-        Ok(self.inner.tls.replace_credentials(&material)?)
+        self.compare_and_set_record(&record, before).await?;
+        let (files, kept) = (files.clone(), node_tls_credentials.clone());
+        run_blocking(move || files.store(&kept)).await?;
+        Ok(self.inner.tls.replace_credentials(&node_tls_credentials)?)
     }
 
     /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.
-    pub async fn rotate(&self) -> Result<u64, ClusterCaError> {
-        match self.call_leader(&MemberRequest::Rotate).await? {
-            MemberResponse::Rotating { number } => Ok(number),
+    pub async fn request_rotation(&self) -> Result<u64, ClusterCaError> {
+        match self.call_leader(&MemberRequest::RotateCa).await? {
+            MemberResponse::RotationStarted { ca_generation } => Ok(ca_generation),
             _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
 
     /// Returns the members that a rotation waits for, as the leader knows them.
-    pub async fn waiting(&self) -> Result<Vec<PendingMember>, ClusterCaError> {
-        match self.call_leader(&MemberRequest::Progress).await? {
-            MemberResponse::Progress { waiting } => Ok(waiting),
+    pub async fn rotation_blockers(&self) -> Result<Vec<RotationBlocker>, ClusterCaError> {
+        match self.call_leader(&MemberRequest::GetRotationProgress).await? {
+            MemberResponse::RotationProgress { blockers } => Ok(blockers),
             _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
 
-    pub(super) fn set_waiting(&self, waiting: Vec<PendingMember>) {
-        *lock(&self.inner.waiting) = waiting;
+    pub(super) fn set_rotation_blockers(&self, waiting: Vec<RotationBlocker>) {
+        *lock(&self.inner.rotation_blockers) = waiting;
     }
 
     /// Creates the next CA on the leader. It is sealed with a new sealing key, so that knowing the old one is of no use.
     async fn begin_rotation(&self) -> Result<u64, ClusterCaError> {
-        let StoredCa { record, index } = self.stored()?.ok_or(ClusterCaError::NoCa)?;
-        if let Some(busy) = record.generations().iter().find(|generation| generation.stage != Stage::Active) {
+        let StoredCa { record, index } = self.read_record()?.ok_or(ClusterCaError::NoCa)?;
+        if let Some(busy) = record.generations().iter().find(|generation| generation.stage != RotationStage::Active) {
             return Err(RotationError::InProgress { number: busy.number, stage: busy.stage }.into());
         }
-        let old = self.unsealed(record.active())?;
+        let old = self.unseal_cached(record.active())?;
         let next = Ca::create(self.cluster_id(), self.now_ms())?;
-        let sealing_key = self.sealing_key_for_next()?;
-        self.store_bridges(&record).await?;
-        let number = record.next_number();
-        let generation = next.seal(self.cluster_id(), (number, Stage::Next), &sealing_key, Some(&old))?;
-        self.write(&record.with_next(generation)?, index).await?;
+        let sealing_key = self.sealing_key_for_next_ca()?;
+        self.store_cross_certs(&record).await?;
+        let number = record.next_generation_number();
+        let generation = next.seal(self.cluster_id(), (number, RotationStage::Next), &sealing_key, Some(&old))?;
+        self.compare_and_set_record(&record.with_next(generation)?, index).await?;
         tracing::info!(authority = number, sealing_key = %sealing_key.id(), "the certificate authority is being \
                                                                              replaced");
         Ok(number)
@@ -399,14 +413,14 @@ impl ClusterCa {
 
     /// Keeps the way from earlier CAs, which tokens and agents that are off may still know. The next CA replaces the record that
     /// has the newest bridge.
-    async fn store_bridges(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
-        let (key, value) = (BRIDGES_KEY.as_bytes(), record.encode_bridges());
+    async fn store_cross_certs(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
+        let (key, value) = (CROSS_CERTS_KEY.as_bytes(), record.encode_cross_certs());
         let index = self.inner.consensus.state().view()?.cluster_record(key)?.map_or(0, |(_, index)| index.get());
         let written = self.inner.consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
-        if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
+        if written.outcome { Ok(()) } else { Err(ClusterCaError::ConcurrentChange) }
     }
 
-    fn sealing_key_for_next(&self) -> Result<SealingKey, ClusterCaError> {
+    fn sealing_key_for_next_ca(&self) -> Result<SealingKey, ClusterCaError> {
         let mut keys = lock(&self.inner.keys);
         match keys.newest() {
             Some(newest) if keys.is_external() => Ok(newest.clone()),
@@ -419,11 +433,14 @@ impl ClusterCa {
     }
 
     /// Writes the record, if `index` is still that of its last change.
-    pub(super) async fn write(&self, record: &CaRecord, index: u64) -> Result<(), ClusterCaError> {
+    pub(super) async fn compare_and_set_record(&self, record: &CaRecord, index: u64) -> Result<(), ClusterCaError> {
         let value = record.encode();
-        let written =
-            self.inner.consensus.propose(&WriteClusterRecord { key: KEY.as_bytes(), value: &value, index }).await?;
-        if written.outcome { Ok(()) } else { Err(ClusterCaError::Raced) }
+        let written = self
+            .inner
+            .consensus
+            .propose(&WriteClusterRecord { key: CA_RECORD_KEY.as_bytes(), value: &value, index })
+            .await?;
+        if written.outcome { Ok(()) } else { Err(ClusterCaError::ConcurrentChange) }
     }
 }
 
@@ -442,6 +459,6 @@ pub(super) fn hosts_of(info: &NodeInfo) -> Vec<String> {
 }
 
 /// Runs work on a blocking thread: it syncs files, which would delay a thread that serves peers.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("it neither panics nor is it cancelled")
 }

@@ -3,7 +3,7 @@
 //! Each file is replaced atomically, and the three match after a crash at any time. While a certificate is replaced, the key
 //! file contains the new key followed by the old one, and loading picks the key that matches the certificate.
 
-use crate::cluster::ca::{CaError, CaRecord, Stage, new_key};
+use crate::cluster::ca::{CaError, CaRecord, RotationStage, new_key};
 use crate::durable::{self, DurableError};
 use crate::tls::{CertInfo, NotX509, TlsCredentials, warn_if_exposed};
 use base64::Engine as _;
@@ -28,17 +28,17 @@ pub enum IdentityError {
     #[error("{path} is not a PEM file; {LOST_IDENTITY_ADVICE}")]
     NotPem { path: PathBuf, source: pem::Error },
     #[error("{path} contains no certificate; {LOST_IDENTITY_ADVICE}")]
-    Empty { path: PathBuf },
+    NoCertificate { path: PathBuf },
     #[error("{path}")]
     NotX509 { path: PathBuf, source: NotX509 },
     #[error("{path} does not contain the key of this node's certificate; {LOST_IDENTITY_ADVICE}")]
     NoKey { path: PathBuf },
     #[error("{path} is not a valid key for joining; remove it")]
-    Key { path: PathBuf, source: rcgen::Error },
+    InvalidJoiningKey { path: PathBuf, source: rcgen::Error },
     #[error("create a key for joining")]
-    NewKey(#[source] CaError),
+    GenerateKey(#[source] CaError),
     #[error("{path} is not the record of a certificate authority")]
-    Record { path: PathBuf, source: DecodeError },
+    InvalidCaRecord { path: PathBuf, source: DecodeError },
     #[error("write this node's identity")]
     Write(#[source] DurableError),
 }
@@ -60,15 +60,15 @@ impl IdentityFiles {
         &self.dir
     }
 
-    fn chain(&self) -> PathBuf {
+    fn chain_path(&self) -> PathBuf {
         self.dir.join("node.pem")
     }
 
-    fn key(&self) -> PathBuf {
+    fn key_path(&self) -> PathBuf {
         self.dir.join("node.key")
     }
 
-    fn roots(&self) -> PathBuf {
+    fn roots_path(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
@@ -78,21 +78,22 @@ impl IdentityFiles {
     }
 
     /// Path of the record of a new CA that is not in the replicated state yet. The key in it is sealed.
-    fn founding_path(&self) -> PathBuf {
+    fn pending_ca_path(&self) -> PathBuf {
         self.dir.join("founding.ca")
     }
 
     /// Loads this node's identity; `None`: it has none yet. The caller must check whether the certificate is still valid.
     pub fn load(&self) -> Result<Option<TlsCredentials>, IdentityError> {
-        let Some(chain) = read(&self.chain())? else { return Ok(None) };
-        let chain = certificates(&self.chain(), &chain)?;
-        let roots_path = self.roots();
-        let roots = read(&roots_path)?.ok_or_else(|| IdentityError::Empty { path: roots_path.clone() })?;
-        let roots = certificates(&roots_path, &roots)?;
+        let Some(chain) = read_if_exists(&self.chain_path())? else { return Ok(None) };
+        let chain = parse_certificates(&self.chain_path(), &chain)?;
+        let roots_path = self.roots_path();
+        let roots =
+            read_if_exists(&roots_path)?.ok_or_else(|| IdentityError::NoCertificate { path: roots_path.clone() })?;
+        let roots = parse_certificates(&roots_path, &roots)?;
         let leaf =
-            CertInfo::parse(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain(), source })?;
-        let path = self.key();
-        let keys = read(&path)?.unwrap_or_default();
+            CertInfo::parse(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain_path(), source })?;
+        let path = self.key_path();
+        let keys = read_if_exists(&path)?.unwrap_or_default();
         let keys = PrivateKeyDer::pem_slice_iter(&keys).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
         warn_if_exposed("this node's private key", &path);
@@ -104,17 +105,19 @@ impl IdentityFiles {
     pub fn store(&self, material: &TlsCredentials) -> Result<(), IdentityError> {
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
         self.store_roots(&material.roots)?;
-        let new = pem("PRIVATE KEY", material.key.secret_der());
-        let old = read(&self.key())?.unwrap_or_default();
+        let new = encode_pem("PRIVATE KEY", material.key.secret_der());
+        let old = read_if_exists(&self.key_path())?.unwrap_or_default();
         let both = [new.as_bytes(), &old].concat();
-        durable::write(&self.key(), &both).map_err(IdentityError::Write)?;
-        durable::write(&self.chain(), pem_all(&material.chain).as_bytes()).map_err(IdentityError::Write)?;
-        durable::write(&self.key(), new.as_bytes()).map_err(IdentityError::Write)
+        durable::write(&self.key_path(), &both).map_err(IdentityError::Write)?;
+        durable::write(&self.chain_path(), certificates_to_pem(&material.chain).as_bytes())
+            .map_err(IdentityError::Write)?;
+        durable::write(&self.key_path(), new.as_bytes()).map_err(IdentityError::Write)
     }
 
     /// Deletes the identity of this node. Its id was lost with its data, and it will get another one when it joins.
     pub fn remove(&self) -> Result<(), IdentityError> {
-        let all = [self.chain(), self.key(), self.roots(), self.founding_path(), self.joining_key_path()];
+        let all =
+            [self.chain_path(), self.key_path(), self.roots_path(), self.pending_ca_path(), self.joining_key_path()];
         for path in all.iter().filter(|path| path.exists()) {
             durable::remove(path).map_err(IdentityError::Write)?;
         }
@@ -123,28 +126,28 @@ impl IdentityFiles {
 
     /// Stores the CAs that this node trusts.
     pub fn store_roots(&self, roots: &[CertificateDer<'static>]) -> Result<(), IdentityError> {
-        durable::write(&self.roots(), pem_all(roots).as_bytes()).map_err(IdentityError::Write)
+        durable::write(&self.roots_path(), certificates_to_pem(roots).as_bytes()).map_err(IdentityError::Write)
     }
 
     /// Returns the key to join with, and creates it if there is none. After a crash the node asks with the same key again, so it receives
     /// the membership that it was granted before.
-    pub fn joining_key(&self) -> Result<KeyPair, IdentityError> {
+    pub fn load_or_create_joining_key(&self) -> Result<KeyPair, IdentityError> {
         let path = self.joining_key_path();
-        if let Some(bytes) = read(&path)? {
+        if let Some(bytes) = read_if_exists(&path)? {
             let key = PrivateKeyDer::from_pem_slice(&bytes);
             let key = key.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
-            return KeyPair::try_from(&key).map_err(|source| IdentityError::Key { path, source });
+            return KeyPair::try_from(&key).map_err(|source| IdentityError::InvalidJoiningKey { path, source });
         }
-        let key = new_key().map_err(IdentityError::NewKey)?;
+        let key = new_key().map_err(IdentityError::GenerateKey)?;
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
-        let text = pem("PRIVATE KEY", key.serialized_der());
+        let text = encode_pem("PRIVATE KEY", key.serialized_der());
         durable::write(&path, text.as_bytes()).map_err(IdentityError::Write)?;
         Ok(key)
     }
 
     /// Uses the key to join with that these other files contain, if they contain one.
     pub fn copy_joining_key(&self, from: &IdentityFiles) -> Result<(), IdentityError> {
-        let Some(key) = read(&from.joining_key_path())? else { return Ok(()) };
+        let Some(key) = read_if_exists(&from.joining_key_path())? else { return Ok(()) };
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
         durable::write(&self.joining_key_path(), &key).map_err(IdentityError::Write)
     }
@@ -155,26 +158,26 @@ impl IdentityFiles {
     }
 
     /// Stores the record of a new CA until the replicated state contains it.
-    pub fn store_founding(&self, record: &CaRecord) -> Result<(), IdentityError> {
-        assert_eq!(record.active().stage, Stage::Active, "a record has one that signs");
+    pub fn store_pending_ca(&self, record: &CaRecord) -> Result<(), IdentityError> {
+        assert_eq!(record.active().stage, RotationStage::Active, "a record has one that signs");
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
-        durable::write(&self.founding_path(), &record.encode()).map_err(IdentityError::Write)
+        durable::write(&self.pending_ca_path(), &record.encode()).map_err(IdentityError::Write)
     }
 
     /// Returns the record of a new CA, if the replicated state does not contain it yet.
-    pub fn load_founding(&self) -> Result<Option<CaRecord>, IdentityError> {
-        let path = self.founding_path();
-        let Some(bytes) = read(&path)? else { return Ok(None) };
-        CaRecord::decode(&bytes).map(Some).map_err(|source| IdentityError::Record { path, source })
+    pub fn load_pending_ca(&self) -> Result<Option<CaRecord>, IdentityError> {
+        let path = self.pending_ca_path();
+        let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
+        CaRecord::decode(&bytes).map(Some).map_err(|source| IdentityError::InvalidCaRecord { path, source })
     }
 
     /// Deletes that record, because the replicated state contains it.
-    pub fn remove_founding(&self) -> Result<(), IdentityError> {
-        durable::remove(&self.founding_path()).map(drop).map_err(IdentityError::Write)
+    pub fn remove_pending_ca(&self) -> Result<(), IdentityError> {
+        durable::remove(&self.pending_ca_path()).map(drop).map_err(IdentityError::Write)
     }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -183,11 +186,11 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 }
 
 /// Parses certificates. Returns an error if there is none.
-fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let found = CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|source| IdentityError::NotPem { path: path.to_owned(), source })?;
     if found.is_empty() {
-        return Err(IdentityError::Empty { path: path.to_owned() });
+        return Err(IdentityError::NoCertificate { path: path.to_owned() });
     }
     Ok(found)
 }
@@ -197,12 +200,12 @@ fn key_matches(key: &PrivateKeyDer<'_>, leaf: &CertInfo) -> bool {
     public.is_ok_and(|hash| hash.as_slice() == leaf.spki_sha256)
 }
 
-fn pem_all(certificates: &[CertificateDer<'_>]) -> String {
-    certificates.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
+fn certificates_to_pem(certificates: &[CertificateDer<'_>]) -> String {
+    certificates.iter().map(|certificate| encode_pem("CERTIFICATE", certificate)).collect()
 }
 
 /// Encodes data as PEM (RFC 7468): base64 in lines of 64 characters.
-pub fn pem(label: &str, der: &[u8]) -> String {
+pub fn encode_pem(label: &str, der: &[u8]) -> String {
     let body = STANDARD.encode(der);
     let mut text = format!("-----BEGIN {label}-----\n");
     for line in body.as_bytes().chunks(64) {
@@ -221,10 +224,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
-    fn material(ca: &Ca) -> TlsCredentials {
+    fn issue_tls_credentials(ca: &Ca) -> TlsCredentials {
         let (key, csr) = new_csr().unwrap();
-        let subject =
-            Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
+        let subject = Subject {
+            member: MemberId { cluster_id: [7; 16], node_id: 1 },
+            name: "n1".to_owned(),
+            extra_host_names: Vec::new(),
+        };
         let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let chain = vec![ca.issue(&csr, &subject, term).unwrap()];
         TlsCredentials { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
@@ -241,17 +247,17 @@ mod tests {
         assert!(files.load().unwrap().is_none());
         let ca = Ca::create([7; 16], 1_800_000_000_000).unwrap();
         for _ in 0..2 {
-            let kept = material(&ca);
+            let kept = issue_tls_credentials(&ca);
             files.store(&kept).unwrap();
             assert!(same(&files.load().unwrap().unwrap(), &kept));
         }
         let other = IdentityFiles::in_data_dir(&dir.path().join("other"));
-        other.store(&material(&ca)).unwrap();
+        other.store(&issue_tls_credentials(&ca)).unwrap();
         other.remove().unwrap();
         assert!(other.load().unwrap().is_none());
-        let mode = std::fs::metadata(files.key()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(files.key_path()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let keys = std::fs::read_to_string(files.key()).unwrap();
+        let keys = std::fs::read_to_string(files.key_path()).unwrap();
         assert_eq!(keys.matches("BEGIN PRIVATE KEY").count(), 1, "the old key is gone");
     }
 
@@ -260,13 +266,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let ca = Ca::create([7; 16], 1_800_000_000_000).unwrap();
-        let (old, new) = (material(&ca), material(&ca));
+        let (old, new) = (issue_tls_credentials(&ca), issue_tls_credentials(&ca));
         files.store(&old).unwrap();
         // The files after the second and after the third step of `store`.
-        let both = pem("PRIVATE KEY", new.key.secret_der()) + &pem("PRIVATE KEY", old.key.secret_der());
-        std::fs::write(files.key(), both).unwrap();
+        let both = encode_pem("PRIVATE KEY", new.key.secret_der()) + &encode_pem("PRIVATE KEY", old.key.secret_der());
+        std::fs::write(files.key_path(), both).unwrap();
         assert!(same(&files.load().unwrap().unwrap(), &old));
-        std::fs::write(files.chain(), pem_all(&new.chain)).unwrap();
+        std::fs::write(files.chain_path(), certificates_to_pem(&new.chain)).unwrap();
         assert!(same(&files.load().unwrap().unwrap(), &new));
         files.store(&old).unwrap();
         assert!(same(&files.load().unwrap().unwrap(), &old));
@@ -277,13 +283,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let ca = Ca::create([7; 16], 1_800_000_000_000).unwrap();
-        files.store(&material(&ca)).unwrap();
-        std::fs::write(files.key(), pem("PRIVATE KEY", material(&ca).key.secret_der())).unwrap();
+        files.store(&issue_tls_credentials(&ca)).unwrap();
+        std::fs::write(files.key_path(), encode_pem("PRIVATE KEY", issue_tls_credentials(&ca).key.secret_der()))
+            .unwrap();
         let error = files.load().unwrap_err();
         assert!(matches!(error, IdentityError::NoKey { .. }) && error.to_string().contains("node.key"), "{error}");
-        std::fs::write(files.roots(), "").unwrap();
-        assert!(matches!(files.load(), Err(IdentityError::Empty { .. })));
-        std::fs::write(files.chain(), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
+        std::fs::write(files.roots_path(), "").unwrap();
+        assert!(matches!(files.load(), Err(IdentityError::NoCertificate { .. })));
+        std::fs::write(files.chain_path(), "-----BEGIN CERTIFICATE-----\nAAAA").unwrap();
         assert!(matches!(files.load(), Err(IdentityError::NotPem { .. })));
     }
 
@@ -291,27 +298,27 @@ mod tests {
     fn a_node_joins_with_the_same_key_until_it_is_a_member() {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
-        let key = files.joining_key().unwrap();
-        assert_eq!(files.joining_key().unwrap().serialized_der(), key.serialized_der());
+        let key = files.load_or_create_joining_key().unwrap();
+        assert_eq!(files.load_or_create_joining_key().unwrap().serialized_der(), key.serialized_der());
         let mode = std::fs::metadata(files.joining_key_path()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         files.remove_joining_key().unwrap();
         files.remove_joining_key().unwrap();
-        assert_ne!(files.joining_key().unwrap().serialized_der(), key.serialized_der());
+        assert_ne!(files.load_or_create_joining_key().unwrap().serialized_der(), key.serialized_der());
     }
 
     #[test]
-    fn a_founding_record_waits_until_it_is_written() {
+    fn a_pending_ca_record_stays_on_disk_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
-        assert_eq!(files.load_founding().unwrap(), None);
+        assert_eq!(files.load_pending_ca().unwrap(), None);
         let ca = Ca::create([7; 16], 1_800_000_000_000).unwrap();
-        let sealed = ca.seal([7; 16], (1, Stage::Active), &SealingKey::create().unwrap(), None).unwrap();
-        let record = CaRecord::founded(sealed);
-        files.store_founding(&record).unwrap();
-        assert_eq!(files.load_founding().unwrap(), Some(record));
-        files.remove_founding().unwrap();
-        files.remove_founding().unwrap();
-        assert_eq!(files.load_founding().unwrap(), None);
+        let sealed = ca.seal([7; 16], (1, RotationStage::Active), &SealingKey::create().unwrap(), None).unwrap();
+        let record = CaRecord::for_new_cluster(sealed);
+        files.store_pending_ca(&record).unwrap();
+        assert_eq!(files.load_pending_ca().unwrap(), Some(record));
+        files.remove_pending_ca().unwrap();
+        files.remove_pending_ca().unwrap();
+        assert_eq!(files.load_pending_ca().unwrap(), None);
     }
 }

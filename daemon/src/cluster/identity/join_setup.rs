@@ -7,7 +7,7 @@
 
 use super::cluster_ca::{ClusterCa, ClusterCaError};
 use super::files::IdentityFiles;
-use crate::cluster::local::{self, NoAddress};
+use crate::cluster::local::{self, NoAdvertiseAddress};
 use crate::durable::{self, DurableError};
 use crate::systemd::open_port;
 use std::io;
@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 
 /// Time limit for writing the address, which is one log entry of a single-node cluster.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const ADDRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why other nodes cannot join yet.
 #[derive(Debug, thiserror::Error)]
@@ -32,18 +32,18 @@ pub enum JoinSetupError {
     )]
     Listen { address: SocketAddr, source: io::Error },
     #[error(transparent)]
-    Address(#[from] NoAddress),
+    Address(#[from] NoAdvertiseAddress),
     #[error("write this node's address")]
     Store(#[from] DurableError),
     #[error("create the certificate authority of this cluster")]
     Ca(#[from] ClusterCaError),
     #[error("the cluster did not record this node's address in time; try again")]
-    NotWritten,
+    AddressNotCommitted,
     #[error(
         "this node has lost its certificate, and its cluster has other members; restore {path}, or remove the data \
          directory and join again"
     )]
-    Lost { path: PathBuf },
+    IdentityLost { path: PathBuf },
     #[error("this node is stopping")]
     Stopping,
 }
@@ -58,13 +58,13 @@ pub enum PeerPort {
     Closed {
         listen: SocketAddr,
         /// The listener that the service manager passed, which is not served yet.
-        passed: Option<TcpListener>,
+        inherited_listener: Option<TcpListener>,
         serve: ServePeers,
     },
 }
 
 /// Components that a [`JoinSetup`] needs.
-pub struct JoinSetupParts {
+pub struct JoinSetupDeps {
     pub ca: ClusterCa,
     pub files: IdentityFiles,
     pub port: PeerPort,
@@ -78,7 +78,7 @@ pub struct JoinSetupParts {
 #[derive(Clone)]
 pub struct JoinSetup {
     /// The components for the setup; `None`: it is complete.
-    pending: Arc<Mutex<Option<JoinSetupParts>>>,
+    pending: Arc<Mutex<Option<JoinSetupDeps>>>,
     tasks: TaskTracker,
     /// The runtime of consensus and peer connections.
     runtime: Handle,
@@ -86,14 +86,14 @@ pub struct JoinSetup {
 
 impl JoinSetup {
     /// Creates the setup. Must be called on the runtime that serves peers.
-    pub fn new(parts: JoinSetupParts, tasks: TaskTracker) -> JoinSetup {
+    pub fn new(parts: JoinSetupDeps, tasks: TaskTracker) -> JoinSetup {
         JoinSetup { pending: Arc::new(Mutex::new(Some(parts))), tasks, runtime: Handle::current() }
     }
 
     /// Returns when other nodes can join. A failure leaves the node unchanged, and the next call tries again.
-    pub async fn complete(&self) -> Result<(), JoinSetupError> {
+    pub async fn ensure_joinable(&self) -> Result<(), JoinSetupError> {
         let missing = Arc::clone(&self.pending);
-        self.run_detached(async move { complete(&mut *missing.lock().await).await }).await
+        self.run_detached(async move { run_pending_setup(&mut *missing.lock().await).await }).await
     }
 
     /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet.
@@ -101,7 +101,7 @@ impl JoinSetup {
         let missing = Arc::clone(&self.pending);
         self.run_detached(async move {
             match &*missing.lock().await {
-                Some(JoinSetupParts { ca, files, .. }) => ensure_ca(ca, files).await,
+                Some(JoinSetupDeps { ca, files, .. }) => ensure_ca(ca, files).await,
                 None => Ok(()),
             }
         })
@@ -122,24 +122,24 @@ async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinSetu
         return Ok(());
     }
     if ca.consensus().status().members.len() > 1 {
-        return Err(JoinSetupError::Lost { path: files.dir().to_owned() });
+        return Err(JoinSetupError::IdentityLost { path: files.dir().to_owned() });
     }
-    Ok(ca.create_late(files).await?)
+    Ok(ca.create_for_single_node(files).await?)
 }
 
-async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupError> {
-    let Some(JoinSetupParts { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
+async fn run_pending_setup(missing: &mut Option<JoinSetupDeps>) -> Result<(), JoinSetupError> {
+    let Some(JoinSetupDeps { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
     let (bound, at) = port.bind()?;
-    let rpc = local::advertised(advertise.as_deref(), at, None)?;
+    let rpc = local::advertised_address(advertise.as_deref(), at, None)?;
     durable::write(address_file, rpc.as_bytes())?;
     ensure_ca(ca, files).await?;
-    if !ca.consensus().announcer().change_address(&rpc, ADDRESS_TIMEOUT).await {
-        return Err(JoinSetupError::NotWritten);
+    if !ca.consensus().announcer().change_address(&rpc, ADDRESS_WRITE_TIMEOUT).await {
+        return Err(JoinSetupError::AddressNotCommitted);
     }
     tracing::info!(%rpc, "other nodes can now join this one");
-    if let Some(JoinSetupParts { port: PeerPort::Closed { passed, serve, .. }, .. }) = missing.take()
-        && let Some(listener) = bound.or(passed)
+    if let Some(JoinSetupDeps { port: PeerPort::Closed { inherited_listener, serve, .. }, .. }) = missing.take()
+        && let Some(listener) = bound.or(inherited_listener)
     {
         serve(listener);
     }
@@ -149,13 +149,13 @@ async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupE
 impl PeerPort {
     /// Opens the port unless it is open already. Returns the new listener, if any, and the address of the port.
     fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinSetupError> {
-        let (listen, passed) = match self {
+        let (listen, inherited_listener) = match self {
             PeerPort::Open(at) => return Ok((None, *at)),
-            PeerPort::Closed { listen, passed, .. } => (*listen, passed),
+            PeerPort::Closed { listen, inherited_listener, .. } => (*listen, inherited_listener),
         };
         let failed = |source| JoinSetupError::Listen { address: listen, source };
-        if let Some(passed) = passed {
-            return Ok((None, passed.local_addr().map_err(failed)?));
+        if let Some(inherited_listener) = inherited_listener {
+            return Ok((None, inherited_listener.local_addr().map_err(failed)?));
         }
         let bound = open_port(listen, false).map_err(failed)?;
         let at = bound.local_addr().map_err(failed)?;

@@ -4,21 +4,21 @@ use crate::cluster::ca::{SealingKey, SealingKeyId};
 use konsul_state::{Decode, DecodeError, Encode, Reader, Writer, decode_versioned, encode_versioned, fields, variants};
 use rustls::pki_types::CertificateDer;
 
-const VERSION: u8 = 1;
+const WIRE_VERSION: u8 = 1;
 
 /// A request to a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberRequest {
     /// Asks the leader for a new certificate, which is always for the node id and name that the connection proves.
-    Renew { csr: Vec<u8> },
+    RenewCertificate { csr: Vec<u8> },
     /// Asks a member for a sealing key. Only members receive it.
-    SealingKey { id: SealingKeyId },
+    GetSealingKey { id: SealingKeyId },
     /// Asks a node for its certificate data and the CAs that it trusts.
     GetTrustState,
     /// Asks the leader to begin a rotation of the CA.
-    Rotate,
+    RotateCa,
     /// Asks the leader which members a rotation waits for.
-    Progress,
+    GetRotationProgress,
 }
 
 /// The response to a [`MemberRequest`].
@@ -28,11 +28,11 @@ pub enum MemberResponse {
     SealingKey(SealingKey),
     TrustState(TrustState),
     /// The rotation to the CA with this number has begun.
-    Rotating {
-        number: u64,
+    RotationStarted {
+        ca_generation: u64,
     },
-    Progress {
-        waiting: Vec<PendingMember>,
+    RotationProgress {
+        blockers: Vec<RotationBlocker>,
     },
     /// Only the leader can answer this request.
     NotLeader,
@@ -50,45 +50,45 @@ pub struct SignedChain {
     /// The CAs to trust.
     pub roots: Vec<CertificateDer<'static>>,
     /// Certificates that lead from an older CA to the one that signed.
-    pub bridges: Vec<CertificateDer<'static>>,
+    pub cross_certs: Vec<CertificateDer<'static>>,
 }
 
 /// A node's certificate data, and the CAs that it trusts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustState {
     /// Key identifier of the CA that signed its certificate; empty if the certificate has none.
-    pub issuer: Vec<u8>,
+    pub issuer_key_id: Vec<u8>,
     pub not_after_ms: u64,
     /// SHA-256 of each trusted CA.
-    pub roots: Vec<[u8; 32]>,
+    pub root_fingerprints: Vec<[u8; 32]>,
     pub sealing_keys: Vec<SealingKeyId>,
 }
 
 /// A member that a rotation waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PendingMember {
+pub struct RotationBlocker {
     pub node_id: u64,
     pub name: String,
     /// The missing step of the member, or the reason why it did not answer.
     pub why: String,
 }
 
-variants!(MemberRequest { 1 => Renew { csr }, 2 => SealingKey { id }, 3 => GetTrustState, 4 => Rotate, 5 => Progress });
+variants!(MemberRequest { 1 => RenewCertificate { csr }, 2 => GetSealingKey { id }, 3 => GetTrustState, 4 => RotateCa, 5 => GetRotationProgress });
 variants!(MemberResponse {
     1 => Signed(signed),
     2 => SealingKey(key),
     3 => TrustState(shown),
-    4 => Rotating { number },
-    5 => Progress { waiting },
+    4 => RotationStarted { ca_generation },
+    5 => RotationProgress { blockers },
     6 => NotLeader,
     7 => Refused { why },
 });
-fields!(TrustState { issuer, not_after_ms, roots, sealing_keys });
-fields!(PendingMember { node_id, name, why });
+fields!(TrustState { issuer_key_id, not_after_ms, root_fingerprints, sealing_keys });
+fields!(RotationBlocker { node_id, name, why });
 
 impl Encode for SignedChain {
     fn put(&self, to: &mut Writer) {
-        for certificates in [&self.chain, &self.roots, &self.bridges] {
+        for certificates in [&self.chain, &self.roots, &self.cross_certs] {
             to.usize(certificates.len());
             certificates.iter().for_each(|certificate| to.bytes(certificate));
         }
@@ -98,28 +98,28 @@ impl Encode for SignedChain {
 impl Decode<'_> for SignedChain {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<SignedChain, DecodeError> {
         let mut certificates = || from.list(name, |from| Ok(CertificateDer::from(from.bytes(name)?.to_vec())));
-        Ok(SignedChain { chain: certificates()?, roots: certificates()?, bridges: certificates()? })
+        Ok(SignedChain { chain: certificates()?, roots: certificates()?, cross_certs: certificates()? })
     }
 }
 
 impl MemberRequest {
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(WIRE_VERSION, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<MemberRequest, DecodeError> {
-        decode_versioned(VERSION, "member request", bytes)
+        decode_versioned(WIRE_VERSION, "member request", bytes)
     }
 }
 
 impl MemberResponse {
     pub fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(WIRE_VERSION, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.expect_version("version of a member response", VERSION)?;
+        from.expect_version("version of a member response", WIRE_VERSION)?;
         // Later versions may send more.
         MemberResponse::get(&mut from, "member response")
     }
@@ -132,32 +132,32 @@ mod tests {
 
     fn requests() -> [MemberRequest; 5] {
         [
-            MemberRequest::Renew { csr: vec![1, 2] },
-            MemberRequest::SealingKey { id: SealingKeyId([3; 8]) },
+            MemberRequest::RenewCertificate { csr: vec![1, 2] },
+            MemberRequest::GetSealingKey { id: SealingKeyId([3; 8]) },
             MemberRequest::GetTrustState,
-            MemberRequest::Rotate,
-            MemberRequest::Progress,
+            MemberRequest::RotateCa,
+            MemberRequest::GetRotationProgress,
         ]
     }
 
     fn responses() -> [MemberResponse; 7] {
         let certificate = |byte| CertificateDer::from(vec![byte]);
-        let waiting = PendingMember { node_id: 9, name: "n".to_owned(), why: "y".to_owned() };
+        let waiting = RotationBlocker { node_id: 9, name: "n".to_owned(), why: "y".to_owned() };
         [
             MemberResponse::Signed(SignedChain {
                 chain: vec![certificate(1)],
                 roots: vec![certificate(2), certificate(3)],
-                bridges: Vec::new(),
+                cross_certs: Vec::new(),
             }),
             MemberResponse::SealingKey(SealingKey::from_bytes([4; 32])),
             MemberResponse::TrustState(TrustState {
-                issuer: vec![5],
+                issuer_key_id: vec![5],
                 not_after_ms: 6,
-                roots: vec![[7; 32]],
+                root_fingerprints: vec![[7; 32]],
                 sealing_keys: vec![SealingKeyId([8; 8])],
             }),
-            MemberResponse::Rotating { number: 2 },
-            MemberResponse::Progress { waiting: vec![waiting] },
+            MemberResponse::RotationStarted { ca_generation: 2 },
+            MemberResponse::RotationProgress { blockers: vec![waiting] },
             MemberResponse::NotLeader,
             MemberResponse::Refused { why: "no".to_owned() },
         ]

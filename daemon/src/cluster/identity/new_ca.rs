@@ -2,7 +2,7 @@
 
 use super::files::{IdentityError, IdentityFiles};
 use crate::cluster::ca::{
-    self, Ca, CaError, CaRecord, IssuePeriod, SealingError, SealingKey, SealingKeys, Stage, Subject,
+    self, Ca, CaError, CaRecord, IssuePeriod, RotationStage, SealingError, SealingKey, SealingKeys, Subject,
 };
 use crate::tls::TlsCredentials;
 
@@ -20,7 +20,7 @@ pub enum CreateCaError {
 /// A new CA, and the certificate that it signed for the first node.
 pub(super) struct NewCa {
     pub(super) record: CaRecord,
-    pub(super) material: TlsCredentials,
+    pub(super) node_tls_credentials: TlsCredentials,
 }
 
 /// Creates both in memory. Only the sealing key is on disk when this returns.
@@ -35,11 +35,12 @@ pub(super) fn generate(keys: &mut SealingKeys, first: &Subject, term: IssuePerio
         }
     };
     let ca = Ca::create(cluster_id, term.now_ms)?;
-    let record = CaRecord::founded(ca.seal(cluster_id, (1, Stage::Active), &sealing_key, None)?);
+    let record = CaRecord::for_new_cluster(ca.seal(cluster_id, (1, RotationStage::Active), &sealing_key, None)?);
     let (key, csr) = ca::new_csr()?;
     let chain = vec![ca.issue(&csr, first, term)?];
-    let material = TlsCredentials { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
-    Ok(NewCa { record, material })
+    let node_tls_credentials =
+        TlsCredentials { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
+    Ok(NewCa { record, node_tls_credentials })
 }
 
 /// Creates the CA of a new cluster and the certificate of its first node. When this returns, everything is on disk:
@@ -51,10 +52,10 @@ pub fn create_ca(
     first: &Subject,
     term: IssuePeriod,
 ) -> Result<TlsCredentials, CreateCaError> {
-    let NewCa { record, material } = generate(keys, first, term)?;
-    files.store_founding(&record)?;
-    files.store(&material)?;
-    Ok(material)
+    let NewCa { record, node_tls_credentials } = generate(keys, first, term)?;
+    files.store_pending_ca(&record)?;
+    files.store(&node_tls_credentials)?;
+    Ok(node_tls_credentials)
 }
 
 #[cfg(test)]
@@ -68,11 +69,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = IdentityFiles::in_data_dir(dir.path());
         let mut keys = SealingKeys::in_data_dir(dir.path()).unwrap();
-        let first =
-            Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
+        let first = Subject {
+            member: MemberId { cluster_id: [7; 16], node_id: 1 },
+            name: "n1".to_owned(),
+            extra_host_names: Vec::new(),
+        };
         let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let made = create_ca(&files, &mut keys, &first, term).unwrap();
-        let record = files.load_founding().unwrap().unwrap();
+        let record = files.load_pending_ca().unwrap().unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let sealing_key = keys.find(record.active().sealing_key).unwrap();
         let ca = Ca::unseal([7; 16], record.active(), sealing_key).unwrap();

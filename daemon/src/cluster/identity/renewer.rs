@@ -9,7 +9,7 @@ use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, hosts_of};
 use super::files::{IdentityError, IdentityFiles};
 use super::message::{MemberRequest, MemberResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
-use crate::cluster::ca::{self, CaError, CaRecord, Stage};
+use crate::cluster::ca::{self, CaError, CaRecord, RotationStage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
 use crate::telemetry::{chain, events};
 use crate::tls::{CertInfo, TlsCredentials, TlsError, Validity};
@@ -25,7 +25,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long after the start the checks are frequent. A node that has just joined lacks the sealing key, and may soon be the only one that is
 /// left.
-const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+const STARTUP_FAST_POLL_PERIOD: Duration = Duration::from_secs(10);
 /// Longest pause after a failed renewal.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
@@ -33,15 +33,15 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RENEW_MARGIN_MIN: Duration = Duration::from_secs(5);
 /// How much earlier than necessary a renewal may happen, as a factor of the threshold. It spreads the renewals of nodes whose certificates
 /// were signed together.
-const JITTER: std::ops::Range<f64> = 1.0..1.15;
+const JITTER_FACTOR_RANGE: std::ops::Range<f64> = 1.0..1.15;
 
 /// The reason why a certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
     #[error("make a certificate signing request")]
-    Request(#[source] CaError),
+    CreateCsr(#[source] CaError),
     #[error("request a certificate from the leader")]
-    Call(#[source] ClusterCaError),
+    CallLeader(#[source] ClusterCaError),
     #[error("issue a certificate for this node itself")]
     Sign(#[source] ClusterCaError),
     #[error("the received certificate is not for this node's key and name, or not from a known CA")]
@@ -85,18 +85,18 @@ impl IdentityRenewer {
         let usual = (self.ca.cert_lifetime() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let start = Instant::now();
         while !stop.is_cancelled() {
-            let pause = if start.elapsed() < STARTUP_PERIOD { POLL_INTERVAL_MIN } else { usual };
+            let pause = if start.elapsed() < STARTUP_FAST_POLL_PERIOD { POLL_INTERVAL_MIN } else { usual };
             stop.run_until_cancelled(self.poll()).await;
             stop.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
     async fn poll(&mut self) {
-        match self.ca.stored() {
+        match self.ca.read_record() {
             Ok(Some(stored)) => {
-                self.settle_founding(&stored);
+                self.clean_up_pending_ca(&stored);
                 self.update_roots(&stored.record);
-                self.collect_keys(&stored.record).await;
+                self.fetch_missing_sealing_keys(&stored.record).await;
                 self.renew_if_due(&stored.record).await;
             }
             Ok(None) => self.publish_initial_ca().await,
@@ -107,12 +107,12 @@ impl IdentityRenewer {
 
     fn expiries(&self) -> Vec<(CertificateMetric, u64)> {
         let own = self.ca.tls().own_cert().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
-        let stored = self.ca.stored().ok().flatten();
+        let stored = self.ca.read_record().ok().flatten();
         let authorities = stored.iter().flat_map(|stored| stored.record.generations()).filter_map(|generation| {
             let which = match generation.stage {
-                Stage::Active => CertificateMetric::Authority,
-                Stage::Next => CertificateMetric::NextAuthority,
-                Stage::Retiring => CertificateMetric::RetiringAuthority,
+                RotationStage::Active => CertificateMetric::Authority,
+                RotationStage::Next => CertificateMetric::NextAuthority,
+                RotationStage::Retiring => CertificateMetric::RetiringAuthority,
             };
             Some((which, CertInfo::parse(&generation.certificate).ok()?.validity.not_after_ms))
         });
@@ -121,22 +121,22 @@ impl IdentityRenewer {
 
     /// Writes the record of a new cluster into the replicated state. Until then it is in a file of the node that formed the cluster.
     async fn publish_initial_ca(&mut self) {
-        let founding = match self.files.load_founding() {
+        let founding = match self.files.load_pending_ca() {
             Ok(Some(record)) if self.ca.consensus().leader_contact().is_leader => record,
             Ok(_none_or_not_now) => return,
             Err(error) => return self.log_error(&error),
         };
-        match self.ca.write_initial(&founding).await {
+        match self.ca.write_record_if_absent(&founding).await {
             Ok(()) => tracing::info!("the cluster has its own CA"),
             Err(error) => self.log_error(&error),
         }
     }
 
-    fn settle_founding(&mut self, stored: &StoredCa) {
-        match self.files.load_founding() {
+    fn clean_up_pending_ca(&mut self, stored: &StoredCa) {
+        match self.files.load_pending_ca() {
             Ok(None) => {}
             Ok(Some(_)) => {
-                if let Err(error) = self.files.remove_founding() {
+                if let Err(error) = self.files.remove_pending_ca() {
                     self.log_error(&error);
                 }
                 tracing::debug!(index = stored.index, "the CA record is in the state");
@@ -147,7 +147,7 @@ impl IdentityRenewer {
 
     /// Trusts the CAs in the record, and no others.
     fn update_roots(&mut self, record: &CaRecord) {
-        let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.bridges());
+        let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.cross_cert_chain());
         let Some(mut material) = tls.credentials() else { return };
         if material.roots == roots && material.cross_signed == bridges {
             return;
@@ -168,9 +168,9 @@ impl IdentityRenewer {
 
     /// Requests missing sealing keys. Every member needs them: a voter may become the leader, and a learner may be the only node that is left to
     /// continue the cluster.
-    async fn collect_keys(&mut self, record: &CaRecord) {
-        let of_secrets = SecretSealer::of(&self.ca).sealing_keys().unwrap_or_default();
-        let lacking = self.ca.lacking_keys(record, of_secrets);
+    async fn fetch_missing_sealing_keys(&mut self, record: &CaRecord) {
+        let of_secrets = SecretSealer::of(&self.ca).required_sealing_key_ids().unwrap_or_default();
+        let lacking = self.ca.missing_sealing_keys(record, of_secrets);
         if lacking.is_empty() {
             return;
         }
@@ -184,7 +184,7 @@ impl IdentityRenewer {
         others.sort_by_key(|member| !member.is_leader);
         for id in lacking {
             for other in &others {
-                match self.ca.call(&other.peer, &MemberRequest::SealingKey { id }).await {
+                match self.ca.call(&other.peer, &MemberRequest::GetSealingKey { id }).await {
                     Ok(MemberResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
                         Ok(()) => {
                             tracing::info!(key = %id, from = %other.peer.info.name, "sealing key received");
@@ -206,35 +206,35 @@ impl IdentityRenewer {
         if Instant::now() < self.retry_at {
             return;
         }
-        let due = is_due(
+        let due = renewal_urgency(
             &own,
             record,
             RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor },
         );
-        let due = if due == RenewalDue::No && self.lacks_hosts(&own) { RenewalDue::Soon } else { due };
+        let due = if due == RenewalDue::No && self.cert_lacks_host_names(&own) { RenewalDue::Soon } else { due };
         if due == RenewalDue::No {
             return;
         }
         let renewed = match (self.renew(record, &own).await, due) {
             // A certificate that is invalid, or will be soon, does not wait for a leader: there may be none for that reason.
-            (Err(RenewError::Call(why)), RenewalDue::Urgent) => {
+            (Err(RenewError::CallLeader(why)), RenewalDue::Urgent) => {
                 tracing::warn!(
                     error = chain(&why),
                     "no leader renewed this node's certificate in time, so the node issues one for itself"
                 );
-                self.sign_itself(record, &own)
+                self.issue_own_certificate(record, &own)
             }
             (renewed, RenewalDue::No | RenewalDue::Soon | RenewalDue::Urgent) => renewed,
         };
         match renewed {
             Ok(until) => {
-                self.metrics.renewed(true);
+                self.metrics.count_renewal(true);
                 self.last_logged = None;
                 self.jitter_factor = jitter();
                 tracing::info!(valid_until = crate::tls::format_date(until.not_after_ms), "certificate renewed");
             }
             Err(error) => {
-                self.metrics.renewed(false);
+                self.metrics.count_renewal(false);
                 self.requested_hosts.clear();
                 let pause = (self.ca.cert_lifetime() / 20).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX).mul_f64(jitter());
                 self.retry_at = Instant::now() + pause;
@@ -250,7 +250,7 @@ impl IdentityRenewer {
 
     /// Returns whether this node's certificate lacks the addresses that clients use, and a new one can contain them. Leaders before
     /// cluster version 3 write no addresses. A new certificate is requested only once for the same addresses.
-    fn lacks_hosts(&mut self, own: &CertInfo) -> bool {
+    fn cert_lacks_host_names(&mut self, own: &CertInfo) -> bool {
         let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
@@ -267,21 +267,21 @@ impl IdentityRenewer {
     }
 
     async fn renew(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::new_csr().map_err(RenewError::Request)?;
-        match self.ca.call_leader(&MemberRequest::Renew { csr }).await {
+        let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
+        match self.ca.call_leader(&MemberRequest::RenewCertificate { csr }).await {
             Ok(MemberResponse::Signed(signed)) => self.install(signed, key.into(), record, own),
             Ok(_other) => Err(RenewError::WrongCertificate),
-            Err(error) => Err(RenewError::Call(error)),
+            Err(error) => Err(RenewError::CallLeader(error)),
         }
     }
 
-    fn sign_itself(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
-        let (key, csr) = ca::new_csr().map_err(RenewError::Request)?;
+    fn issue_own_certificate(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
+        let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
         let identity = self.ca.consensus().identity();
         let signed = self.ca.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
         let renewed = self.install(signed, key.into(), record, own)?;
         if self.ca.now_ms() < own.validity.not_before_ms {
-            self.ca.record_premature(own.validity);
+            self.ca.record_premature_cert(own.validity);
         }
         Ok(renewed)
     }
@@ -301,7 +301,7 @@ impl IdentityRenewer {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();
-        let (roots, cross_signed) = (record.roots(), record.bridges());
+        let (roots, cross_signed) = (record.roots(), record.cross_cert_chain());
         let material = TlsCredentials { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
         tls.replace_credentials(&material).map_err(RenewError::Install)?;
@@ -322,7 +322,7 @@ impl IdentityRenewer {
 }
 
 fn jitter() -> f64 {
-    rand::rng().random_range(JITTER)
+    rand::rng().random_range(JITTER_FACTOR_RANGE)
 }
 
 fn signed_by(leaf: &CertInfo, ca: &CertificateDer<'_>) -> bool {
@@ -348,7 +348,7 @@ struct RenewalTiming {
     jitter_factor: f64,
 }
 
-fn is_due(
+fn renewal_urgency(
     own: &CertInfo,
     record: &CaRecord,
     RenewalTiming { now_ms, lifetime, jitter_factor }: RenewalTiming,
@@ -374,23 +374,28 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
     const CERT_LIFETIME: Duration = Duration::from_secs(72 * 3600);
 
-    fn own(ca: &Ca, lifetime: Duration) -> CertInfo {
-        let subject =
-            Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
+    fn issue_node_certificate(ca: &Ca, lifetime: Duration) -> CertInfo {
+        let subject = Subject {
+            member: MemberId { cluster_id: [7; 16], node_id: 1 },
+            name: "n1".to_owned(),
+            extra_host_names: Vec::new(),
+        };
         let term = IssuePeriod { now_ms: NOW_MS, lifetime };
         CertInfo::parse(&ca.issue(&ca::new_csr().unwrap().1, &subject, term).unwrap()).unwrap()
     }
 
     fn record(ca: &Ca) -> CaRecord {
-        CaRecord::founded(ca.seal([7; 16], (1, Stage::Active), &SealingKey::create().unwrap(), None).unwrap())
+        CaRecord::for_new_cluster(
+            ca.seal([7; 16], (1, RotationStage::Active), &SealingKey::create().unwrap(), None).unwrap(),
+        )
     }
 
     #[test]
     fn a_certificate_is_renewed_at_two_thirds_of_its_lifetime_and_at_once_when_it_runs_out() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
-        let (own, record) = (own(&ca, CERT_LIFETIME), record(&ca));
+        let (own, record) = (issue_node_certificate(&ca, CERT_LIFETIME), record(&ca));
         let at = |now_ms: u64, jitter_factor: f64| {
-            is_due(&own, &record, RenewalTiming { now_ms, lifetime: CERT_LIFETIME, jitter_factor })
+            renewal_urgency(&own, &record, RenewalTiming { now_ms, lifetime: CERT_LIFETIME, jitter_factor })
         };
         let after = |hours: u64| at(NOW_MS + hours * 3_600_000, 1.0);
         let table = [
@@ -416,9 +421,13 @@ mod tests {
     #[test]
     fn the_lifetime_is_derived_from_certificates_of_every_release() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
-        let (mut own, record) = (own(&ca, CERT_LIFETIME), record(&ca));
+        let (mut own, record) = (issue_node_certificate(&ca, CERT_LIFETIME), record(&ca));
         let after = |own: &CertInfo, hours: u64, lifetime| {
-            is_due(own, &record, RenewalTiming { now_ms: NOW_MS + hours * 3_600_000, lifetime, jitter_factor: 1.0 })
+            renewal_urgency(
+                own,
+                &record,
+                RenewalTiming { now_ms: NOW_MS + hours * 3_600_000, lifetime, jitter_factor: 1.0 },
+            )
         };
         // This node is configured for a longer or shorter life than the leader that signed.
         assert_eq!(
@@ -434,9 +443,13 @@ mod tests {
     fn a_lifetime_of_half_a_minute_leaves_time_for_several_tries() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
         let lifetime = Duration::from_secs(30);
-        let (own, record) = (own(&ca, lifetime), record(&ca));
+        let (own, record) = (issue_node_certificate(&ca, lifetime), record(&ca));
         let after = |seconds: u64| {
-            is_due(&own, &record, RenewalTiming { now_ms: NOW_MS + seconds * 1_000, lifetime, jitter_factor: 1.0 })
+            renewal_urgency(
+                &own,
+                &record,
+                RenewalTiming { now_ms: NOW_MS + seconds * 1_000, lifetime, jitter_factor: 1.0 },
+            )
         };
         assert_eq!(
             [10, 19, 21, 26, 28, 31].map(after),
@@ -455,6 +468,6 @@ mod tests {
     fn a_certificate_of_a_ca_that_signs_no_more_is_replaced_at_once() {
         let (old, new) = (Ca::create([7; 16], NOW_MS).unwrap(), Ca::create([7; 16], NOW_MS).unwrap());
         let now = RenewalTiming { now_ms: NOW_MS, lifetime: CERT_LIFETIME, jitter_factor: 1.0 };
-        assert_eq!(is_due(&own(&old, CERT_LIFETIME), &record(&new), now), RenewalDue::Soon);
+        assert_eq!(renewal_urgency(&issue_node_certificate(&old, CERT_LIFETIME), &record(&new), now), RenewalDue::Soon);
     }
 }

@@ -2,8 +2,8 @@
 //! member, and reports the members that it waits for.
 
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
-use super::message::{MemberRequest, MemberResponse, PendingMember, TrustState};
-use crate::cluster::ca::{CaRecord, Generation, Stage};
+use super::message::{MemberRequest, MemberResponse, RotationBlocker, TrustState};
+use crate::cluster::ca::{CaRecord, Generation, RotationStage};
 use crate::telemetry::chain;
 use crate::tls::{CertInfo, fingerprint};
 
@@ -21,11 +21,11 @@ enum Step {
     /// No rotation is under way.
     Nothing,
     /// Wait, because these members are not ready.
-    Wait(Vec<PendingMember>),
+    Wait(Vec<RotationBlocker>),
     /// All members trust the next CA and every member can sign with it, so it becomes the active one.
-    Activate,
+    ActivateNextCa,
     /// No member uses the retiring CA, so it is removed.
-    RemoveOld,
+    RemoveRetiringCa,
     /// No member has the key of the next CA, which was lost with the leader that created it. The rotation is aborted.
     Abort,
 }
@@ -33,20 +33,22 @@ enum Step {
 impl ClusterCa {
     /// Performs the next step of a rotation, if one is under way. Only the leader calls this.
     pub async fn advance_rotation(&self) -> Result<(), ClusterCaError> {
-        let Some(StoredCa { record, index }) = self.stored()? else { return Ok(()) };
-        if record.is_settled() {
-            self.set_waiting(Vec::new());
+        let Some(StoredCa { record, index }) = self.read_record()? else { return Ok(()) };
+        if record.is_rotation_idle() {
+            self.set_rotation_blockers(Vec::new());
             return Ok(());
         }
         let step = next_step(&record, &self.poll_members().await);
         let (changed, what) = match step {
             Step::Nothing => return Ok(()),
             Step::Wait(waiting) => {
-                self.set_waiting(waiting);
+                self.set_rotation_blockers(waiting);
                 return Ok(());
             }
-            Step::Activate => (record.with_next_active()?, "the new certificate authority now signs certificates"),
-            Step::RemoveOld => (
+            Step::ActivateNextCa => {
+                (record.with_next_active()?, "the new certificate authority now signs certificates")
+            }
+            Step::RemoveRetiringCa => (
                 record.with_active_only(),
                 "the old certificate authority is no longer trusted: the rotation is complete",
             ),
@@ -55,8 +57,8 @@ impl ClusterCa {
                 "no member has the key of the new certificate authority: the rotation was cancelled",
             ),
         };
-        self.set_waiting(Vec::new());
-        self.write(&changed, index).await?;
+        self.set_rotation_blockers(Vec::new());
+        self.compare_and_set_record(&changed, index).await?;
         tracing::info!(authority = changed.active().number, "{what}");
         Ok(())
     }
@@ -78,16 +80,20 @@ impl ClusterCa {
 }
 
 fn next_step(record: &CaRecord, members: &[MemberTrust]) -> Step {
-    if let Some(next) = record.in_stage(Stage::Next) {
+    if let Some(next) = record.in_stage(RotationStage::Next) {
         let heard = members.iter().all(|seen| seen.state.is_ok());
         let held = members.iter().any(|seen| seen.has_key_of(next));
         if heard && !held {
             return Step::Abort;
         }
-        return step_if_all_ready(members, |seen, shown| seen.missing_step(shown, next), Step::Activate);
+        return step_if_all_ready(members, |seen, shown| seen.why_not_ready_for(shown, next), Step::ActivateNextCa);
     }
-    if record.in_stage(Stage::Retiring).is_some() {
-        return step_if_all_ready(members, |_, shown| still_uses_other_than(shown, record.active()), Step::RemoveOld);
+    if record.in_stage(RotationStage::Retiring).is_some() {
+        return step_if_all_ready(
+            members,
+            |_, shown| why_not_on_active_ca(shown, record.active()),
+            Step::RemoveRetiringCa,
+        );
     }
     Step::Nothing
 }
@@ -102,15 +108,15 @@ fn step_if_all_ready(
             Ok(shown) => lacks(seen, shown)?,
             Err(why) => format!("it does not answer: {why}"),
         };
-        Some(PendingMember { node_id: seen.node_id, name: seen.name.clone(), why })
+        Some(RotationBlocker { node_id: seen.node_id, name: seen.name.clone(), why })
     });
-    let waiting: Vec<PendingMember> = waiting.collect();
+    let waiting: Vec<RotationBlocker> = waiting.collect();
     if waiting.is_empty() { step } else { Step::Wait(waiting) }
 }
 
-fn still_uses_other_than(shown: &TrustState, active: &Generation) -> Option<String> {
+fn why_not_on_active_ca(shown: &TrustState, active: &Generation) -> Option<String> {
     let key = CertInfo::parse(&active.certificate).ok().and_then(|facts| facts.key_id);
-    (key.as_deref() != Some(shown.issuer.as_slice()))
+    (key.as_deref() != Some(shown.issuer_key_id.as_slice()))
         .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
 
@@ -119,8 +125,8 @@ impl MemberTrust {
         self.state.as_ref().is_ok_and(|shown| shown.sealing_keys.contains(&generation.sealing_key))
     }
 
-    fn missing_step(&self, shown: &TrustState, next: &Generation) -> Option<String> {
-        if !shown.roots.contains(&fingerprint(&next.certificate)) {
+    fn why_not_ready_for(&self, shown: &TrustState, next: &Generation) -> Option<String> {
+        if !shown.root_fingerprints.contains(&fingerprint(&next.certificate)) {
             return Some(format!("it does not trust CA {} yet", next.number));
         }
         (!self.has_key_of(next)).then(|| format!("it lacks sealing key {}", next.sealing_key))
@@ -132,39 +138,41 @@ mod tests {
     use super::*;
     use crate::cluster::ca::{Ca, SealingKey};
 
-    struct Rotation {
-        first: CaRecord,
-        both: CaRecord,
-        old: SealingKey,
+    struct RotationFixture {
+        record_before: CaRecord,
+        record_with_next: CaRecord,
+        old_sealing_key: SealingKey,
         new: SealingKey,
     }
 
-    fn rotation() -> Rotation {
-        let (old, new) = (SealingKey::create().unwrap(), SealingKey::create().unwrap());
+    fn rotation() -> RotationFixture {
+        let (old_sealing_key, new) = (SealingKey::create().unwrap(), SealingKey::create().unwrap());
         let cas = [1, 2].map(|_| Ca::create([7; 16], 1_800_000_000_000).unwrap());
-        let first = CaRecord::founded(cas[0].seal([7; 16], (1, Stage::Active), &old, None).unwrap());
-        let next = cas[1].seal([7; 16], (2, Stage::Next), &new, Some(&cas[0])).unwrap();
-        let both = first.with_next(next).unwrap();
-        Rotation { first, both, old, new }
+        let record_before = CaRecord::for_new_cluster(
+            cas[0].seal([7; 16], (1, RotationStage::Active), &old_sealing_key, None).unwrap(),
+        );
+        let next = cas[1].seal([7; 16], (2, RotationStage::Next), &new, Some(&cas[0])).unwrap();
+        let record_with_next = record_before.with_next(next).unwrap();
+        RotationFixture { record_before, record_with_next, old_sealing_key, new }
     }
 
     /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
-    fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrust {
+    fn responding_member(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrust {
         let key_id = CertInfo::parse(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
         let shown = TrustState {
-            issuer: key_id,
+            issuer_key_id: key_id,
             not_after_ms: 0,
-            roots: record.roots().iter().map(fingerprint).collect(),
+            root_fingerprints: record.roots().iter().map(fingerprint).collect(),
             sealing_keys: keys.iter().map(|key| key.id()).collect(),
         };
         MemberTrust { node_id, name: format!("n{node_id}"), state: Ok(shown) }
     }
 
-    fn silent(node_id: u64) -> MemberTrust {
+    fn silent_member(node_id: u64) -> MemberTrust {
         MemberTrust { node_id, name: format!("n{node_id}"), state: Err("it is down".to_owned()) }
     }
 
-    fn waits_for(step: &Step) -> Vec<(u64, &str)> {
+    fn blockers_of(step: &Step) -> Vec<(u64, &str)> {
         match step {
             Step::Wait(waiting) => waiting.iter().map(|w| (w.node_id, w.why.as_str())).collect(),
             other => panic!("{other:?}"),
@@ -173,34 +181,51 @@ mod tests {
 
     #[test]
     fn the_next_ca_signs_when_all_trust_it_and_can_sign_with_it() {
-        let Rotation { first, both, old, new } = rotation();
-        assert_eq!(next_step(&first, &[seen(1, &first, 0, &[&old])]), Step::Nothing);
-        let leader = || seen(1, &both, 0, &[&old, &new]);
-        let behind = seen(2, &first, 0, &[&old, &new]);
-        let step = next_step(&both, &[leader(), behind]);
-        assert_eq!(waits_for(&step), [(2, "it does not trust CA 2 yet")]);
-        let step = next_step(&both, &[leader(), seen(2, &both, 0, &[&old])]);
-        assert_eq!(waits_for(&step), [(2, format!("it lacks sealing key {}", new.id()).as_str())]);
-        assert_eq!(waits_for(&next_step(&both, &[leader(), silent(2)])), [(2, "it does not answer: it is down")]);
-        assert_eq!(next_step(&both, &[leader(), seen(2, &both, 0, &[&old, &new])]), Step::Activate);
+        let RotationFixture { record_before, record_with_next, old_sealing_key, new } = rotation();
+        assert_eq!(
+            next_step(&record_before, &[responding_member(1, &record_before, 0, &[&old_sealing_key])]),
+            Step::Nothing
+        );
+        let leader = || responding_member(1, &record_with_next, 0, &[&old_sealing_key, &new]);
+        let behind = responding_member(2, &record_before, 0, &[&old_sealing_key, &new]);
+        let step = next_step(&record_with_next, &[leader(), behind]);
+        assert_eq!(blockers_of(&step), [(2, "it does not trust CA 2 yet")]);
+        let step =
+            next_step(&record_with_next, &[leader(), responding_member(2, &record_with_next, 0, &[&old_sealing_key])]);
+        assert_eq!(blockers_of(&step), [(2, format!("it lacks sealing key {}", new.id()).as_str())]);
+        assert_eq!(
+            blockers_of(&next_step(&record_with_next, &[leader(), silent_member(2)])),
+            [(2, "it does not answer: it is down")]
+        );
+        assert_eq!(
+            next_step(
+                &record_with_next,
+                &[leader(), responding_member(2, &record_with_next, 0, &[&old_sealing_key, &new])]
+            ),
+            Step::ActivateNextCa
+        );
     }
 
     #[test]
     fn the_old_ca_is_removed_when_no_member_uses_its_certificates() {
-        let Rotation { both, old, new, .. } = rotation();
-        let turned = both.with_next_active().unwrap();
-        let (uses_old, uses_new) = (seen(2, &turned, 0, &[&old, &new]), seen(1, &turned, 1, &[&new]));
+        let RotationFixture { record_with_next, old_sealing_key, new, .. } = rotation();
+        let turned = record_with_next.with_next_active().unwrap();
+        let (uses_old, uses_new) =
+            (responding_member(2, &turned, 0, &[&old_sealing_key, &new]), responding_member(1, &turned, 1, &[&new]));
         let step = next_step(&turned, &[uses_new.clone(), uses_old]);
-        assert_eq!(waits_for(&step), [(2, "its certificate is not from CA 2 yet")]);
-        assert_eq!(waits_for(&next_step(&turned, &[uses_new.clone(), silent(2)])).len(), 1);
-        assert_eq!(next_step(&turned, &[uses_new]), Step::RemoveOld);
+        assert_eq!(blockers_of(&step), [(2, "its certificate is not from CA 2 yet")]);
+        assert_eq!(blockers_of(&next_step(&turned, &[uses_new.clone(), silent_member(2)])).len(), 1);
+        assert_eq!(next_step(&turned, &[uses_new]), Step::RemoveRetiringCa);
     }
 
     #[test]
     fn a_ca_without_its_key_is_given_up_only_if_all_members_confirm_it() {
-        let Rotation { both, old, .. } = rotation();
-        let without = |id| seen(id, &both, 0, &[&old]);
-        assert_eq!(next_step(&both, &[without(2), without(3)]), Step::Abort);
-        assert!(matches!(next_step(&both, &[without(2), silent(1)]), Step::Wait(_)), "node 1 may hold it");
+        let RotationFixture { record_with_next, old_sealing_key, .. } = rotation();
+        let without = |id| responding_member(id, &record_with_next, 0, &[&old_sealing_key]);
+        assert_eq!(next_step(&record_with_next, &[without(2), without(3)]), Step::Abort);
+        assert!(
+            matches!(next_step(&record_with_next, &[without(2), silent_member(1)]), Step::Wait(_)),
+            "node 1 may hold it"
+        );
     }
 }

@@ -8,10 +8,10 @@ use crate::cluster::ca::{SealingError, SealingKey, SealingKeyId};
 use konsul_state::{DecodeError, Reader, View, WriteClusterRecord, Writer, decode_versioned, encode_versioned, fields};
 
 /// The record's key in the replicated state.
-const KEY: &str = "data-key";
-const VERSION: u8 = 1;
+const DATA_KEYS_RECORD_KEY: &str = "data-key";
+const RECORD_VERSION: u8 = 1;
 /// How often sealing is tried, because another node may create the first data key at the same time.
-const TRIES_MAX: usize = 5;
+const SEAL_ATTEMPTS_MAX: usize = 5;
 
 /// A sealed data key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ struct DataKey {
     /// Sequence number, from 1. Each sealed secret contains the number of its key.
     number: u64,
     sealing_key: SealingKeyId,
-    sealed: Vec<u8>,
+    sealed_key: Vec<u8>,
 }
 
 /// The data keys, and the index of the last change of their record; 0: there is no record.
@@ -41,25 +41,25 @@ impl SecretSealer {
 
     /// Seals a secret. The same `purpose` is required to open it.
     pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
-        for _ in 0..TRIES_MAX {
-            let known = self.read()?;
+        for _ in 0..SEAL_ATTEMPTS_MAX {
+            let known = self.read_data_keys()?;
             if let Some(newest) = known.keys.last() {
                 let mut sealed = Writer::new();
                 sealed.u64(newest.number);
-                sealed.raw(&self.open_key(newest, self.cluster_id())?.seal(secret, purpose)?);
+                sealed.raw(&self.unseal_data_key(newest, self.cluster_id())?.seal(secret, purpose)?);
                 return Ok(sealed.into_vec());
             }
-            match self.renew(&known).await {
-                Ok(()) | Err(ClusterCaError::Raced) => {}
+            match self.reseal_and_add_data_key(&known).await {
+                Ok(()) | Err(ClusterCaError::ConcurrentChange) => {}
                 Err(error) => return Err(error),
             }
         }
-        Err(ClusterCaError::Raced)
+        Err(ClusterCaError::ConcurrentChange)
     }
 
     /// Opens the result of [`SecretSealer::seal`].
     pub fn open(&self, sealed: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
-        self.open_with(&self.read()?, self.cluster_id(), sealed, purpose)
+        self.open_with(&self.read_data_keys()?, self.cluster_id(), sealed, purpose)
     }
 
     /// Opens a secret from an archived state, also of another cluster. This node needs the sealing key that was in use then.
@@ -69,7 +69,7 @@ impl SecretSealer {
         sealed: &[u8],
         purpose: &[u8],
     ) -> Result<Vec<u8>, ClusterCaError> {
-        self.open_with(&read(archive)?, cluster_id, sealed, purpose)
+        self.open_with(&data_keys_in(archive)?, cluster_id, sealed, purpose)
     }
 
     fn open_with(
@@ -82,64 +82,64 @@ impl SecretSealer {
         let mut from = Reader::new(sealed);
         let number = from.u64("data key number")?;
         let key = known.keys.iter().find(|key| key.number == number);
-        let key = self.open_key(key.ok_or(ClusterCaError::NoDataKey { number })?, cluster_id)?;
+        let key = self.unseal_data_key(key.ok_or(ClusterCaError::NoDataKey { number })?, cluster_id)?;
         Ok(key.unseal(from.rest(), purpose)?)
     }
 
     /// Returns the ids of the sealing keys that the data keys are sealed with. Members need them.
-    pub(super) fn sealing_keys(&self) -> Result<Vec<SealingKeyId>, ClusterCaError> {
-        Ok(self.read()?.keys.iter().map(|key| key.sealing_key).collect())
+    pub(super) fn required_sealing_key_ids(&self) -> Result<Vec<SealingKeyId>, ClusterCaError> {
+        Ok(self.read_data_keys()?.keys.iter().map(|key| key.sealing_key).collect())
     }
 
     /// Seals the data keys again after the CA's sealing key has changed. Runs on the leader.
     pub async fn reseal_if_rotated(&self) -> Result<(), ClusterCaError> {
-        let Some(StoredCa { record, .. }) = self.0.stored()? else { return Ok(()) };
-        let known = self.read()?;
+        let Some(StoredCa { record, .. }) = self.0.read_record()? else { return Ok(()) };
+        let known = self.read_data_keys()?;
         let Some(newest) = known.keys.last().filter(|key| key.sealing_key != record.active().sealing_key) else {
             return Ok(());
         };
-        match self.renew(&known).await {
+        match self.reseal_and_add_data_key(&known).await {
             // The state was restored from a cluster whose sealing key is lost. The old secrets can no longer be decrypted.
             Err(ClusterCaError::NoSealingKey { id, .. })
                 if record.generations().iter().all(|generation| generation.sealing_key != id) =>
             {
                 tracing::warn!(key = %id, "a sealing key is lost, so the secrets of existing access tokens cannot be \
                                            displayed");
-                let fresh = self.new_key(newest.number + 1, &self.active_sealing_key()?)?;
-                self.write(vec![fresh], known.index).await
+                let fresh = self.new_data_key(newest.number + 1, &self.active_sealing_key()?)?;
+                self.write_data_keys(vec![fresh], known.index).await
             }
             renewed => renewed,
         }
     }
 
     /// Seals the data keys with the current sealing key, and adds a new one.
-    async fn renew(&self, known: &DataKeys) -> Result<(), ClusterCaError> {
+    async fn reseal_and_add_data_key(&self, known: &DataKeys) -> Result<(), ClusterCaError> {
         let under = self.active_sealing_key()?;
         let mut keys = Vec::new();
         for key in &known.keys {
-            let sealed = under.seal(
-                &self.open_key(key, self.cluster_id())?.to_bytes(),
+            let sealed_key = under.seal(
+                &self.unseal_data_key(key, self.cluster_id())?.to_bytes(),
                 &associated_data(self.cluster_id(), key.number),
             )?;
-            keys.push(DataKey { number: key.number, sealing_key: under.id(), sealed });
+            keys.push(DataKey { number: key.number, sealing_key: under.id(), sealed_key });
         }
-        keys.push(self.new_key(known.keys.last().map_or(0, |key| key.number) + 1, &under)?);
-        self.write(keys, known.index).await
+        keys.push(self.new_data_key(known.keys.last().map_or(0, |key| key.number) + 1, &under)?);
+        self.write_data_keys(keys, known.index).await
     }
 
-    fn new_key(&self, number: u64, under: &SealingKey) -> Result<DataKey, SealingError> {
-        let sealed = under.seal(&SealingKey::create()?.to_bytes(), &associated_data(self.cluster_id(), number))?;
-        Ok(DataKey { number, sealing_key: under.id(), sealed })
+    fn new_data_key(&self, number: u64, under: &SealingKey) -> Result<DataKey, SealingError> {
+        let sealed_key = under.seal(&SealingKey::create()?.to_bytes(), &associated_data(self.cluster_id(), number))?;
+        Ok(DataKey { number, sealing_key: under.id(), sealed_key })
     }
 
     fn active_sealing_key(&self) -> Result<SealingKey, ClusterCaError> {
-        let StoredCa { record, .. } = self.0.stored()?.ok_or(ClusterCaError::NoCa)?;
+        let StoredCa { record, .. } = self.0.read_record()?.ok_or(ClusterCaError::NoCa)?;
         self.0.sealing_key(record.active().sealing_key)
     }
 
-    fn open_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, ClusterCaError> {
+    fn unseal_data_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, ClusterCaError> {
         let opened =
-            self.0.sealing_key(key.sealing_key)?.unseal(&key.sealed, &associated_data(cluster_id, key.number))?;
+            self.0.sealing_key(key.sealing_key)?.unseal(&key.sealed_key, &associated_data(cluster_id, key.number))?;
         let bytes = opened.try_into().map_err(|_| DecodeError::Invalid { what: "data key" })?;
         Ok(SealingKey::from_bytes(bytes))
     }
@@ -148,16 +148,19 @@ impl SecretSealer {
         self.0.consensus().identity().cluster_id
     }
 
-    fn read(&self) -> Result<DataKeys, ClusterCaError> {
-        read(&self.0.consensus().state().view()?)
+    fn read_data_keys(&self) -> Result<DataKeys, ClusterCaError> {
+        data_keys_in(&self.0.consensus().state().view()?)
     }
 
-    async fn write(&self, keys: Vec<DataKey>, index: u64) -> Result<(), ClusterCaError> {
-        let value = encode_versioned(VERSION, &keys);
-        let written =
-            self.0.consensus().propose(&WriteClusterRecord { key: KEY.as_bytes(), value: &value, index }).await?;
+    async fn write_data_keys(&self, keys: Vec<DataKey>, index: u64) -> Result<(), ClusterCaError> {
+        let value = encode_versioned(RECORD_VERSION, &keys);
+        let written = self
+            .0
+            .consensus()
+            .propose(&WriteClusterRecord { key: DATA_KEYS_RECORD_KEY.as_bytes(), value: &value, index })
+            .await?;
         if !written.outcome {
-            return Err(ClusterCaError::Raced);
+            return Err(ClusterCaError::ConcurrentChange);
         }
         // Wait until this node has applied the change, because the next call reads the record from its state.
         self.0.consensus().watches().until_applied(written.index).await;
@@ -170,15 +173,17 @@ fn associated_data(cluster_id: [u8; 16], number: u64) -> Vec<u8> {
     [b"konsul data key v1".as_slice(), &cluster_id, &number.to_le_bytes()].concat()
 }
 
-fn read(view: &View) -> Result<DataKeys, ClusterCaError> {
-    let Some((value, index)) = view.cluster_record(KEY.as_bytes())? else { return Ok(DataKeys::default()) };
+fn data_keys_in(view: &View) -> Result<DataKeys, ClusterCaError> {
+    let Some((value, index)) = view.cluster_record(DATA_KEYS_RECORD_KEY.as_bytes())? else {
+        return Ok(DataKeys::default());
+    };
     Ok(DataKeys { keys: decode(value)?, index: index.get() })
 }
 
-fields!(DataKey { number, sealing_key, sealed });
+fields!(DataKey { number, sealing_key, sealed_key });
 
 fn decode(record: &[u8]) -> Result<Vec<DataKey>, DecodeError> {
-    decode_versioned(VERSION, "record of the data keys", record)
+    decode_versioned(RECORD_VERSION, "record of the data keys", record)
 }
 
 #[cfg(test)]
@@ -188,11 +193,11 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_version_1_stays_readable() {
-        let key = |number| DataKey { number, sealing_key: SealingKeyId([5; 8]), sealed: vec![6; 3] };
+        let key = |number| DataKey { number, sealing_key: SealingKeyId([5; 8]), sealed_key: vec![6; 3] };
         let all = vec![key(1), key(2)];
-        assert_eq!(decode(&encode_versioned(VERSION, &all)), Ok(all.clone()));
+        assert_eq!(decode(&encode_versioned(RECORD_VERSION, &all)), Ok(all.clone()));
         let first: Vec<u8> = [[1, 1, 1].as_slice(), &[5; 8], &[3, 6, 6, 6]].concat();
         assert_eq!(decode(&first), Ok(vec![key(1)]));
-        fuzz(&[encode_versioned(VERSION, &all)], |bytes| drop(decode(bytes)));
+        fuzz(&[encode_versioned(RECORD_VERSION, &all)], |bytes| drop(decode(bytes)));
     }
 }

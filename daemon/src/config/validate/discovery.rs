@@ -12,20 +12,23 @@ const KEY_DEPENDENCIES: [(&Key, &Key); 4] = [
 ];
 
 impl Validator<'_> {
-    pub(super) fn discovery(&mut self) -> DiscoveryConfig {
+    pub(super) fn discovery_section(&mut self) -> DiscoveryConfig {
         for (key, needed) in KEY_DEPENDENCIES {
             if self.settings.value(key).is_some() && self.settings.value(needed).is_none() {
-                self.refuse(key, format!("`{}` is set without `{}`; set both or neither", key.path, needed.path));
+                self.report_problem(
+                    key,
+                    format!("`{}` is set without `{}`; set both or neither", key.path, needed.path),
+                );
             }
         }
         let mut found = DiscoveryConfig {
-            dns: self.dns(),
+            dns: self.dns_discovery(),
             seeds: self.get(&keys::DISCOVERY_SEEDS),
-            aws: self.aws(),
+            aws: self.aws_discovery(),
             dns_server: self.get(&keys::DISCOVERY_DNS_SERVER),
         };
         if let Some(used) = self.get(&keys::DISCOVERY_METHODS) {
-            self.methods_are_set(&used, &found);
+            self.check_methods_configured(&used, &found);
             let uses = |method: Method| used.iter().any(|name| name == method.name());
             found.dns = found.dns.filter(|_| uses(Method::Dns));
             found.seeds.retain(|_| uses(Method::Static));
@@ -34,7 +37,7 @@ impl Validator<'_> {
         found
     }
 
-    fn methods_are_set(&mut self, used: &[String], found: &DiscoveryConfig) {
+    fn check_methods_configured(&mut self, used: &[String], found: &DiscoveryConfig) {
         let set = [
             (Method::Dns, found.dns.is_some(), keys::DISCOVERY_DNS_DOMAIN.path),
             (Method::Static, !found.seeds.is_empty(), keys::DISCOVERY_SEEDS.path),
@@ -46,12 +49,12 @@ impl Validator<'_> {
                 let text = format!(
                     "`discovery.methods` contains \"{name}\", but `{key}` is not set; set the key, or remove the method"
                 );
-                self.refuse(&keys::DISCOVERY_METHODS, text);
+                self.report_problem(&keys::DISCOVERY_METHODS, text);
             }
         }
     }
 
-    fn dns(&self) -> Option<DnsConfig> {
+    fn dns_discovery(&self) -> Option<DnsConfig> {
         Some(DnsConfig {
             domain: self.get(&keys::DISCOVERY_DNS_DOMAIN)?,
             service: self.get(&keys::DISCOVERY_DNS_SERVICE),
@@ -59,7 +62,7 @@ impl Validator<'_> {
         })
     }
 
-    fn aws(&self) -> Option<AwsConfig> {
+    fn aws_discovery(&self) -> Option<AwsConfig> {
         Some(AwsConfig {
             region: self.get(&keys::DISCOVERY_AWS_REGION),
             tag_key: self.get(&keys::DISCOVERY_AWS_TAG_KEY)?,

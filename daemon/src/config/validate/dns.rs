@@ -1,8 +1,8 @@
 //! Validates the section `dns`.
 
-use super::super::listen::conflict;
+use super::super::listen::have_bind_conflict;
 use super::super::settings::Origin;
-use super::{Typed, Validator, keys};
+use super::{TypedKey, Validator, keys};
 use crate::dns::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 use crate::http::HttpConfig;
 use konsul_api::time::millis;
@@ -14,7 +14,7 @@ impl Validator<'_> {
         let mut listen = self.get(&keys::DNS_LISTEN);
         let is_listen_default = self.settings.origin(&keys::DNS_LISTEN) == Origin::Default;
         let others = || http.listen.iter().chain(&peer);
-        let clash = |address: &SocketAddr| others().any(|other| conflict(*address, *other));
+        let clash = |address: &SocketAddr| others().any(|other| have_bind_conflict(*address, *other));
         if is_listen_default {
             // An older configuration may use the default DNS port for something else. The node then starts without DNS there.
             listen.retain(|address| !clash(address));
@@ -23,7 +23,7 @@ impl Validator<'_> {
                 "`dns.listen` and `http.listen` or `peer.listen` contain the same address {address}; choose another \
                  port"
             );
-            self.refuse(&keys::DNS_LISTEN, text);
+            self.report_problem(&keys::DNS_LISTEN, text);
         }
         let domains = [self.get(&keys::DNS_DOMAIN)].into_iter().chain(self.get(&keys::DNS_ALT_DOMAIN)).collect();
         let recursion = self.recursion(&listen);
@@ -35,9 +35,9 @@ impl Validator<'_> {
             answers_reverse: self.get(&keys::DNS_REVERSE),
             datacenter: http.datacenter.clone(),
             records: RecordRules {
-                node_ttl: self.seconds(&keys::DNS_NODE_TTL),
-                service_ttl: self.seconds(&keys::DNS_SERVICE_TTL),
-                soa_minimum: self.seconds(&keys::DNS_SOA_MINIMUM),
+                node_ttl: self.whole_seconds(&keys::DNS_NODE_TTL),
+                service_ttl: self.whole_seconds(&keys::DNS_SERVICE_TTL),
+                soa_minimum: self.whole_seconds(&keys::DNS_SOA_MINIMUM),
                 only_passing: self.get(&keys::DNS_ONLY_PASSING),
             },
             max_stale: Some(self.get(&keys::DNS_MAX_STALE)).filter(|max| !max.is_zero()),
@@ -45,7 +45,7 @@ impl Validator<'_> {
                 answers_max: self.get(&keys::DNS_UDP_ANSWERS_MAX),
                 bytes_max: self.get(&keys::DNS_UDP_BYTES_MAX),
                 marks_truncated: self.get(&keys::DNS_MARK_TRUNCATED),
-                rate: self.rate(&keys::DNS_RATE_PER_NETWORK, &keys::DNS_RATE_BURST, &keys::DNS_RATE_EXEMPT),
+                rate: self.rate_per_second(&keys::DNS_RATE_PER_NETWORK, &keys::DNS_RATE_BURST, &keys::DNS_RATE_EXEMPT),
             },
             tcp: TcpLimits {
                 connections_max: self.get(&keys::DNS_TCP_CONNECTIONS_MAX),
@@ -59,44 +59,48 @@ impl Validator<'_> {
     fn recursion(&mut self, listen: &[SocketAddr]) -> Option<Recursion> {
         let servers = self.get(&keys::DNS_RECURSORS);
         let is_own = |server: &&SocketAddr| {
-            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && conflict(*own, **server)))
+            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && have_bind_conflict(*own, **server)))
         };
         if let Some(server) = servers.iter().find(is_own) {
             let text =
                 format!("`dns.recursors` contains {server}, where this node listens itself; name another server");
-            self.refuse(&keys::DNS_RECURSORS, text);
+            self.report_problem(&keys::DNS_RECURSORS, text);
         }
         (!servers.is_empty()).then(|| Recursion { servers, clients: self.get(&keys::DNS_RECURSOR_CLIENTS) })
     }
 
     /// An agent with recursors has to know its own names during an outage, so it does not inherit them.
     fn overrides(&self, has_recursors: bool) -> DnsOverrides {
-        let seconds = |key| self.if_set(key).map(|_| self.seconds(key));
+        let seconds = |key| self.explicit_value(key).map(|_| self.whole_seconds(key));
         DnsOverrides {
-            domain: if has_recursors { Some(self.get(&keys::DNS_DOMAIN)) } else { self.if_set(&keys::DNS_DOMAIN) },
+            domain: if has_recursors {
+                Some(self.get(&keys::DNS_DOMAIN))
+            } else {
+                self.explicit_value(&keys::DNS_DOMAIN)
+            },
             alt_domain: if has_recursors {
                 Some(self.get(&keys::DNS_ALT_DOMAIN))
             } else {
-                self.if_set(&keys::DNS_ALT_DOMAIN)
+                self.explicit_value(&keys::DNS_ALT_DOMAIN)
             },
             answers_reverse: if has_recursors {
                 Some(self.get(&keys::DNS_REVERSE))
             } else {
-                self.if_set(&keys::DNS_REVERSE)
+                self.explicit_value(&keys::DNS_REVERSE)
             },
             node_ttl: seconds(&keys::DNS_NODE_TTL),
             service_ttl: seconds(&keys::DNS_SERVICE_TTL),
             soa_minimum: seconds(&keys::DNS_SOA_MINIMUM),
-            only_passing: self.if_set(&keys::DNS_ONLY_PASSING),
-            max_stale_ms: self.if_set(&keys::DNS_MAX_STALE).map(millis),
-            udp_answers_max: self.if_set(&keys::DNS_UDP_ANSWERS_MAX),
-            udp_bytes_max: self.if_set(&keys::DNS_UDP_BYTES_MAX),
-            marks_truncated: self.if_set(&keys::DNS_MARK_TRUNCATED),
+            only_passing: self.explicit_value(&keys::DNS_ONLY_PASSING),
+            max_stale_ms: self.explicit_value(&keys::DNS_MAX_STALE).map(millis),
+            udp_answers_max: self.explicit_value(&keys::DNS_UDP_ANSWERS_MAX),
+            udp_bytes_max: self.explicit_value(&keys::DNS_UDP_BYTES_MAX),
+            marks_truncated: self.explicit_value(&keys::DNS_MARK_TRUNCATED),
         }
     }
 
     /// Returns a duration in whole seconds, the unit of DNS records.
-    fn seconds(&self, key: &Typed<Duration>) -> u32 {
+    fn whole_seconds(&self, key: &TypedKey<Duration>) -> u32 {
         u32::try_from(self.get(key).as_secs()).expect("the table bounds it")
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the store, with answers of servers that the tests make up.
 
 use super::*;
-use crate::dns::records::{Entry as Records, Owner, Record};
+use crate::dns::records::{OwnerName, Record, RecordGroup as Records};
 use hickory_proto::op::{Message, MessageType, OpCode};
 use hickory_proto::rr::rdata::{A, CNAME, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -20,10 +20,10 @@ fn query(name: &str) -> Vec<u8> {
 }
 
 fn request(name: &str) -> Request {
-    message::read(&query(name)).unwrap()
+    message::parse_query(&query(name)).unwrap()
 }
 
-fn record(owner: Owner, data: RData) -> Record {
+fn record(owner: OwnerName, data: RData) -> Record {
     Record::new(owner, 0, data).unwrap()
 }
 
@@ -33,17 +33,17 @@ fn address(number: u64) -> RData {
 
 /// Returns the answer in this state. It contains the state, and in each fifth one the name does not exist.
 fn answer(state: u64) -> Reply {
-    let entries = vec![Records::alone(record(Owner::Question, address(state)))];
+    let entries = vec![Records::from_record(record(OwnerName::Question, address(state)))];
     if state.is_multiple_of(5) {
-        Reply { authority: entries, ..Reply::of(ResponseCode::NXDomain) }
+        Reply { authority: entries, ..Reply::empty(ResponseCode::NXDomain) }
     } else {
-        Reply { entries, ..Reply::of(ResponseCode::NoError) }
+        Reply { entries, ..Reply::empty(ResponseCode::NoError) }
     }
 }
 
 fn written(reply: &Reply, transport: Transport) -> Vec<u8> {
     let mut out = Vec::new();
-    message::write(&mut out, &request(WEB), reply, &mut order(reply), transport, &mut rand::rng());
+    message::write_reply(&mut out, &request(WEB), reply, &mut initial_entry_order(reply), transport, &mut rand::rng());
     out
 }
 
@@ -54,8 +54,8 @@ fn state_of(reply: Vec<u8>) -> u64 {
     address.to_bits().into()
 }
 
-fn source(state: u64) -> Source {
-    Source { state: Index::new(state), has_leader: true, lag_ms: 0, max_stale_ms: None }
+fn source(state: u64) -> ServerFreshness {
+    ServerFreshness { state_index: Index::new(state), has_leader: true, since_leader_ms: 0, max_stale_ms: None }
 }
 
 /// An agent whose clients ask for one name.
@@ -68,9 +68,9 @@ impl Agent {
     fn new() -> Agent {
         let status = UpstreamStatus {
             now: Instant::now(),
-            reach: Reach::Leader,
+            reach: Connectivity::ServerWithLeader,
             have_all_failed: false,
-            silence: Some(Duration::ZERO),
+            since_leader_contact: Some(Duration::ZERO),
             acl_version: 0,
         };
         Agent { store: AnswerStore::new(UDP, None), status }
@@ -83,37 +83,43 @@ impl Agent {
     /// Returns the state of the reply for which the agent needs no server.
     fn ask(&mut self) -> Option<u64> {
         self.count(WEB);
-        self.store.reply(&request(WEB), false, &self.status).map(state_of)
+        self.store.reply_without_forwarding(&request(WEB), false, &self.status).map(state_of)
     }
 
-    fn forward(&mut self, source: Source) -> Option<u64> {
+    fn forward(&mut self, source: ServerFreshness) -> Option<u64> {
         self.count(WEB);
-        let message = written(&answer(source.state.get()), UDP);
-        let forwarded = Forwarded { message, source: Some(source), acl_version: self.status.acl_version };
-        self.store.newest(&request(WEB), false, forwarded, &self.status).map(state_of)
+        let message = written(&answer(source.state_index.get()), UDP);
+        let forwarded = UpstreamReply { message, source: Some(source), acl_version: self.status.acl_version };
+        self.store.newest_reply(&request(WEB), false, forwarded, &self.status).map(state_of)
     }
 
-    fn learn(&mut self, source: Source) {
+    fn learn(&mut self, source: ServerFreshness) {
         self.count(WEB);
-        self.store.entries.get_mut(&request(WEB).question).unwrap().is_requested = true;
-        self.store.store_answer(&request(WEB).question, Some(answer(source.state.get())), Some(source), &self.status);
+        self.store.entries.get_mut(&request(WEB).question).unwrap().is_in_last_subscription = true;
+        self.store.store_answer(
+            &request(WEB).question,
+            Some(answer(source.state_index.get())),
+            Some(source),
+            &self.status,
+        );
     }
 
     /// Lets time pass in which no server with a leader answers.
-    fn wait(&mut self, reach: Reach, time: Duration) {
-        let silence = self.status.silence.map(|silence| silence + time);
+    fn wait(&mut self, reach: Connectivity, time: Duration) {
+        let since_leader_contact =
+            self.status.since_leader_contact.map(|since_leader_contact| since_leader_contact + time);
         self.status = UpstreamStatus {
             now: self.status.now + time,
             reach,
-            have_all_failed: reach == Reach::NoServer,
-            silence,
+            have_all_failed: reach == Connectivity::NoServer,
+            since_leader_contact,
             ..self.status
         };
     }
 
     fn lose_servers(&mut self) {
         self.store.unsubscribe(&self.status);
-        self.wait(Reach::NoServer, 6 * SECOND);
+        self.wait(Connectivity::NoServer, 6 * SECOND);
     }
 }
 
@@ -132,7 +138,7 @@ fn an_outage_brings_back_no_earlier_answer() {
         assert_eq!(agent.ask(), last);
         agent.lose_servers();
         assert_eq!(agent.ask(), expected, "{last:?}");
-        agent.wait(Reach::NoServer, IDLE_TIMEOUT);
+        agent.wait(Connectivity::NoServer, IDLE_TIMEOUT);
         assert!(agent.store.subscribe(&agent.status).0.is_empty());
         assert_eq!(agent.ask(), expected, "{last:?}, no longer followed");
     }
@@ -170,10 +176,10 @@ fn an_unused_answer_expires_while_the_cluster_works() {
 fn a_server_without_a_leader_is_asked_and_wins_unless_it_is_behind() {
     let mut agent = Agent::new();
     agent.forward(source(7));
-    agent.wait(Reach::NoLeader, 60 * SECOND);
+    agent.wait(Connectivity::NoLeader, 60 * SECOND);
     assert_eq!(agent.ask(), None);
     for (state, expected) in [(6, 7), (8, 8), (7, 8)] {
-        assert_eq!(agent.forward(Source { has_leader: false, ..source(state) }), Some(expected));
+        assert_eq!(agent.forward(ServerFreshness { has_leader: false, ..source(state) }), Some(expected));
     }
 }
 
@@ -183,7 +189,7 @@ fn an_answer_is_used_for_a_short_time_while_the_questions_are_sent_again() {
     agent.learn(source(1));
     agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), Some(1));
-    agent.wait(Reach::Leader, RESUBSCRIBE_WINDOW);
+    agent.wait(Connectivity::ServerWithLeader, RESUBSCRIBE_WINDOW);
     agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), None, "a second attempt does not prolong it");
 }
@@ -193,32 +199,32 @@ fn the_answer_of_a_lagging_server_applies_once_it_has_caught_up() {
     let mut agent = Agent::new();
     agent.forward(source(7));
     agent.learn(source(6));
-    agent.store.confirm(source(6), &agent.status);
+    agent.store.confirm_up_to_date(source(6), &agent.status);
     assert_eq!(agent.ask(), Some(7));
     // The answer has changed back, so the server does not send it again.
-    agent.store.confirm(source(8), &agent.status);
+    agent.store.confirm_up_to_date(source(8), &agent.status);
     assert_eq!(agent.ask(), Some(6));
 }
 
 #[test]
 fn max_stale_counts_from_the_leader() {
-    let limited = Source { max_stale_ms: Some(20_000), ..source(1) };
+    let limited = ServerFreshness { max_stale_ms: Some(20_000), ..source(1) };
     let mut agent = Agent::new();
-    agent.forward(Source { has_leader: false, lag_ms: 12_000, ..limited });
+    agent.forward(ServerFreshness { has_leader: false, since_leader_ms: 12_000, ..limited });
     agent.lose_servers();
     assert_eq!(agent.ask(), Some(1));
-    agent.wait(Reach::NoServer, 3 * SECOND);
+    agent.wait(Connectivity::NoServer, 3 * SECOND);
     assert_eq!(agent.ask(), None);
 
     // A followed answer is as old as the last sign of a leader.
     let mut agent = Agent::new();
     agent.learn(limited);
     agent.status.now += 100 * SECOND;
-    agent.wait(Reach::NoLeader, 10 * SECOND);
+    agent.wait(Connectivity::NoLeader, 10 * SECOND);
     assert_eq!(agent.ask(), Some(1));
     agent.lose_servers();
     assert_eq!(agent.ask(), Some(1));
-    agent.wait(Reach::NoServer, 5 * SECOND);
+    agent.wait(Connectivity::NoServer, 5 * SECOND);
     assert_eq!(agent.ask(), None);
 }
 
@@ -228,7 +234,7 @@ fn an_answer_from_before_a_loss_of_permissions_is_not_used() {
     agent.learn(source(1));
     assert_eq!(agent.ask(), Some(1));
     agent.status.acl_version += 1;
-    assert!(agent.count(WEB) && agent.store.is_outdated(&agent.status));
+    assert!(agent.count(WEB) && agent.store.needs_resubscribe(&agent.status));
     assert_eq!(agent.ask(), None);
     agent.lose_servers();
     assert_eq!(agent.ask(), None);
@@ -251,22 +257,23 @@ fn only_repeated_questions_are_followed_and_new_ones_replace_the_oldest() {
     assert_eq!((questions.len(), agent.store.entries.len()), (QUESTIONS_MAX, ENTRIES_MAX));
     let has = |name| questions.contains(&request(name).question);
     assert!(has(WEB) && has("n2.service.consul.") && !has("n1.service.consul."));
-    assert!(!agent.store.is_outdated(&agent.status));
+    assert!(!agent.store.needs_resubscribe(&agent.status));
 }
 
 #[test]
 fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
-    let entries = (1..=10).map(|number| Records::alone(record(Owner::Question, address(number)))).collect();
-    let reply = Reply { entries, ..Reply::of(ResponseCode::NoError) };
+    let entries = (1..=10).map(|number| Records::from_record(record(OwnerName::Question, address(number)))).collect();
+    let reply = Reply { entries, ..Reply::empty(ResponseCode::NoError) };
     let mut agent = Agent::new();
     agent.count(WEB);
     for transport in [Transport::Tcp, UDP] {
-        let forwarded = Forwarded { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
-        agent.store.newest(&request(WEB), false, forwarded, &agent.status);
+        let forwarded = UpstreamReply { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
+        agent.store.newest_reply(&request(WEB), false, forwarded, &agent.status);
     }
     agent.lose_servers();
     for (is_tcp, expected) in [(false, (3, true)), (true, (10, false))] {
-        let reply = agent.store.reply(&request("WEB.service.consul."), is_tcp, &agent.status).unwrap();
+        let reply =
+            agent.store.reply_without_forwarding(&request("WEB.service.consul."), is_tcp, &agent.status).unwrap();
         assert_eq!((Message::from_vec(&reply).unwrap().answers.len(), is_truncated(&reply)), expected);
     }
 }
@@ -274,24 +281,24 @@ fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
 #[test]
 fn a_message_has_the_answer_from_which_it_was_written() {
     let host = Name::from_ascii("n1.node.consul.").unwrap();
-    let of_host = |data| record(Owner::name(&host), data);
-    let alias = Records::alone(record(Owner::Question, RData::CNAME(CNAME(host.clone()))));
+    let of_host = |data| record(OwnerName::name(&host), data);
+    let alias = Records::from_record(record(OwnerName::Question, RData::CNAME(CNAME(host.clone()))));
     let srv = |port| Records {
         glue: vec![of_host(address(1))],
-        ..Records::alone(record(Owner::Question, RData::SRV(SRV::new(1, 1, port, host.clone()))))
+        ..Records::from_record(record(OwnerName::Question, RData::SRV(SRV::new(1, 1, port, host.clone()))))
     };
-    let optional = vec![of_host(RData::TXT(TXT::try_new([&b"a=b"[..]].into_iter()).unwrap()))];
-    let found = Reply { is_ordered: true, ..Reply::of(ResponseCode::NoError) };
+    let optional_records = vec![of_host(RData::TXT(TXT::try_new([&b"a=b"[..]].into_iter()).unwrap()))];
+    let found = Reply { is_ordered: true, ..Reply::empty(ResponseCode::NoError) };
     for reply in [
         Reply {
-            entries: vec![Records { chain: vec![of_host(address(1)), of_host(address(2))], ..alias }],
+            entries: vec![Records { alias_records: vec![of_host(address(1)), of_host(address(2))], ..alias }],
             ..found.clone()
         },
-        Reply { entries: vec![srv(80), srv(81)], optional, ..found },
+        Reply { entries: vec![srv(80), srv(81)], optional_records, ..found },
         answer(5),
         Reply::non_authoritative(ResponseCode::Refused),
     ] {
-        let parsed = reply_of(&written(&reply, Transport::Tcp), &request(WEB).question);
+        let parsed = parse_reply(&written(&reply, Transport::Tcp), &request(WEB).question);
         assert_eq!(parsed, Some(Reply { is_ordered: false, ..reply }));
     }
 }
@@ -302,12 +309,12 @@ struct Model {
     random: SmallRng,
     /// The state of the leader.
     state: u64,
-    servers: [Source; 3],
+    servers: [ServerFreshness; 3],
     used: usize,
     /// A frozen or lost server delivers nothing.
     is_answering: bool,
     /// Replies to forwarded queries that are under way.
-    replies: Vec<Source>,
+    replies: Vec<ServerFreshness>,
     /// The state whose answer the server has sent last; `None`: there is no subscription.
     sent: Option<u64>,
 }
@@ -319,15 +326,16 @@ impl Model {
         agent.status.now += Duration::from_millis(random.random_range(0..400));
         self.state += random.random_range(0..2);
         for server in servers.iter_mut().filter(|server| server.has_leader) {
-            server.state = server.state.max(Index::new(self.state.saturating_sub(random.random_range(0..3))));
+            server.state_index =
+                server.state_index.max(Index::new(self.state.saturating_sub(random.random_range(0..3))));
         }
         let server = servers[self.used];
         agent.status.reach = match (self.is_answering, server.has_leader) {
-            (true, true) => Reach::Leader,
-            (true, false) => Reach::NoLeader,
+            (true, true) => Connectivity::ServerWithLeader,
+            (true, false) => Connectivity::NoLeader,
             // The agent does not notice it at once.
             (false, _) if random.random_bool(0.8) => agent.status.reach,
-            (false, _) => Reach::NoServer,
+            (false, _) => Connectivity::NoServer,
         };
         agent.status.have_all_failed = !self.is_answering;
         match random.random_range(0..20) {
@@ -341,9 +349,9 @@ impl Model {
                 self.sent = None;
                 agent.store.subscribe(&agent.status);
             }
-            3..=6 if self.is_answering => match self.sent.replace(server.state.get()) {
-                Some(sent) if sent == server.state.get() => agent.store.confirm(server, &agent.status),
-                _ if server.state.get().is_multiple_of(7) => {
+            3..=6 if self.is_answering => match self.sent.replace(server.state_index.get()) {
+                Some(sent) if sent == server.state_index.get() => agent.store.confirm_up_to_date(server, &agent.status),
+                _ if server.state_index.get().is_multiple_of(7) => {
                     agent.store.store_answer(&request(WEB).question, None, Some(server), &agent.status);
                 }
                 _ => agent.learn(server),
@@ -357,7 +365,7 @@ impl Model {
                     return agent.store.last_reply(&request(WEB), false, &agent.status).map(state_of);
                 }
                 // Queries time out before the next ones can pile up.
-                self.replies.retain(|sent| sent.state.get() + 4 > self.state);
+                self.replies.retain(|sent| sent.state_index.get() + 4 > self.state);
                 self.replies.extend(reply.is_none().then_some(server));
                 return reply;
             }

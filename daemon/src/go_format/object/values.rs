@@ -11,7 +11,7 @@ use std::time::Duration;
 
 impl<'j> JsonType<'j> for Cow<'j, [u8]> {
     fn read(value: Value<'j>, field: FieldContext) -> Result<Cow<'j, [u8]>, JsonError> {
-        value.string().ok_or_else(|| field.mismatch::<Cow<'j, [u8]>>(value))
+        value.string().ok_or_else(|| field.type_mismatch::<Cow<'j, [u8]>>(value))
     }
 
     fn schema() -> Schema {
@@ -31,7 +31,7 @@ impl JsonType<'_> for String {
 
 impl JsonType<'_> for bool {
     fn read(value: Value<'_>, field: FieldContext) -> Result<bool, JsonError> {
-        value.bool().ok_or_else(|| field.mismatch::<bool>(value))
+        value.bool().ok_or_else(|| field.type_mismatch::<bool>(value))
     }
 
     fn schema() -> Schema {
@@ -39,7 +39,7 @@ impl JsonType<'_> for bool {
     }
 }
 
-macro_rules! integer {
+macro_rules! impl_json_integer {
     ($type:ty, $schema:tt) => {
         impl JsonType<'_> for $type {
             fn read(value: Value<'_>, field: FieldContext) -> Result<$type, JsonError> {
@@ -57,17 +57,17 @@ macro_rules! integer {
     };
 }
 
-integer!(i64, { "type": "integer", "format": "int64" });
-integer!(u64, { "type": "integer", "format": "int64", "minimum": 0 });
-integer!(u32, { "type": "integer", "minimum": 0, "maximum": u32::MAX });
-integer!(u16, { "type": "integer", "minimum": 0, "maximum": u16::MAX });
+impl_json_integer!(i64, { "type": "integer", "format": "int64" });
+impl_json_integer!(u64, { "type": "integer", "format": "int64", "minimum": 0 });
+impl_json_integer!(u32, { "type": "integer", "minimum": 0, "maximum": u32::MAX });
+impl_json_integer!(u16, { "type": "integer", "minimum": 0, "maximum": u16::MAX });
 
 /// A duration in nanoseconds: text with a unit, or a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Nanos(pub(crate) i64);
 
 /// In a file, a smaller number is meant as seconds or milliseconds. Programs that write files use nanoseconds.
-const FILE_NANOS_MIN: i64 = 100_000_000;
+const PLAUSIBLE_FILE_NANOS_MIN: i64 = 100_000_000;
 
 /// A negative duration counts as zero.
 impl From<Nanos> for Duration {
@@ -80,7 +80,7 @@ impl JsonType<'_> for Nanos {
     fn read(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
         if value.kind() == Kind::Number {
             let nanos = i64::read(value, field)?;
-            if field.names == NameMatching::File && nanos != 0 && nanos < FILE_NANOS_MIN {
+            if field.name_matching == NameMatching::FileDefinition && nanos != 0 && nanos < PLAUSIBLE_FILE_NANOS_MIN {
                 let text = format!("`{}` is {nanos} without a unit; write a duration such as \"10s\"", field.name);
                 return Err(JsonError::invalid(value, text));
             }
@@ -123,15 +123,18 @@ impl JsonType<'_> for Vec<u8> {
 }
 
 impl<'j, T: JsonType<'j>> JsonType<'j> for Vec<T> {
-    const NULL_REPLACES: bool = true;
+    const NULL_REPLACES_DEFAULT: bool = true;
 
     fn read(value: Value<'j>, field: FieldContext) -> Result<Vec<T>, JsonError> {
         // In files, a single block of HCL is an object.
-        if value.kind() == Kind::Object && field.names != NameMatching::AnyCase && go_type(&T::schema()) == "object" {
+        if value.kind() == Kind::Object
+            && field.name_matching != NameMatching::AnyCase
+            && go_type(&T::schema()) == "object"
+        {
             return Ok(vec![T::read(value, field)?]);
         }
-        let mut elements = value.elements().ok_or_else(|| field.mismatch::<Vec<T>>(value))?;
-        std::iter::from_fn(|| elements.element()).map(|element| T::read(element, field)).collect()
+        let mut elements = value.elements().ok_or_else(|| field.type_mismatch::<Vec<T>>(value))?;
+        std::iter::from_fn(|| elements.next_element()).map(|element| T::read(element, field)).collect()
     }
 
     fn schema() -> Schema {
@@ -152,8 +155,8 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Option<T> {
 /// Sorted by name, so that the same data results in the same rows regardless of its order in the body.
 impl<'j, T: JsonType<'j>> JsonType<'j> for BTreeMap<String, T> {
     fn read(value: Value<'j>, field: FieldContext) -> Result<BTreeMap<String, T>, JsonError> {
-        let mut members = value.fields().ok_or_else(|| field.mismatch::<BTreeMap<String, T>>(value))?;
-        let named = std::iter::from_fn(|| members.entry());
+        let mut members = value.fields().ok_or_else(|| field.type_mismatch::<BTreeMap<String, T>>(value))?;
+        let named = std::iter::from_fn(|| members.next_field());
         named.map(|(name, value)| Ok((String::from_utf8_lossy(&name).into_owned(), T::read(value, field)?))).collect()
     }
 

@@ -11,32 +11,32 @@ use std::time::{Duration, Instant};
 /// The budget of a request on the threads for large responses.
 pub(crate) const MATCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// The worst time for one part of an expression and one byte of text.
-const STEP_NS: u64 = 10;
+const MATCH_STEP_NS_MAX: u64 = 10;
 
 /// The budget does not suffice for the next match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the filter takes too long on these values; use a shorter regular expression, or \"contains\"")]
-pub(crate) struct TooSlow;
+pub(crate) struct BudgetExceeded;
 
-impl From<TooSlow> for ApiError {
-    fn from(error: TooSlow) -> ApiError {
-        ApiError::refused(error.to_string())
+impl From<BudgetExceeded> for ApiError {
+    fn from(error: BudgetExceeded) -> ApiError {
+        ApiError::refused_500(error.to_string())
     }
 }
 
 /// The time that is left for matches.
 #[derive(Debug)]
-pub(crate) struct Budget(Duration);
+pub(crate) struct RegexTimeBudget(Duration);
 
-impl Budget {
-    pub(crate) fn new(time: Duration) -> Budget {
-        Budget(time)
+impl RegexTimeBudget {
+    pub(crate) fn new(time: Duration) -> RegexTimeBudget {
+        RegexTimeBudget(time)
     }
 
-    pub(super) fn is_match(&mut self, pattern: &Pattern, text: &str) -> Result<bool, TooSlow> {
-        let steps = pattern.parts.saturating_mul(to_u64(text.len()) + 1);
-        if Duration::from_nanos(steps.saturating_mul(STEP_NS)) > self.0 {
-            return Err(TooSlow);
+    pub(super) fn try_match(&mut self, pattern: &Pattern, text: &str) -> Result<bool, BudgetExceeded> {
+        let steps = pattern.match_steps_per_byte.saturating_mul(to_u64(text.len()) + 1);
+        if Duration::from_nanos(steps.saturating_mul(MATCH_STEP_NS_MAX)) > self.0 {
+            return Err(BudgetExceeded);
         }
         let began = Instant::now();
         let is_match = pattern.regex.is_match(text);

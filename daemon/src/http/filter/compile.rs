@@ -1,7 +1,7 @@
 //! Compiles an expression: checks it against the fields of the elements, and parses its values.
 
 use super::fields::{Field, Kind};
-use super::parser::{Expression, Match, Operator};
+use super::parser::{Expression, Operator, ParsedComparison};
 use crate::go_format::regexp::{Compiler, Pattern};
 use crate::http::protocol::query::{parse_bool, quoted};
 
@@ -22,7 +22,7 @@ pub(super) enum Predicate {
 
 #[derive(Debug)]
 pub(super) struct Comparison {
-    pub(super) steps: Vec<Step>,
+    pub(super) field_path: Vec<FieldPathStep>,
     pub(super) kind: &'static Kind,
     pub(super) operator: Operator,
     pub(super) operand: Operand,
@@ -30,14 +30,14 @@ pub(super) struct Comparison {
 
 /// One step on the path to a field.
 #[derive(Debug)]
-pub(super) struct Step {
+pub(super) struct FieldPathStep {
     pub(super) name: String,
-    pub(super) container: Container,
+    pub(super) container: ContainerKind,
 }
 
 /// The kind of value that a step descends into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Container {
+pub(super) enum ContainerKind {
     Record,
     Records,
     Map,
@@ -52,20 +52,22 @@ pub(super) enum Operand {
 }
 
 pub(super) fn compile(expression: Expression, fields: &'static [Field]) -> Result<Predicate, String> {
-    let comparisons = count(&expression, |_| true);
+    let comparisons = count_comparisons(&expression, |_| true);
     if comparisons > COMPARISONS_MAX {
         return Err(format!("the expression has {comparisons} comparisons; at most {COMPARISONS_MAX} are accepted"));
     }
-    let share = ALL_REGEX_BYTES_MAX / count(&expression, takes_pattern).max(1);
+    let share = ALL_REGEX_BYTES_MAX / count_comparisons(&expression, takes_pattern).max(1);
     compile_node(expression, fields, &mut Compiler::new(share.min(REGEX_BYTES_MAX)))
 }
 
 /// Counts the comparisons with these operators.
-fn count(expression: &Expression, is_counted: fn(Operator) -> bool) -> usize {
+fn count_comparisons(expression: &Expression, is_counted: fn(Operator) -> bool) -> usize {
     match expression {
-        Expression::Not(negated) => count(negated, is_counted),
-        Expression::All(parts) | Expression::Any(parts) => parts.iter().map(|part| count(part, is_counted)).sum(),
-        Expression::Match(found) => usize::from(is_counted(found.operator)),
+        Expression::Not(negated) => count_comparisons(negated, is_counted),
+        Expression::All(parts) | Expression::Any(parts) => {
+            parts.iter().map(|part| count_comparisons(part, is_counted)).sum()
+        }
+        Expression::Compare(found) => usize::from(is_counted(found.operator)),
     }
 }
 
@@ -85,14 +87,18 @@ fn compile_node(
         Expression::Not(negated) => Predicate::Not(Box::new(compile_node(*negated, fields, patterns)?)),
         Expression::All(all) => Predicate::All(parts(all)?),
         Expression::Any(any) => Predicate::Any(parts(any)?),
-        Expression::Match(found) => Predicate::Compare(comparison(found, fields, patterns)?),
+        Expression::Compare(found) => Predicate::Compare(compile_comparison(found, fields, patterns)?),
     })
 }
 
-fn comparison(found: Match, fields: &'static [Field], patterns: &mut Compiler) -> Result<Comparison, String> {
-    let Match { selector, operator, value } = found;
+fn compile_comparison(
+    found: ParsedComparison,
+    fields: &'static [Field],
+    patterns: &mut Compiler,
+) -> Result<Comparison, String> {
+    let ParsedComparison { selector, operator, value } = found;
     let whole = quoted(selector.join(".").as_bytes());
-    let (steps, kind) = steps(&selector, fields)?;
+    let (field_path, kind) = resolve_selector(&selector, fields)?;
     if !is_supported(kind, operator) {
         return Err(format!("Invalid match operator {} for selector {whole}", quoted(name(operator).as_bytes())));
     }
@@ -101,32 +107,35 @@ fn comparison(found: Match, fields: &'static [Field], patterns: &mut Compiler) -
         format!("Failed to coerce value {value} for selector {whole}: strconv.{why}: parsing {value}: invalid syntax")
     };
     let operand = match kind {
-        _ if takes_pattern(operator) => Operand::Pattern(Box::new(pattern(&value, patterns)?)),
+        _ if takes_pattern(operator) => Operand::Pattern(Box::new(compile_pattern(&value, patterns)?)),
         Kind::Number => Operand::Number(value.parse().map_err(|_| failed("ParseInt"))?),
         Kind::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| failed("ParseBool"))?),
         Kind::Text | Kind::Texts | Kind::Map(_) | Kind::Record(_) | Kind::Records(_) => Operand::Text(value),
     };
-    Ok(Comparison { steps, kind, operator, operand })
+    Ok(Comparison { field_path, kind, operator, operand })
 }
 
 /// Returns the path to the field, and the field's kind.
-fn steps(selector: &[String], fields: &'static [Field]) -> Result<(Vec<Step>, &'static Kind), String> {
+fn resolve_selector(
+    selector: &[String],
+    fields: &'static [Field],
+) -> Result<(Vec<FieldPathStep>, &'static Kind), String> {
     let mut steps = Vec::with_capacity(selector.len());
     let mut kind: Option<&'static Kind> = None;
     for (at, name) in selector.iter().enumerate() {
         let field =
             |fields: &'static [Field]| fields.iter().find(|(known, _)| *known == name.as_str()).map(|(_, kind)| kind);
         let (container, found) = match kind {
-            None => (Container::Record, field(fields)),
-            Some(Kind::Record(fields)) => (Container::Record, field(fields)),
-            Some(Kind::Records(fields)) => (Container::Records, field(fields)),
-            Some(Kind::Map(values)) => (Container::Map, Some(*values)),
-            Some(Kind::Text | Kind::Number | Kind::Flag | Kind::Texts) => (Container::Record, None),
+            None => (ContainerKind::Record, field(fields)),
+            Some(Kind::Record(fields)) => (ContainerKind::Record, field(fields)),
+            Some(Kind::Records(fields)) => (ContainerKind::Records, field(fields)),
+            Some(Kind::Map(values)) => (ContainerKind::Map, Some(*values)),
+            Some(Kind::Text | Kind::Number | Kind::Flag | Kind::Texts) => (ContainerKind::Record, None),
         };
         let Some(found) = found else {
             return Err(format!("Selector {} is not valid", quoted(selector[..=at].join(".").as_bytes())));
         };
-        steps.push(Step { name: name.clone(), container });
+        steps.push(FieldPathStep { name: name.clone(), container });
         kind = Some(found);
     }
     Ok((steps, kind.expect("a selector has a name")))
@@ -156,8 +165,8 @@ fn name(operator: Operator) -> &'static str {
     }
 }
 
-fn pattern(text: &str, patterns: &mut Compiler) -> Result<Pattern, String> {
+fn compile_pattern(text: &str, patterns: &mut Compiler) -> Result<Pattern, String> {
     patterns
-        .pattern(text)
+        .compile_with_cost(text)
         .map_err(|why| format!("Failed to compile regular expression {}: {why}", quoted(text.as_bytes())))
 }

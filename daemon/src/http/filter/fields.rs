@@ -21,7 +21,7 @@ pub(crate) enum Kind {
 }
 
 /// A host.
-pub(crate) const NODE: &[Field] = &[
+pub(crate) const NODE_FIELDS: &[Field] = &[
     ("ID", Text),
     ("Node", Text),
     ("Address", Text),
@@ -30,29 +30,29 @@ pub(crate) const NODE: &[Field] = &[
     ("Meta", Map(&Text)),
 ];
 
-const ADDRESS: Kind = Record(&[("Address", Text), ("Port", Number)]);
-const WEIGHTS: Kind = Record(&[("Passing", Number), ("Warning", Number)]);
-const CONNECT: Kind = Record(&[("Native", Flag)]);
-const PROXY: Kind = Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text)]);
+const ADDRESS_RECORD: Kind = Record(&[("Address", Text), ("Port", Number)]);
+const WEIGHTS_RECORD: Kind = Record(&[("Passing", Number), ("Warning", Number)]);
+const CONNECT_RECORD: Kind = Record(&[("Native", Flag)]);
+const PROXY_RECORD: Kind = Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text)]);
 
 /// A service, in responses of the agent and of the catalog.
-pub(crate) const SERVICE: &[Field] = &[
+pub(crate) const SERVICE_FIELDS: &[Field] = &[
     ("Kind", Text),
     ("ID", Text),
     ("Service", Text),
     ("Tags", Texts),
     ("Address", Text),
-    ("TaggedAddresses", Map(&ADDRESS)),
+    ("TaggedAddresses", Map(&ADDRESS_RECORD)),
     ("Meta", Map(&Text)),
     ("Port", Number),
-    ("Weights", WEIGHTS),
+    ("Weights", WEIGHTS_RECORD),
     ("EnableTagOverride", Flag),
-    ("Proxy", PROXY),
-    ("Connect", CONNECT),
+    ("Proxy", PROXY_RECORD),
+    ("Connect", CONNECT_RECORD),
 ];
 
 /// An instance of a service with its host, in one record.
-pub(crate) const INSTANCE: &[Field] = &[
+pub(crate) const CATALOG_SERVICE_FIELDS: &[Field] = &[
     ("ID", Text),
     ("Node", Text),
     ("Address", Text),
@@ -64,17 +64,17 @@ pub(crate) const INSTANCE: &[Field] = &[
     ("ServiceName", Text),
     ("ServiceTags", Texts),
     ("ServiceAddress", Text),
-    ("ServiceTaggedAddresses", Map(&ADDRESS)),
-    ("ServiceWeights", WEIGHTS),
+    ("ServiceTaggedAddresses", Map(&ADDRESS_RECORD)),
+    ("ServiceWeights", WEIGHTS_RECORD),
     ("ServiceMeta", Map(&Text)),
     ("ServicePort", Number),
     ("ServiceEnableTagOverride", Flag),
-    ("ServiceProxy", PROXY),
-    ("ServiceConnect", CONNECT),
+    ("ServiceProxy", PROXY_RECORD),
+    ("ServiceConnect", CONNECT_RECORD),
 ];
 
 /// A check.
-pub(crate) const CHECK: &[Field] = &[
+pub(crate) const CHECK_FIELDS: &[Field] = &[
     ("Node", Text),
     ("CheckID", Text),
     ("Name", Text),
@@ -85,10 +85,10 @@ pub(crate) const CHECK: &[Field] = &[
     ("ServiceName", Text),
     ("ServiceTags", Texts),
     ("Type", Text),
-    ("Definition", Record(DEFINITION)),
+    ("Definition", Record(CHECK_DEFINITION_FIELDS)),
 ];
 
-const DEFINITION: &[Field] = &[
+const CHECK_DEFINITION_FIELDS: &[Field] = &[
     ("HTTP", Text),
     ("TLSSkipVerify", Flag),
     ("Header", Map(&Texts)),
@@ -110,12 +110,12 @@ const DEFINITION: &[Field] = &[
 ];
 
 /// A client that logs in: its claims, under the names that the auth method gives them.
-pub(crate) const LOGIN: &[Field] = &[("value", Map(&Text)), ("list", Map(&Texts))];
+pub(crate) const LOGIN_CLAIM_FIELDS: &[Field] = &[("value", Map(&Text)), ("list", Map(&Texts))];
 
 /// A member of the cluster, in responses of the agent.
-pub(crate) const MEMBER: &[Field] =
+pub(crate) const MEMBER_FIELDS: &[Field] =
     &[("Name", Text), ("Addr", Text), ("Port", Number), ("Tags", Map(&Text)), ("Status", Number)];
 
 /// An instance with its host and the checks of both.
-pub(crate) const CHECKED_INSTANCE: &[Field] =
-    &[("Node", Record(NODE)), ("Service", Record(SERVICE)), ("Checks", Records(CHECK))];
+pub(crate) const SERVICE_HEALTH_FIELDS: &[Field] =
+    &[("Node", Record(NODE_FIELDS)), ("Service", Record(SERVICE_FIELDS)), ("Checks", Records(CHECK_FIELDS))];

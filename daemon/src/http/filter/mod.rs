@@ -9,8 +9,11 @@ mod evaluate;
 mod fields;
 mod parser;
 
-pub(crate) use budget::{Budget, MATCH_TIME_MAX, TooSlow};
-pub(crate) use fields::{CHECK, CHECKED_INSTANCE, Field, INSTANCE, LOGIN, MEMBER, NODE, SERVICE};
+pub(crate) use budget::{BudgetExceeded, MATCH_TIME_MAX, RegexTimeBudget};
+pub(crate) use fields::{
+    CATALOG_SERVICE_FIELDS, CHECK_FIELDS, Field, LOGIN_CLAIM_FIELDS, MEMBER_FIELDS, NODE_FIELDS, SERVICE_FIELDS,
+    SERVICE_HEALTH_FIELDS,
+};
 
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
@@ -50,7 +53,7 @@ impl Filter {
         let filter = Filter::new(&String::from_utf8_lossy(text), fields);
         filter
             .map(Some)
-            .map_err(|why| ApiError::refused(format!("Failed to create boolean expression evaluator: {why}")))
+            .map_err(|why| ApiError::refused_500(format!("Failed to create boolean expression evaluator: {why}")))
     }
 
     pub(crate) fn new(text: &str, fields: &'static [Field]) -> Result<Filter, String> {
@@ -65,7 +68,7 @@ impl Filter {
     }
 
     /// Returns whether this element, as JSON, belongs to the response. All elements of a response share one budget.
-    pub(crate) fn accepts(&self, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
+    pub(crate) fn accepts(&self, element: &[u8], budget: &mut RegexTimeBudget) -> Result<bool, BudgetExceeded> {
         evaluate::evaluate(&self.predicate, element, budget)
     }
 }
@@ -76,15 +79,16 @@ mod tests {
     use crate::mangled::fuzz;
     use std::time::Duration;
 
-    const ELEMENT: &[u8] = br#"{"Node":{"Node":"n1","Meta":{"env":"prod","rack":""},"TaggedAddresses":null},
+    const SAMPLE_ELEMENT_JSON: &[u8] =
+        br#"{"Node":{"Node":"n1","Meta":{"env":"prod","rack":""},"TaggedAddresses":null},
         "Service":{"ID":"web1","Service":"web","Tags":["v1","primary"],"Port":8080,"EnableTagOverride":true,
             "Weights":{"Passing":5,"Warning":1},"Meta":{}},
         "Checks":[{"CheckID":"serfHealth","Status":"passing","ServiceTags":[]},
             {"CheckID":"http","Status":"critical","Definition":{"Interval":"10s"}}]}"#;
 
     fn accepts(text: &str) -> bool {
-        let filter = Filter::new(text, CHECKED_INSTANCE).unwrap_or_else(|why| panic!("{text}: {why}"));
-        filter.accepts(ELEMENT, &mut Budget::new(Duration::MAX)).unwrap()
+        let filter = Filter::new(text, SERVICE_HEALTH_FIELDS).unwrap_or_else(|why| panic!("{text}: {why}"));
+        filter.accepts(SAMPLE_ELEMENT_JSON, &mut RegexTimeBudget::new(Duration::MAX)).unwrap()
     }
 
     #[test]
@@ -151,13 +155,13 @@ mod tests {
             ("Node.Node matches \"(\"", "Failed to compile regular expression \"(\": unclosed group"),
         ];
         for (text, error) in table {
-            assert_eq!(Filter::new(text, CHECKED_INSTANCE).unwrap_err(), error, "{text}");
+            assert_eq!(Filter::new(text, SERVICE_HEALTH_FIELDS).unwrap_err(), error, "{text}");
         }
     }
 
     #[test]
     fn size_depth_and_number_of_comparisons_are_bounded() {
-        let refused = |text: String| Filter::new(&text, NODE).unwrap_err();
+        let refused = |text: String| Filter::new(&text, NODE_FIELDS).unwrap_err();
         assert!(refused("x".repeat(EXPRESSION_BYTES_MAX + 1)).contains("at most"));
         assert!(refused("(".repeat(5_000)).contains("nested"));
         assert!(refused("not ".repeat(2_000)).contains("nested"));
@@ -167,14 +171,15 @@ mod tests {
 
     #[test]
     fn comparisons_are_counted_before_any_is_compiled() {
-        let refused = Filter::new(&["Node matches `(`"; 65].join(" or "), NODE).unwrap_err();
+        let refused = Filter::new(&["Node matches `(`"; 65].join(" or "), NODE_FIELDS).unwrap_err();
         assert_eq!(refused, "the expression has 65 comparisons; at most 64 are accepted");
     }
 
     #[test]
     fn the_regular_expressions_of_a_filter_share_one_limit() {
-        let filter =
-            |pattern: &str, count| Filter::new(&vec![format!("Node matches `{pattern}`"); count].join(" or "), NODE);
+        let filter = |pattern: &str, count| {
+            Filter::new(&vec![format!("Node matches `{pattern}`"); count].join(" or "), NODE_FIELDS)
+        };
         filter(r"\pL{5}", 1).unwrap();
         assert!(filter(r"\pL{5}", 64).unwrap_err().contains("too large"));
         filter(r"^web-\w{1,63}\.\d+\..*$", 64).unwrap();
@@ -183,20 +188,23 @@ mod tests {
     #[test]
     fn a_match_whose_worst_case_exceeds_the_budget_does_not_begin() {
         let element = format!(r#"{{"Node":"{}"}}"#, "a".repeat(60_000));
-        let accepts =
-            |text| Filter::new(text, NODE).unwrap().accepts(element.as_bytes(), &mut Budget::new(MATCH_TIME_MAX));
+        let accepts = |text| {
+            Filter::new(text, NODE_FIELDS)
+                .unwrap()
+                .accepts(element.as_bytes(), &mut RegexTimeBudget::new(MATCH_TIME_MAX))
+        };
         assert_eq!(accepts(r"Node matches `^\w{1,63}`"), Ok(true));
         for text in ["Node matches `a[ab]{2000}c`", "not Node matches `(a{1,50}){50,}c` or Node != b"] {
-            assert_eq!(accepts(text), Err(TooSlow), "{text}");
+            assert_eq!(accepts(text), Err(BudgetExceeded), "{text}");
         }
     }
 
     #[test]
     fn many_quick_matches_use_up_the_budget() {
-        let filter = Filter::new("Node.Node matches x", CHECKED_INSTANCE).unwrap();
-        let mut budget = Budget::new(Duration::from_micros(100));
-        assert_eq!(filter.accepts(ELEMENT, &mut budget), Ok(false));
-        assert!((0..1_000_000).any(|_| filter.accepts(ELEMENT, &mut budget).is_err()));
+        let filter = Filter::new("Node.Node matches x", SERVICE_HEALTH_FIELDS).unwrap();
+        let mut budget = RegexTimeBudget::new(Duration::from_micros(100));
+        assert_eq!(filter.accepts(SAMPLE_ELEMENT_JSON, &mut budget), Ok(false));
+        assert!((0..1_000_000).any(|_| filter.accepts(SAMPLE_ELEMENT_JSON, &mut budget).is_err()));
     }
 
     #[test]
@@ -204,8 +212,8 @@ mod tests {
         let samples =
             ["not (Service.Meta[\"a\"] == `b` and 3 in Service.Tags) or Node.Node matches \"^x\"", "a == \"\\u00e9\""];
         fuzz(&samples.map(|text| text.as_bytes().to_vec()), |bytes| {
-            if let Ok(filter) = Filter::new(&String::from_utf8_lossy(bytes), CHECKED_INSTANCE) {
-                filter.accepts(ELEMENT, &mut Budget::new(Duration::MAX)).unwrap();
+            if let Ok(filter) = Filter::new(&String::from_utf8_lossy(bytes), SERVICE_HEALTH_FIELDS) {
+                filter.accepts(SAMPLE_ELEMENT_JSON, &mut RegexTimeBudget::new(Duration::MAX)).unwrap();
             }
         });
     }

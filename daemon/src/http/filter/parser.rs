@@ -15,12 +15,12 @@ pub(super) enum Expression {
     Not(Box<Expression>),
     All(Vec<Expression>),
     Any(Vec<Expression>),
-    Match(Match),
+    Compare(ParsedComparison),
 }
 
 /// One comparison.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Match {
+pub(super) struct ParsedComparison {
     pub(super) selector: Vec<String>,
     pub(super) operator: Operator,
     /// The value as written; empty for an operator that takes none.
@@ -41,46 +41,46 @@ pub(super) enum Operator {
 
 /// Returns the expression, or the error if the text is invalid.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
-    let mut parser = Parser { text, offset: 0, depth: 0, farthest: 0, expected: BTreeSet::new() };
-    parser.blanks();
+    let mut parser = Parser { text, offset: 0, depth: 0, farthest_error_offset: 0, expected_tokens: BTreeSet::new() };
+    parser.take_blanks();
     if let Some(expression) = parser.or_expression()? {
-        parser.blanks();
-        if parser.end() {
+        parser.take_blanks();
+        if parser.expect_end() {
             return Ok(expression);
         }
     }
-    Err(parser.no_match())
+    Err(parser.no_match_error())
 }
 
 /// `None` means that the text does not match this choice, so the next one is tried. An error ends the parsing.
-type Parsed<T> = Result<Option<T>, String>;
+type RuleResult<T> = Result<Option<T>, String>;
 
 struct Parser<'t> {
     text: &'t str,
     offset: usize,
     depth: usize,
     /// The farthest position at which a token was missing, and the tokens that were expected there.
-    farthest: usize,
-    expected: BTreeSet<Expected>,
+    farthest_error_offset: usize,
+    expected_tokens: BTreeSet<ExpectedToken>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Expected {
+enum ExpectedToken {
     Word(&'static str),
-    Class(&'static str),
+    CharacterClass(&'static str),
     End,
 }
 
-const BLANK: Expected = Expected::Class("[ \\t\\r\\n]");
+const WHITESPACE_CLASS: ExpectedToken = ExpectedToken::CharacterClass("[ \\t\\r\\n]");
 
 impl<'t> Parser<'t> {
-    fn record_expected(&mut self, what: Expected) {
-        if self.offset > self.farthest {
-            self.farthest = self.offset;
-            self.expected.clear();
+    fn record_expected(&mut self, what: ExpectedToken) {
+        if self.offset > self.farthest_error_offset {
+            self.farthest_error_offset = self.offset;
+            self.expected_tokens.clear();
         }
-        if self.offset == self.farthest {
-            self.expected.insert(what);
+        if self.offset == self.farthest_error_offset {
+            self.expected_tokens.insert(what);
         }
     }
 
@@ -88,18 +88,18 @@ impl<'t> Parser<'t> {
         self.text.as_bytes().get(self.offset).is_some_and(|byte| is_meant(*byte))
     }
 
-    fn word(&mut self, word: &'static str) -> bool {
+    fn take_word(&mut self, word: &'static str) -> bool {
         let is_there = self.text[self.offset..].starts_with(word);
         if is_there {
             self.offset += word.len();
         } else {
-            self.record_expected(Expected::Word(word));
+            self.record_expected(ExpectedToken::Word(word));
         }
         is_there
     }
 
     /// Consumes all following characters of this class. Returns whether there was at least one.
-    fn take_while(&mut self, class: Expected, is_meant: impl Fn(u8) -> bool) -> bool {
+    fn take_while(&mut self, class: ExpectedToken, is_meant: impl Fn(u8) -> bool) -> bool {
         let start = self.offset;
         while self.next_is(&is_meant) {
             self.offset += 1;
@@ -108,43 +108,43 @@ impl<'t> Parser<'t> {
         self.offset > start
     }
 
-    fn blanks(&mut self) -> bool {
-        self.take_while(BLANK, |byte| matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
+    fn take_blanks(&mut self) -> bool {
+        self.take_while(WHITESPACE_CLASS, |byte| matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
     }
 
-    fn end(&mut self) -> bool {
+    fn expect_end(&mut self) -> bool {
         let is_end = self.offset == self.text.len();
         if !is_end {
-            self.record_expected(Expected::End);
+            self.record_expected(ExpectedToken::End);
         }
         is_end
     }
 
     /// Consumes words that are each preceded by blanks.
-    fn words(&mut self, words: &[&'static str]) -> bool {
-        words.iter().all(|word| self.blanks() && self.word(word))
+    fn take_words(&mut self, words: &[&'static str]) -> bool {
+        words.iter().all(|word| self.take_blanks() && self.take_word(word))
     }
 
-    fn or_expression(&mut self) -> Parsed<Expression> {
+    fn or_expression(&mut self) -> RuleResult<Expression> {
         self.operator_chain("or", Self::and_expression, Expression::Any)
     }
 
-    fn and_expression(&mut self) -> Parsed<Expression> {
-        self.operator_chain("and", Self::not, Expression::All)
+    fn and_expression(&mut self) -> RuleResult<Expression> {
+        self.operator_chain("and", Self::not_expression, Expression::All)
     }
 
     fn operator_chain(
         &mut self,
         word: &'static str,
-        part: fn(&mut Self) -> Parsed<Expression>,
+        part: fn(&mut Self) -> RuleResult<Expression>,
         join: fn(Vec<Expression>) -> Expression,
-    ) -> Parsed<Expression> {
+    ) -> RuleResult<Expression> {
         let Some(first) = part(self)? else { return Ok(None) };
         let mut parts = vec![first];
         loop {
             let before = self.offset;
-            if self.words(&[word])
-                && self.blanks()
+            if self.take_words(&[word])
+                && self.take_blanks()
                 && let Some(next) = part(self)?
             {
                 parts.push(next);
@@ -155,25 +155,25 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn not(&mut self) -> Parsed<Expression> {
+    fn not_expression(&mut self) -> RuleResult<Expression> {
         let start = self.offset;
-        if self.word("not")
-            && self.blanks()
-            && let Some(negated) = self.nested(Self::not)?
+        if self.take_word("not")
+            && self.take_blanks()
+            && let Some(negated) = self.with_depth_limit(Self::not_expression)?
         {
             return Ok(Some(Expression::Not(Box::new(negated))));
         }
         self.offset = start;
-        self.group()
+        self.group_expression()
     }
 
-    fn group(&mut self) -> Parsed<Expression> {
+    fn group_expression(&mut self) -> RuleResult<Expression> {
         let start = self.offset;
-        if self.word("(") {
-            self.blanks();
-            if let Some(inner) = self.nested(Self::or_expression)? {
-                self.blanks();
-                return if self.word(")") {
+        if self.take_word("(") {
+            self.take_blanks();
+            if let Some(inner) = self.with_depth_limit(Self::or_expression)? {
+                self.take_blanks();
+                return if self.take_word(")") {
                     Ok(Some(inner))
                 } else {
                     Err(self.error("grouping", "Unmatched parentheses"))
@@ -184,7 +184,7 @@ impl<'t> Parser<'t> {
         self.comparison()
     }
 
-    fn nested(&mut self, part: fn(&mut Self) -> Parsed<Expression>) -> Parsed<Expression> {
+    fn with_depth_limit(&mut self, part: fn(&mut Self) -> RuleResult<Expression>) -> RuleResult<Expression> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(format!("the expression is nested more than {DEPTH_MAX} levels deep"));
@@ -194,21 +194,25 @@ impl<'t> Parser<'t> {
         Ok(parsed)
     }
 
-    fn comparison(&mut self) -> Parsed<Expression> {
+    fn comparison(&mut self) -> RuleResult<Expression> {
         let start = self.offset;
         if let Some(selector) = self.selector()? {
             let after = self.offset;
             if let Some(operator) = self.operator_with_value()
                 && let Some(value) = self.value()?
             {
-                return Ok(Some(Expression::Match(Match { selector, operator, value })));
+                return Ok(Some(Expression::Compare(ParsedComparison { selector, operator, value })));
             }
             for (words, operator) in
                 [(&["is", "empty"][..], Operator::IsEmpty), (&["is", "not", "empty"], Operator::IsNotEmpty)]
             {
                 self.offset = after;
-                if self.words(words) {
-                    return Ok(Some(Expression::Match(Match { selector, operator, value: String::new() })));
+                if self.take_words(words) {
+                    return Ok(Some(Expression::Compare(ParsedComparison {
+                        selector,
+                        operator,
+                        value: String::new(),
+                    })));
                 }
             }
             self.offset = start;
@@ -217,9 +221,9 @@ impl<'t> Parser<'t> {
         let after = self.offset;
         for (words, operator) in [(&["in"][..], Operator::In), (&["not", "in"], Operator::NotIn)] {
             self.offset = after;
-            if self.words(words) && self.blanks() {
+            if self.take_words(words) && self.take_blanks() {
                 let Some(selector) = self.selector()? else { return Err(self.error("match", "Invalid selector")) };
-                return Ok(Some(Expression::Match(Match { selector, operator, value })));
+                return Ok(Some(Expression::Compare(ParsedComparison { selector, operator, value })));
             }
         }
         self.offset = start;
@@ -231,9 +235,9 @@ impl<'t> Parser<'t> {
         let start = self.offset;
         for (sign, operator) in [("==", Operator::Equal), ("!=", Operator::NotEqual)] {
             self.offset = start;
-            self.blanks();
-            if self.word(sign) {
-                self.blanks();
+            self.take_blanks();
+            if self.take_word(sign) {
+                self.take_blanks();
                 return Some(operator);
             }
         }
@@ -244,7 +248,7 @@ impl<'t> Parser<'t> {
             (&["not", "matches"], Operator::NotMatches),
         ] {
             self.offset = start;
-            if self.words(words) && self.blanks() {
+            if self.take_words(words) && self.take_blanks() {
                 return Some(operator);
             }
         }
@@ -252,12 +256,12 @@ impl<'t> Parser<'t> {
         None
     }
 
-    fn selector(&mut self) -> Parsed<Vec<String>> {
+    fn selector(&mut self) -> RuleResult<Vec<String>> {
         let Some(first) = self.identifier() else { return Ok(None) };
         let mut names = vec![first.to_owned()];
         loop {
             let before = self.offset;
-            if self.word(".")
+            if self.take_word(".")
                 && let Some(name) = self.identifier()
             {
                 names.push(name.to_owned());
@@ -272,27 +276,27 @@ impl<'t> Parser<'t> {
     fn identifier(&mut self) -> Option<&'t str> {
         let start = self.offset;
         if !self.next_is(|byte| byte.is_ascii_alphabetic()) {
-            self.record_expected(Expected::Class("[a-zA-Z]"));
+            self.record_expected(ExpectedToken::CharacterClass("[a-zA-Z]"));
             return None;
         }
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'/');
-        self.take_while(Expected::Class("[a-zA-Z0-9_/]"), is_part);
+        self.take_while(ExpectedToken::CharacterClass("[a-zA-Z0-9_/]"), is_part);
         Some(&self.text[start..self.offset])
     }
 
     /// Parses an index such as `["name"]`.
-    fn index(&mut self) -> Parsed<String> {
-        if !self.word("[") {
+    fn index(&mut self) -> RuleResult<String> {
+        if !self.take_word("[") {
             return Ok(None);
         }
-        self.blanks();
+        self.take_blanks();
         let Some(name) = self.string()? else { return Err(self.error("index", "Invalid index")) };
-        self.blanks();
-        if self.word("]") { Ok(Some(name)) } else { Err(self.error("index", "Unclosed index expression")) }
+        self.take_blanks();
+        if self.take_word("]") { Ok(Some(name)) } else { Err(self.error("index", "Unclosed index expression")) }
     }
 
     /// Parses the value of a comparison: a bare word, which looks like a selector, a number or a string.
-    fn value(&mut self) -> Parsed<String> {
+    fn value(&mut self) -> RuleResult<String> {
         if let Some(names) = self.selector()? {
             return Ok(Some(names.join(".")));
         }
@@ -302,24 +306,24 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn number(&mut self) -> Parsed<String> {
+    fn number(&mut self) -> RuleResult<String> {
         let start = self.offset;
-        self.word("-");
-        let digits = Expected::Class("[0-9]");
-        if !self.word("0") {
+        self.take_word("-");
+        let digits = ExpectedToken::CharacterClass("[0-9]");
+        if !self.take_word("0") {
             if !self.next_is(|byte| (b'1'..=b'9').contains(&byte)) {
-                self.record_expected(Expected::Class("[1-9]"));
+                self.record_expected(ExpectedToken::CharacterClass("[1-9]"));
                 self.offset = start;
                 return Ok(None);
             }
             self.take_while(digits, |byte| byte.is_ascii_digit());
         }
         let whole = self.offset;
-        if !(self.word(".") && self.take_while(digits, |byte| byte.is_ascii_digit())) {
+        if !(self.take_word(".") && self.take_while(digits, |byte| byte.is_ascii_digit())) {
             self.offset = whole;
         }
         let end = self.offset;
-        let is_whole = self.blanks() || self.end() || self.word(")");
+        let is_whole = self.take_blanks() || self.expect_end() || self.take_word(")");
         self.offset = end;
         if is_whole {
             Ok(Some(self.text[start..end].to_owned()))
@@ -328,10 +332,10 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn string(&mut self) -> Parsed<String> {
+    fn string(&mut self) -> RuleResult<String> {
         let start = self.offset;
-        let is_raw = self.word("`");
-        if !is_raw && !self.word("\"") {
+        let is_raw = self.take_word("`");
+        if !is_raw && !self.take_word("\"") {
             return Ok(None);
         }
         let quote = if is_raw { '`' } else { '"' };
@@ -341,7 +345,7 @@ impl<'t> Parser<'t> {
             return Err(self.error("string", "Unterminated string literal"));
         };
         let inner = &inner[..length];
-        let text = if is_raw { Some(inner.replace('\r', "")) } else { unescaped(inner) };
+        let text = if is_raw { Some(inner.replace('\r', "")) } else { unescape_string(inner) };
         if text.is_none() {
             self.offset = start;
             return Err(self.error("string", "invalid syntax"));
@@ -354,22 +358,22 @@ impl<'t> Parser<'t> {
         format!("{}: rule \"{rule}\": {what}", self.format_position(self.offset))
     }
 
-    fn no_match(&self) -> String {
+    fn no_match_error(&self) -> String {
         let mut expected: Vec<String> = Vec::new();
-        for what in &self.expected {
+        for what in &self.expected_tokens {
             match what {
-                Expected::Word(word) => expected.push(quoted(word.as_bytes())),
-                Expected::Class(class) => expected.push((*class).to_owned()),
-                Expected::End => {}
+                ExpectedToken::Word(word) => expected.push(quoted(word.as_bytes())),
+                ExpectedToken::CharacterClass(class) => expected.push((*class).to_owned()),
+                ExpectedToken::End => {}
             }
         }
         expected.sort_unstable();
-        if self.expected.contains(&Expected::End) {
+        if self.expected_tokens.contains(&ExpectedToken::End) {
             expected.push("EOF".to_owned());
         }
         let last = expected.pop().unwrap_or_default();
         let list = if expected.is_empty() { last } else { format!("{} or {last}", expected.join(", ")) };
-        format!("{}: no match found, expected: {list}", self.format_position(self.farthest))
+        format!("{}: no match found, expected: {list}", self.format_position(self.farthest_error_offset))
     }
 
     /// Formats a position as `line:column (offset)`. As in the original, a line begins with the line break before it.
@@ -385,7 +389,7 @@ impl<'t> Parser<'t> {
 }
 
 /// Decodes the content of a double-quoted string as Go does, or returns `None` if it is invalid.
-fn unescaped(inner: &str) -> Option<String> {
+fn unescape_string(inner: &str) -> Option<String> {
     if inner.contains('\n') {
         return None;
     }
@@ -427,22 +431,22 @@ fn unescaped(inner: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn compared(selector: &[&str], operator: Operator, value: &str) -> Expression {
+    fn comparison_of(selector: &[&str], operator: Operator, value: &str) -> Expression {
         let selector = selector.iter().map(|name| (*name).to_owned()).collect();
-        Expression::Match(Match { selector, operator, value: value.to_owned() })
+        Expression::Compare(ParsedComparison { selector, operator, value: value.to_owned() })
     }
 
     #[test]
     fn comparisons_are_parsed() {
         let table = [
-            ("Port == 80", compared(&["Port"], Operator::Equal, "80")),
-            ("Port!=-0.5", compared(&["Port"], Operator::NotEqual, "-0.5")),
-            ("Name == a.b", compared(&["Name"], Operator::Equal, "a.b")),
-            ("Tags not contains `a\\b`", compared(&["Tags"], Operator::NotIn, "a\\b")),
-            ("\"a\\tb\" in Tags", compared(&["Tags"], Operator::In, "a\tb")),
-            ("7 not in Meta[ \"k é\" ].x", compared(&["Meta", "k é", "x"], Operator::NotIn, "7")),
-            ("Meta is not empty", compared(&["Meta"], Operator::IsNotEmpty, "")),
-            ("notes not matches x", compared(&["notes"], Operator::NotMatches, "x")),
+            ("Port == 80", comparison_of(&["Port"], Operator::Equal, "80")),
+            ("Port!=-0.5", comparison_of(&["Port"], Operator::NotEqual, "-0.5")),
+            ("Name == a.b", comparison_of(&["Name"], Operator::Equal, "a.b")),
+            ("Tags not contains `a\\b`", comparison_of(&["Tags"], Operator::NotIn, "a\\b")),
+            ("\"a\\tb\" in Tags", comparison_of(&["Tags"], Operator::In, "a\tb")),
+            ("7 not in Meta[ \"k é\" ].x", comparison_of(&["Meta", "k é", "x"], Operator::NotIn, "7")),
+            ("Meta is not empty", comparison_of(&["Meta"], Operator::IsNotEmpty, "")),
+            ("notes not matches x", comparison_of(&["notes"], Operator::NotMatches, "x")),
         ];
         for (text, expected) in table {
             assert_eq!(parse(text), Ok(expected), "{text}");
@@ -451,7 +455,7 @@ mod tests {
 
     #[test]
     fn and_binds_closer_than_or_and_not_closer_than_both() {
-        let is = |name: &str| compared(&[name], Operator::IsEmpty, "");
+        let is = |name: &str| comparison_of(&[name], Operator::IsEmpty, "");
         let expected = Expression::Any(vec![
             Expression::All(vec![Expression::Not(Box::new(is("a"))), is("b")]),
             Expression::All(vec![is("c"), Expression::Any(vec![is("d"), is("e")])]),

@@ -10,46 +10,49 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Requests up to this size may use the whole budget, larger ones three quarters of it, so that a few large requests do not block all
 /// others.
-const SMALL_BYTES: usize = 64 << 10;
+const SMALL_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Bounds of the budget if it is derived from the memory of the process.
-const DERIVED_BYTES_MIN: u64 = 16 << 20;
-const DERIVED_BYTES_MAX: u64 = 1 << 30;
+const DEFAULT_BUDGET_BYTES_MIN: u64 = 16 << 20;
+const DEFAULT_BUDGET_BYTES_MAX: u64 = 1 << 30;
 
 /// Counts the reserved memory.
 #[derive(Debug)]
-pub(crate) struct Memory {
-    used: Arc<AtomicUsize>,
+pub(crate) struct MemoryBudget {
+    used_bytes: Arc<AtomicUsize>,
     /// The budget that applies if none is configured.
-    derived_max: usize,
+    default_bytes_max: usize,
 }
 
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    used: Arc<AtomicUsize>,
+    budget_used_bytes: Arc<AtomicUsize>,
     bytes: usize,
 }
 
 /// The error when the budget is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "request bodies and responses use {used} bytes of this node's memory, the limit is {max}; retry later, or raise \
+    "request bodies and responses use {used_bytes} bytes of this node's memory, the limit is {bytes_max}; retry later, or raise \
      `http.buffer_bytes_max`"
 )]
 pub(crate) struct MemoryFull {
-    pub(crate) used: usize,
-    pub(crate) max: usize,
+    pub(crate) used_bytes: usize,
+    pub(crate) bytes_max: usize,
 }
 
-impl Memory {
+impl MemoryBudget {
     /// Creates an unused budget: a quarter of the memory that this process may use, unless one is configured.
-    pub(crate) fn of_process() -> Memory {
-        Memory { used: Arc::default(), derived_max: usize::try_from(derived_bytes()).unwrap_or(usize::MAX) }
+    pub(crate) fn from_process_limit() -> MemoryBudget {
+        MemoryBudget {
+            used_bytes: Arc::default(),
+            default_bytes_max: usize::try_from(default_budget_bytes()).unwrap_or(usize::MAX),
+        }
     }
 
     /// Returns the budget in bytes, given the configured one.
     pub(crate) fn bytes_max(&self, configured: Option<usize>) -> usize {
-        configured.unwrap_or(self.derived_max)
+        configured.unwrap_or(self.default_bytes_max)
     }
 
     /// Reserves memory; `bytes_max` is the configured budget. A single request counts as at most a quarter of the budget, so that
@@ -57,22 +60,22 @@ impl Memory {
     pub(crate) fn reserve(&self, bytes: usize, bytes_max: Option<usize>) -> Result<Reservation, MemoryFull> {
         let bytes_max = self.bytes_max(bytes_max);
         let bytes = bytes.min(bytes_max / 4);
-        let allowed = if bytes <= SMALL_BYTES { bytes_max } else { bytes_max - bytes_max / 4 };
+        let allowed = if bytes <= SMALL_REQUEST_BYTES_MAX { bytes_max } else { bytes_max - bytes_max / 4 };
         let (reservation, before) = self.force_reserve(bytes);
         if before + bytes > allowed {
-            return Err(MemoryFull { used: before, max: bytes_max });
+            return Err(MemoryFull { used_bytes: before, bytes_max });
         }
         Ok(reservation)
     }
 
     /// Reserves memory even if it exceeds the budget. Also returns how much was reserved before.
     pub(crate) fn force_reserve(&self, bytes: usize) -> (Reservation, usize) {
-        let before = self.used.fetch_add(bytes, Ordering::Relaxed);
-        (Reservation { used: Arc::clone(&self.used), bytes }, before)
+        let before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        (Reservation { budget_used_bytes: Arc::clone(&self.used_bytes), bytes }, before)
     }
 
-    pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -94,13 +97,13 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget_used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-fn derived_bytes() -> u64 {
+fn default_budget_bytes() -> u64 {
     memory_limit::effective_bytes()
-        .map_or(DERIVED_BYTES_MIN, |bytes| (bytes / 4).clamp(DERIVED_BYTES_MIN, DERIVED_BYTES_MAX))
+        .map_or(DEFAULT_BUDGET_BYTES_MIN, |bytes| (bytes / 4).clamp(DEFAULT_BUDGET_BYTES_MIN, DEFAULT_BUDGET_BYTES_MAX))
 }
 
 #[cfg(test)]
@@ -109,25 +112,25 @@ mod tests {
 
     #[test]
     fn small_requests_get_memory_when_large_ones_do_not() {
-        let (memory, max) = (Memory::of_process(), 1 << 20);
-        let reserve = |bytes| memory.reserve(bytes, Some(max));
+        let (memory, bytes_max) = (MemoryBudget::from_process_limit(), 1 << 20);
+        let reserve = |bytes| memory.reserve(bytes, Some(bytes_max));
         let large: Vec<Reservation> = (0..3).map(|_| reserve(256 << 10).unwrap()).collect();
-        assert_eq!(reserve(65 << 10).unwrap_err(), MemoryFull { used: 768 << 10, max });
+        assert_eq!(reserve(65 << 10).unwrap_err(), MemoryFull { used_bytes: 768 << 10, bytes_max });
         let small: Vec<Reservation> = (0..4).map(|_| reserve(64 << 10).unwrap()).collect();
         assert!(reserve(1).is_err());
         drop((large, small));
-        assert_eq!(memory.used(), 0);
+        assert_eq!(memory.used_bytes(), 0);
         drop(reserve(usize::MAX).expect("larger than the budget, but alone"));
     }
 
     #[test]
     fn a_reservation_is_released_with_the_last_reference_to_its_bytes() {
-        let memory = Memory::of_process();
+        let memory = MemoryBudget::from_process_limit();
         let bytes = memory.reserve(3, Some(100)).unwrap().attach(vec![1, 2, 3]);
         let part = bytes.slice(1..);
         drop(bytes);
-        assert_eq!((memory.used(), &part[..]), (3, &[2, 3][..]));
+        assert_eq!((memory.used_bytes(), &part[..]), (3, &[2, 3][..]));
         drop(part);
-        assert_eq!(memory.used(), 0);
+        assert_eq!(memory.used_bytes(), 0);
     }
 }

@@ -7,13 +7,13 @@ pub(crate) use memory::{MemoryFull, Reservation};
 use crate::clock::rate::{RateConfig, RateLimit};
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
-use memory::Memory;
+use memory::MemoryBudget;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A response up to this size does not count in the memory for responses.
-const UNCOUNTED_BYTES: usize = 16 << 10;
+const UNBUDGETED_BYTES_MAX: usize = 16 << 10;
 
 /// The limits for clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,13 +84,17 @@ pub struct LiveLimits(Arc<LimitState>);
 struct LimitState {
     limits: ArcSwap<HttpLimits>,
     rate: ArcSwap<RateLimit>,
-    memory: Memory,
+    memory: MemoryBudget,
 }
 
 impl LiveLimits {
     pub fn new(limits: HttpLimits) -> LiveLimits {
         let rate = ArcSwap::from_pointee(RateLimit::new(limits.rate.clone()));
-        LiveLimits(Arc::new(LimitState { limits: ArcSwap::from_pointee(limits), rate, memory: Memory::of_process() }))
+        LiveLimits(Arc::new(LimitState {
+            limits: ArcSwap::from_pointee(limits),
+            rate,
+            memory: MemoryBudget::from_process_limit(),
+        }))
     }
 
     /// Replaces the limits. Requests that have begun keep the limits that they began with.
@@ -119,7 +123,7 @@ impl LiveLimits {
 
     /// Counts the response to a read in the memory for responses, if it is large enough to matter.
     pub(crate) fn reserve_response(&self, response: Bytes) -> Result<Bytes, MemoryFull> {
-        if response.len() <= UNCOUNTED_BYTES {
+        if response.len() <= UNBUDGETED_BYTES_MAX {
             return Ok(response);
         }
         Ok(self.reserve(response.len())?.attach(response))
@@ -127,25 +131,25 @@ impl LiveLimits {
 
     /// Counts the response to a change. It is never refused, because the change was already made.
     pub(crate) fn force_reserve(&self, response: Bytes) -> Bytes {
-        if response.len() <= UNCOUNTED_BYTES {
+        if response.len() <= UNBUDGETED_BYTES_MAX {
             return response;
         }
         self.0.memory.force_reserve(response.len()).0.attach(response)
     }
 
     /// Counts metrics as a small response, because operators need them while memory is short.
-    pub(crate) fn reserve_metrics(&self, response: Vec<u8>) -> Result<Bytes, MemoryFull> {
-        Ok(self.reserve(response.len().min(UNCOUNTED_BYTES))?.attach(response))
+    pub(crate) fn reserve_metrics_response(&self, response: Vec<u8>) -> Result<Bytes, MemoryFull> {
+        Ok(self.reserve(response.len().min(UNBUDGETED_BYTES_MAX))?.attach(response))
     }
 
     /// Returns how many bytes may be reserved.
-    pub(crate) fn memory_max(&self) -> usize {
+    pub(crate) fn memory_bytes_max(&self) -> usize {
         self.0.memory.bytes_max(self.current().buffer_bytes_max)
     }
 
     /// Returns how many bytes are reserved now.
-    pub(crate) fn reserved(&self) -> usize {
-        self.0.memory.used()
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.0.memory.used_bytes()
     }
 
     /// Counts a request from this address against the rate limit, or that of the agent `host`. If the limit is reached, returns how

@@ -1,7 +1,7 @@
 //! This node and the other members, in the form in which Consul describes its gossip pool.
 
-use crate::http::config::Host;
-use crate::http::context::Context;
+use crate::http::config::HostContext;
+use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::http::servers::PEER_ADDRESS_TAG;
 use crate::leader::CONSUL_VERSION;
@@ -12,13 +12,13 @@ use konsul_state::{AgentHost, CheckStatus, Node, Origin, SERF_HEALTH, View};
 use std::collections::BTreeMap;
 
 /// Values of a member's status in Consul.
-const ALIVE: u8 = 1;
-const FAILED: u8 = 4;
+const STATUS_ALIVE: u8 = 1;
+const STATUS_FAILED: u8 = 4;
 
 /// Groups of values, by name.
-pub(crate) type Stats = BTreeMap<String, BTreeMap<String, String>>;
+pub(crate) type StatsByGroup = BTreeMap<String, BTreeMap<String, String>>;
 
-fn member(context: &Context, id: u64, info: &NodeInfo) -> AgentMember {
+fn describe_server(context: &MemberContext, id: u64, info: &NodeInfo) -> AgentMember {
     let (addr, port) =
         info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
     let uuid = node_uuid(context.cluster.consensus.identity().cluster_id, id);
@@ -59,10 +59,10 @@ fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMem
 
 /// Describes this host as Consul's agent describes itself. `node`: its row in the catalog.
 pub(crate) fn agent_self(
-    host: &Host,
+    host: &HostContext,
     is_server: bool,
     member: AgentMember,
-    stats: Stats,
+    stats: StatsByGroup,
     node: &Node<'_>,
 ) -> AgentSelf {
     let meta = node.meta.iter().flatten();
@@ -84,16 +84,16 @@ pub(crate) fn agent_self(
 }
 
 /// Describes this node.
-pub(super) fn describe_self(context: &Context) -> Result<AgentSelf, ApiError> {
+pub(super) fn describe_self(context: &MemberContext) -> Result<AgentSelf, ApiError> {
     let consensus = &context.cluster.consensus;
-    let member = member(context, consensus.identity().node_id, &consensus.status().node.info);
+    let member = describe_server(context, consensus.identity().node_id, &consensus.status().node.info);
     let view = consensus.state().view()?;
     let node = view.node(&context.host.node_name)?.map(|row| row.value).unwrap_or_default();
-    Ok(agent_self(&context.host, true, with_catalog_address(member, &view)?, stats(context)?, &node))
+    Ok(agent_self(&context.host, true, with_catalog_address(member, &view)?, consul_info_stats(context)?, &node))
 }
 
 /// Counts the services and checks that are registered on this host.
-fn registration_stats(context: &Context) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
+fn registration_stats(context: &MemberContext) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
     let (view, node) = (context.cluster.consensus.state().view()?, &context.host.node_name);
     let is_own = |origin| matches!(origin, Origin::Agent | Origin::ConfigFile);
     let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
@@ -110,7 +110,7 @@ fn registration_stats(context: &Context) -> Result<[(&'static str, &'static str,
 }
 
 /// Returns the values that `consul info` prints.
-fn stats(context: &Context) -> Result<Stats, ApiError> {
+fn consul_info_stats(context: &MemberContext) -> Result<StatsByGroup, ApiError> {
     let status = context.cluster.consensus.status();
     let leads = status.contact.is_leader;
     let state = match status.role {
@@ -143,7 +143,7 @@ fn stats(context: &Context) -> Result<Stats, ApiError> {
         ("runtime", "os", std::env::consts::OS.to_owned()),
         ("runtime", "version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
-    let mut stats = Stats::new();
+    let mut stats = StatsByGroup::new();
     for (group, name, value) in registration_stats(context)?.into_iter().chain(values) {
         stats.entry(group.to_owned()).or_default().insert(name.to_owned(), value);
     }
@@ -154,7 +154,7 @@ fn stats(context: &Context) -> Result<Stats, ApiError> {
 fn member_status(view: &View, name: &str) -> Result<u8, ApiError> {
     let health = view.check(name, SERF_HEALTH)?;
     let has_failed = health.is_some_and(|row| row.value.status == CheckStatus::Critical);
-    Ok(if has_failed { FAILED } else { ALIVE })
+    Ok(if has_failed { STATUS_FAILED } else { STATUS_ALIVE })
 }
 
 /// Describes an agent, as Consul describes its clients.
@@ -169,31 +169,31 @@ pub(crate) fn agent_member(name: &str, node: &Node<'_>, datacenter: &str) -> Age
     }
 }
 
-fn agent(context: &Context, view: &View, host: &AgentHost<'_>) -> Result<AgentMember, ApiError> {
+fn describe_agent(context: &MemberContext, view: &View, host: &AgentHost<'_>) -> Result<AgentMember, ApiError> {
     let node = view.node(host.name)?.map(|row| row.value).unwrap_or_default();
     let member = agent_member(host.name, &node, &context.host.datacenter.name());
     Ok(AgentMember { status: member_status(view, host.name)?, ..member })
 }
 
 /// Returns every member that this node knows, and the agents.
-pub(super) async fn all(context: &Context) -> Result<Vec<AgentMember>, ApiError> {
+pub(super) async fn list_servers_and_agents(context: &MemberContext) -> Result<Vec<AgentMember>, ApiError> {
     let view = context.view(Consistency::Stale).await?;
     let members = context.cluster.consensus.status().members.into_iter().map(|known| {
-        let member = with_catalog_address(member(context, known.peer.id, &known.peer.info), &view)?;
+        let member = with_catalog_address(describe_server(context, known.peer.id, &known.peer.info), &view)?;
         Ok(AgentMember { status: member_status(&view, &member.name)?, ..member })
     });
     let hosts = view.agent_hosts()?;
-    members.chain(hosts.iter().map(|host| agent(context, &view, &host.value))).collect()
+    members.chain(hosts.iter().map(|host| describe_agent(context, &view, &host.value))).collect()
 }
 
 /// Returns an error unless the host with this name has failed. A living member would be announced again, and a living agent would lose its
 /// services.
 pub(crate) fn require_failed(members: &[AgentMember], name: &str) -> Result<(), ApiError> {
     match members.iter().find(|member| member.name == name) {
-        Some(member) if member.status == FAILED => Ok(()),
+        Some(member) if member.status == STATUS_FAILED => Ok(()),
         Some(_) => {
-            Err(ApiError::refused(format!("agent: node '{name}' is alive; send PUT /v1/agent/leave to that node")))
+            Err(ApiError::refused_500(format!("agent: node '{name}' is alive; send PUT /v1/agent/leave to that node")))
         }
-        None => Err(ApiError::refused(format!("agent: No node found with name '{name}'"))),
+        None => Err(ApiError::refused_500(format!("agent: No node found with name '{name}'"))),
     }
 }

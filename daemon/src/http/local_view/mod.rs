@@ -4,31 +4,31 @@ pub(crate) mod members;
 pub(crate) mod permissions;
 
 use crate::acl::Guard;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::own_node;
 use crate::http::routes::cluster::membership;
-use crate::http::servers::{AgentContext, ApiFuture, HostChange, Servers, ServiceOrCheck};
+use crate::http::servers::{AgentContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_state::{AclMode, CatalogTable, Origin, StateError, View};
 use permissions::PermissionChecker;
 
-impl Context {
+impl MemberContext {
     /// Returns the parts for handlers of requests about this host.
     pub(crate) fn agent_context(&self) -> AgentContext<'_> {
-        let Context { host, agent, reader, stop, .. } = self;
-        AgentContext { host, agent, servers: self, workers: &reader.large_responses.workers, stop }
+        let MemberContext { host, host_checks, large_reader, stop, .. } = self;
+        AgentContext { host, host_checks, servers: self, workers: &large_reader.large_responses.workers, stop }
     }
 }
 
-impl Servers for Context {
+impl ServerApi for MemberContext {
     fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
-        Box::pin(async move { self.guard(request) })
+        Box::pin(async move { self.acl_guard(request) })
     }
 
-    fn permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
-        Box::pin(self.fresh_guard(request))
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+        Box::pin(self.fresh_acl_guard(request))
     }
 
     fn has_access_control<'a>(&'a self, _: &'a ApiRequest<'a>) -> ApiFuture<'a, bool> {
@@ -42,37 +42,41 @@ impl Servers for Context {
     ) -> ApiFuture<'a, ()> {
         Box::pin(async move {
             if changes.iter().any(|change| change.adds_rows()) {
-                own_node::wait(self, &self.host.node_name).await?;
+                own_node::wait_until_registered(self, &self.host.node_name).await?;
             }
             // Clients report often, so the leader is not asked.
-            let is_report = changes.iter().all(|change| change.is_report());
-            let guard = if is_report { self.guard(request)? } else { self.fresh_guard(request).await? };
+            let is_report = changes.iter().all(|change| change.is_status_report());
+            let guard = if is_report { self.acl_guard(request)? } else { self.fresh_acl_guard(request).await? };
             if guard.allows_all() {
                 return Ok(());
             }
-            let rows = self.cluster.consensus.state().view()?;
-            PermissionChecker { guard, rows, host: &self.host.node_name }.check(changes)
+            let host_registrations = self.cluster.consensus.state().view()?;
+            PermissionChecker { guard, host_registrations, host: &self.host.node_name }.check(changes)
         })
     }
 
-    fn refuse_other_host<'a>(&'a self, request: &'a ApiRequest<'a>, target: ServiceOrCheck<'a>) -> ApiFuture<'a, ()> {
-        Box::pin(async move { refuse_other_host(self, request, target) })
+    fn refuse_if_on_other_host<'a>(
+        &'a self,
+        request: &'a ApiRequest<'a>,
+        target: ServiceOrCheck<'a>,
+    ) -> ApiFuture<'a, ()> {
+        Box::pin(async move { refuse_if_on_other_host(self, request, target) })
     }
 
-    fn describe(&self) -> ApiFuture<'_, AgentSelf> {
+    fn describe_self(&self) -> ApiFuture<'_, AgentSelf> {
         Box::pin(async move { members::describe_self(self) })
     }
 
     fn members<'a>(&'a self, _: &'a ApiRequest<'a>) -> ApiFuture<'a, Vec<AgentMember>> {
-        Box::pin(members::all(self))
+        Box::pin(members::list_servers_and_agents(self))
     }
 
-    fn remove<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()> {
+    fn remove_host<'a>(&'a self, request: &'a ApiRequest<'a>, member: Option<&'a str>) -> ApiFuture<'a, ()> {
         Box::pin(async move {
             let consensus = &self.cluster.consensus;
             let (op, node) = match member {
                 Some(name) => {
-                    members::require_failed(&members::all(self).await?, name)?;
+                    members::require_failed(&members::list_servers_and_agents(self).await?, name)?;
                     let members = consensus.status().members;
                     let Some(known) = members.iter().find(|known| known.peer.info.name == name) else {
                         return membership::remove_agent(self, request, name).await;
@@ -98,27 +102,31 @@ impl ServiceOrCheck<'_> {
     fn is_on_host(self, view: &View, host: &str, guard: &Guard) -> Result<bool, StateError> {
         Ok(match self {
             ServiceOrCheck::Service(id) => view.service(host, id)?.is_some_and(|row| {
-                row.value.origin == Origin::Agent && guard.shows_node(host) && guard.shows_service(row.value.name)
+                row.value.origin == Origin::Agent && guard.may_see_node(host) && guard.may_see_service(row.value.name)
             }),
             ServiceOrCheck::Check(id) => view
                 .check(host, id)?
-                .is_some_and(|row| row.value.origin == Origin::Agent && guard.shows_check(&row.value)),
+                .is_some_and(|row| row.value.origin == Origin::Agent && guard.may_see_check(&row.value)),
         })
     }
 }
 
 /// The most hosts that an error names.
-const LISTED_HOSTS_MAX: usize = 3;
+const HOSTS_IN_ERROR_MAX: usize = 3;
 
 /// Fails if the service or check is registered on another host than that of the client. A program that uses several nodes may register at
 /// one node and deregister at another. If that request seemed to succeed, the instance would stay registered.
-fn refuse_other_host(context: &Context, request: &ApiRequest<'_>, target: ServiceOrCheck<'_>) -> Result<(), ApiError> {
+fn refuse_if_on_other_host(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    target: ServiceOrCheck<'_>,
+) -> Result<(), ApiError> {
     let (view, own) = (context.cluster.consensus.state().view()?, request.node_name);
-    let guard = context.cluster.access.guard(request.caller, &view)?;
+    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
     let mut hosts = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;
-        if hosts.len() < LISTED_HOSTS_MAX
+        if hosts.len() < HOSTS_IN_ERROR_MAX
             && !host.eq_ignore_ascii_case(own)
             && target.is_on_host(&view, host, &guard)?
         {
@@ -136,14 +144,14 @@ fn refuse_other_host(context: &Context, request: &ApiRequest<'_>, target: Servic
 }
 
 /// Updates the metrics of the catalog. If the state cannot be read, they keep their values until the next scrape.
-fn update_catalog_metrics(context: &Context) {
+fn update_catalog_metrics(context: &MemberContext) {
     let shown = context.cluster.consensus.state().view().and_then(|view| set_catalog_gauges(context, &view));
     if let Err(error) = shown {
         tracing::debug!(%error, "the metrics of the catalog could not be updated");
     }
 }
 
-fn set_catalog_gauges(context: &Context, view: &View) -> Result<(), StateError> {
+fn set_catalog_gauges(context: &MemberContext, view: &View) -> Result<(), StateError> {
     let metrics = &context.host.metrics.http.catalog;
     metrics.nodes.set(view.node_count()?);
     metrics.services.set(view.service_name_count()?);

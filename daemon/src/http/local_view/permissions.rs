@@ -2,7 +2,7 @@
 
 use crate::acl::Guard;
 use crate::checks::{CheckDefinition, Probe, ServiceDefinition};
-use crate::http::change::Change;
+use crate::http::change::RequestedChange;
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions::{self, RegisteredRows};
 use crate::http::servers::HostChange;
@@ -12,7 +12,7 @@ use konsul_state::{Level, Resource};
 pub(crate) struct PermissionChecker<'c, R> {
     pub(crate) guard: Guard,
     /// What is registered on this host.
-    pub(crate) rows: R,
+    pub(crate) host_registrations: R,
     pub(crate) host: &'c str,
 }
 
@@ -20,33 +20,37 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
     /// Returns an error that names the missing permission, as Consul's agents do.
     pub(crate) fn check(&self, changes: &[HostChange<'_>]) -> Result<(), ApiError> {
         changes.iter().try_for_each(|change| self.authorize_change(*change)).map_err(|error| match error {
-            ApiError::Denied { denied, .. } => ApiError::Denied { denied, is_explained: true },
+            ApiError::Denied { denied, .. } => ApiError::Denied { denied, text_names_permission: true },
             other => other,
         })
     }
 
     fn authorize_change(&self, change: HostChange<'_>) -> Result<(), ApiError> {
-        let HostChange::Requested(change) = change else {
+        let HostChange::ServiceOrCheck(change) = change else {
             return Ok(self.guard.require(Resource::Node, self.host.as_bytes(), Level::Write)?);
         };
         match change {
-            Change::RegisterService { service, .. } => self.authorize_service(service),
-            Change::DeregisterService(id) => match self.rows.service_name(self.host, id)? {
-                Some(name) => permissions::authorize_service(&self.guard, &self.rows, self.host, id, name),
+            RequestedChange::RegisterService { service, .. } => self.authorize_service(service),
+            RequestedChange::DeregisterService(id) => match self.host_registrations.service_name(self.host, id)? {
+                Some(name) => {
+                    permissions::authorize_service(&self.guard, &self.host_registrations, self.host, id, name)
+                }
                 None => Ok(()),
             },
-            Change::RegisterCheck(check) => self.authorize_check(check),
-            Change::DeregisterCheck(id) | Change::Report { check_id: id, .. } => self.authorize_existing_check(id),
+            RequestedChange::RegisterCheck(check) => self.authorize_check(check),
+            RequestedChange::DeregisterCheck(id) | RequestedChange::Report { check_id: id, .. } => {
+                self.authorize_existing_check(id)
+            }
         }
     }
 
     /// Checks the permission to change the check with this id, if it exists.
     fn authorize_existing_check(&self, id: &str) -> Result<(), ApiError> {
-        permissions::authorize_existing_check(&self.guard, &self.rows, self.host, id)
+        permissions::authorize_existing_check(&self.guard, &self.host_registrations, self.host, id)
     }
 
     fn authorize_service(&self, wanted: &ServiceDefinition) -> Result<(), ApiError> {
-        permissions::authorize_service(&self.guard, &self.rows, self.host, &wanted.id, &wanted.name)?;
+        permissions::authorize_service(&self.guard, &self.host_registrations, self.host, &wanted.id, &wanted.name)?;
         wanted.checks.iter().try_for_each(|check| {
             self.authorize_alias(check)?;
             self.authorize_existing_check(&check.id)
@@ -63,12 +67,12 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
             return Ok(());
         }
         // A service that is not registered yet will most likely have its id as its name.
-        let name = self.rows.service_name(node, service_id)?.unwrap_or(service_id);
+        let name = self.host_registrations.service_name(node, service_id)?.unwrap_or(service_id);
         Ok(self.guard.require(Resource::Service, name.as_bytes(), Level::Read)?)
     }
 
     fn authorize_check(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
         self.authorize_alias(wanted)?;
-        permissions::authorize_check(&self.guard, &self.rows, self.host, (&wanted.id, &wanted.service_id))
+        permissions::authorize_check(&self.guard, &self.host_registrations, self.host, (&wanted.id, &wanted.service_id))
     }
 }

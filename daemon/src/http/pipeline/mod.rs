@@ -8,13 +8,13 @@ mod query;
 mod scope;
 mod standby;
 
-pub(crate) use crate::http::routes::problems::count_problems;
+pub(crate) use crate::http::routes::problems::run_problem_counter;
 pub(crate) use metrics::RouteMetrics;
 pub(crate) use postpone::replay_pending;
 
 use crate::acl::{Caller, Denied, Refusal};
-use crate::http::config::{Host, WaitingNode};
-use crate::http::context::{AgentNode, ApiRequest, Context, NodeState};
+use crate::http::config::{HostContext, WaitingNode};
+use crate::http::context::{AgentNode, ApiRequest, MemberContext, NodeState};
 use crate::http::forward::{forward, with_outage_reason};
 use crate::http::permissions;
 use crate::http::protocol::body::Body;
@@ -25,13 +25,15 @@ use crate::http::protocol::query::{QueryString, ReadOptions, check_datacenter};
 use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::read::large::{PIECE_BYTES, Workers};
-use crate::http::route::{Acl, DC, ErrorFormat, Handler, Method as RouteMethod, ReadParams, Route, Writes};
+use crate::http::route::{
+    DC, ErrorFormat, Handler, Method as RouteMethod, ReadParams, RequiredPermission, Route, WritesState,
+};
 use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
 use crate::http::routes::cluster::entry;
 use crate::http::routes::issuer;
 use crate::raft::LeaderContact;
 use crate::telemetry::trace;
-use crate::upstream::RENEW_SESSION;
+use crate::upstream::RENEW_SESSION_PATH;
 use bytes::Bytes;
 use flate2::Compression;
 use hyper::body::Incoming;
@@ -47,7 +49,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
 /// The path of the requests that an agent sends itself.
-const AGENT_PATH_PREFIX: &str = "/v1/internal/agent/";
+const INTERNAL_AGENT_PREFIX: &str = "/v1/internal/agent/";
 /// The request with which the answering host leaves the cluster.
 const LEAVE_PATH: &str = "/v1/cluster/leave";
 const JOIN_PATH: &str = "/v1/cluster/join";
@@ -73,7 +75,7 @@ pub(crate) async fn handle_buffered(
     parts: &Parts,
     body: Bytes,
 ) -> Response<Body> {
-    let body = if body.is_empty() { Upload::none() } else { Upload::from_bytes(body) };
+    let body = if body.is_empty() { Upload::empty() } else { Upload::from_bytes(body) };
     handle_parts(node, metrics, client, parts, body).await
 }
 
@@ -90,12 +92,12 @@ async fn handle_parts(
         .address()
         .map_or(Ok(()), |from| host.limits.check_rate(from, rate_limit_key(client, parts).as_ref()))
     {
-        Err(wait) => (None, rate_limited(host, client, wait)),
+        Err(wait) => (None, rate_limited_response(host, client, wait)),
         Ok(()) => match trace::request(|| traceparent(&parts.headers)) {
-            None => route(node, client, parts, body).await,
+            None => route_request(node, client, parts, body).await,
             // On the heap, so that requests without tracing stay small.
             Some(traced) => {
-                let answered = Box::pin(traced.scope(route(node, client, parts, body))).await;
+                let answered = Box::pin(traced.scope(route_request(node, client, parts, body))).await;
                 let (endpoint, method) = metrics::label_values(answered.0);
                 traced.finish(method, endpoint, answered.1.status().as_u16());
                 answered
@@ -103,7 +105,7 @@ async fn handle_parts(
         },
     };
     let response = reserve_memory(host, (&parts.method, route), response);
-    metrics.count(route, response.status().as_u16(), begun.elapsed());
+    metrics.record_response(route, response.status().as_u16(), begun.elapsed());
     response
 }
 
@@ -111,26 +113,26 @@ async fn handle_parts(
 /// own, so that a flood of one client ends no session of its host.
 fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
     let (host, path) = (&client.agent()?.name, parts.uri.path());
-    let keeps_alive = path.strip_prefix(AGENT_PATH_PREFIX) == Some("rows") || path.starts_with(RENEW_SESSION);
+    let keeps_alive = path.strip_prefix(INTERNAL_AGENT_PREFIX) == Some("rows") || path.starts_with(RENEW_SESSION_PATH);
     Some(if keeps_alive { format!("{host} keep-alive").into() } else { Arc::clone(host) })
 }
 
 /// Counts a response that was written for this request alone in the memory for responses. While that memory is full, reads are refused.
 /// Changes are not refused: they were already made, and their clients need the result.
-fn reserve_memory(host: &Host, requested: (&Method, Option<usize>), response: Response<Body>) -> Response<Body> {
+fn reserve_memory(host: &HostContext, requested: (&Method, Option<usize>), response: Response<Body>) -> Response<Body> {
     let (head, body) = response.into_parts();
     let (method, route) = requested;
     let body = match body {
-        Body::Unaccounted(reply) if *method == Method::GET => match host.limits.reserve_response(reply) {
+        Body::FullUnbudgeted(reply) if *method == Method::GET => match host.limits.reserve_response(reply) {
             Ok(reply) => Body::Full(reply),
             Err(full) => {
-                host.refusal_metrics().memory.inc();
+                host.refusal_metrics().memory_limit.inc();
                 let is_json = route.is_some_and(|at| ROUTES[at].error_format == ErrorFormat::Json);
-                let refusal = ApiError::Memory(full).respond(is_json);
+                let refusal = ApiError::MemoryFull(full).to_response(is_json);
                 return reserve_memory(host, (&Method::PUT, route), refusal);
             }
         },
-        Body::Unaccounted(reply) => Body::Full(host.limits.force_reserve(reply)),
+        Body::FullUnbudgeted(reply) => Body::Full(host.limits.force_reserve(reply)),
         body @ (Body::Full(_) | Body::Stream(_)) => body,
     };
     Response::from_parts(head, body)
@@ -143,24 +145,31 @@ fn traceparent(headers: &HeaderMap) -> Option<&[u8]> {
     text.next().is_none().then_some(first.as_bytes())
 }
 
-fn rate_limited(host: &Host, client: &Client, wait: Duration) -> Response<Body> {
-    host.refusal_metrics().rate.inc();
+fn rate_limited_response(host: &HostContext, client: &Client, wait: Duration) -> Response<Body> {
+    host.refusal_metrics().rate_limit.inc();
     let wait_s = u32::try_from(wait.as_secs()).unwrap_or(u32::MAX).saturating_add(1);
     let per_second = host.limits.current().rate.times;
     let client = client.rate_limit_key();
-    ApiError::RateLimited { client, per_second, wait_s }.respond(false)
+    ApiError::RateLimited { client, per_second, wait_s }.to_response(false)
 }
 
 /// Returns the response, and the index of its route in the table.
-async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload) -> (Option<usize>, Response<Body>) {
-    if let Err(error) = standby::check(client, &parts.headers).and_then(|()| origin::check(&node, client, parts)) {
-        return (None, error.respond(false));
+async fn route_request(
+    node: NodeState<'_>,
+    client: &Client,
+    parts: &Parts,
+    body: Upload,
+) -> (Option<usize>, Response<Body>) {
+    if let Err(error) = standby::refuse_while_consul_serves(client, &parts.headers)
+        .and_then(|()| origin::check_browser_request(&node, client, parts))
+    {
+        return (None, error.to_response(false));
     }
     let Some(decoded) = path::unescape(parts.uri.path().as_bytes(), false) else {
-        return (None, ApiError::BadPath.respond(false));
+        return (None, ApiError::BadPath.to_response(false));
     };
     // If a tenant has its own host name, only the tenant's routes are served there.
-    let decoded = match origin::tenant(&node, &parts.headers) {
+    let decoded = match origin::tenant_for_host_header(&node, &parts.headers) {
         Some(name) => Cow::Owned([b"/t/", name.as_bytes(), &decoded].concat()),
         None => decoded,
     };
@@ -168,29 +177,29 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
         return (None, response);
     }
     let is_of_issuer = decoded.starts_with(b"/t/") || decoded.starts_with(b"/.well-known/");
-    if matches!(client, Client::Encrypted(_, PortKind::Issuers)) && !is_of_issuer {
-        return (None, ApiError::UnknownPath.respond(false));
+    if matches!(client, Client::Tls(_, PortKind::TokenIssuers)) && !is_of_issuer {
+        return (None, ApiError::UnknownPath.to_response(false));
     }
     let found = router::find(&parts.method, &decoded);
-    if found == RouteMatch::MissingSlash {
-        return (None, permanent_redirect(parts, &with_slash(&decoded)));
+    if found == RouteMatch::MissingTrailingSlash {
+        return (None, permanent_redirect(parts, &with_trailing_slash(&decoded)));
     }
-    if found == RouteMatch::Unknown {
-        return (None, ApiError::UnknownPath.respond(false));
+    if found == RouteMatch::UnknownPath {
+        return (None, ApiError::UnknownPath.to_response(false));
     }
     let (at, mut response) = match QueryString::parse(parts.uri.query()) {
-        Ok(query) => respond(node, client, parts, query, found, body).await,
-        Err(error) => (None, error.respond(false)),
+        Ok(query) => respond_on_route(node, client, parts, query, found, body).await,
+        Err(error) => (None, error.to_response(false)),
     };
-    response.headers_mut().insert(VARY, value::ACCEPT_ENCODING);
+    response.headers_mut().insert(VARY, value::VARY_ACCEPT_ENCODING);
     if let Some(bytes) = gzip::compressible_body(&parts.headers, &response) {
         match (node, bytes.len() > PIECE_BYTES) {
             // On the heap, so that the future of a small response stays small.
             (NodeState::Member(context), true) => {
-                Box::pin(compress(&context.reader.large_responses.workers, &mut response, bytes)).await;
+                Box::pin(compress(&context.large_reader.large_responses.workers, &mut response, bytes)).await;
             }
             (NodeState::Agent(agent), true) => Box::pin(compress(&agent.workers, &mut response, bytes)).await,
-            (NodeState::Member(_) | NodeState::Agent(_) | NodeState::Waiting(..), _) => {
+            (NodeState::Member(_) | NodeState::Agent(_) | NodeState::NotYetMember(..), _) => {
                 gzip::replace_body(&mut response, gzip::compress(&bytes, Compression::fast()));
             }
         }
@@ -201,13 +210,13 @@ async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload
 /// Compresses a response on the threads for large responses. While the node stops, the response is sent uncompressed.
 async fn compress(workers: &Workers, response: &mut Response<Body>, bytes: Bytes) {
     if let Some(packed) =
-        workers.run(&mut workers.begin_job(), move || gzip::compress(&bytes, Compression::fast())).await
+        workers.run_step(&mut workers.begin_job(), move || gzip::compress(&bytes, Compression::fast())).await
     {
         gzip::replace_body(response, packed);
     }
 }
 
-async fn respond(
+async fn respond_on_route(
     node: NodeState<'_>,
     client: &Client,
     parts: &Parts,
@@ -219,18 +228,18 @@ async fn respond(
         RouteMatch::Matched { index, suffix } => {
             let route = &ROUTES[index];
             let options = ReadOptions::default();
-            let Host { datacenter, node_name, .. } = node.host();
+            let HostContext { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
             let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
             let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
-            let caller = Caller::of(permissions::principal(client, &query, headers));
+            let caller = Caller::without_address(permissions::identify_client(client, &query, headers));
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
-            let answered = dispatch(node, route, &mut request, body).await;
+            let answered = dispatch_by_node_state(node, route, &mut request, body).await;
             let mut response = answered.unwrap_or_else(|error| {
                 count_refused(node, client, &request, &error);
-                error.respond(route.error_format == ErrorFormat::Json)
+                error.to_response(route.error_format == ErrorFormat::Json)
             });
             if route.reports_consistency
                 && let NodeState::Member(context) = node
@@ -246,20 +255,20 @@ async fn respond(
             }
             (Some(index), response)
         }
-        RouteMatch::Options { allow } => {
+        RouteMatch::Options { allowed_methods } => {
             let mut response = headers::empty_ok();
-            response.headers_mut().insert(ALLOW, headers::text_value(&allow));
+            response.headers_mut().insert(ALLOW, headers::text_value(&allowed_methods));
             (None, response)
         }
-        RouteMatch::WrongMethod { allow, errors } => {
-            let error = ApiError::Method { method: parts.method.to_string(), allow };
-            (None, error.respond(errors == ErrorFormat::Json))
+        RouteMatch::WrongMethod { allowed_methods, error_format } => {
+            let error = ApiError::MethodNotAllowed { method: parts.method.to_string(), allowed_methods };
+            (None, error.to_response(error_format == ErrorFormat::Json))
         }
-        RouteMatch::MissingSlash | RouteMatch::Unknown => (None, ApiError::UnknownPath.respond(false)),
+        RouteMatch::MissingTrailingSlash | RouteMatch::UnknownPath => (None, ApiError::UnknownPath.to_response(false)),
     }
 }
 
-async fn dispatch(
+async fn dispatch_by_node_state(
     node: NodeState<'_>,
     route: &Route,
     request: &mut ApiRequest<'_>,
@@ -267,10 +276,10 @@ async fn dispatch(
 ) -> Result<Response<Body>, ApiError> {
     // The protocols of other servers have their own parameters.
     if route.template().starts_with("/v1/") {
-        scope::check(&request.query, request.headers)?;
+        scope::require_default(&request.query, request.headers)?;
     }
     match node {
-        NodeState::Waiting(waiting, context) => {
+        NodeState::NotYetMember(waiting, context) => {
             Box::pin(handle_before_join(waiting, context, route, request, body)).await
         }
         NodeState::Member(context) => handle_on_member(context, route, request, body).await,
@@ -285,25 +294,25 @@ async fn dispatch(
 fn count_refused(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
     match error {
         ApiError::SlowBody { .. } => node.host().refusal_metrics().slow_body.inc(),
-        ApiError::Memory(_) => node.host().refusal_metrics().memory.inc(),
+        ApiError::MemoryFull(_) => node.host().refusal_metrics().memory_limit.inc(),
         ApiError::UnknownToken => {
             // A missing policy causes the same error.
             if let NodeState::Member(context) = node
-                && context.guard(request).is_err()
+                && context.acl_guard(request).is_err()
             {
-                context.cluster.access.record_unknown_token(client.address());
+                context.cluster.acl.record_unknown_token(client.address());
             }
             node.host().refusal_metrics().unknown_token.inc()
         }
         ApiError::Denied { denied, .. } => {
             match node {
-                NodeState::Member(context) => context.cluster.access.record_denial(denied, client.address()),
+                NodeState::Member(context) => context.cluster.acl.record_denial(denied, client.address()),
                 NodeState::Agent(agent) => {
                     let Denied { accessor, missing } = denied.clone();
-                    let refusal = Refusal { accessor, from: None, missing };
-                    agent.permissions.refusals.record(refusal, agent.host.clock.wall().as_millis());
+                    let refusal = Refusal { accessor, client_address: None, missing };
+                    agent.permissions.unreported_refusals.record(refusal, agent.host.clock.wall().as_millis());
                 }
-                NodeState::Waiting(..) => {}
+                NodeState::NotYetMember(..) => {}
             }
             node.host().refusal_metrics().permission_denied.inc()
         }
@@ -314,7 +323,7 @@ fn count_refused(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>,
 
 /// Adds the headers that catalog responses have in addition to those of every read. Consul also sends them with failed reads, where they
 /// say that there is no leader.
-fn add_consistency_headers(context: &Context, request: &ApiRequest<'_>, response: &mut Response<Body>) {
+fn add_consistency_headers(context: &MemberContext, request: &ApiRequest<'_>, response: &mut Response<Body>) {
     let has_failed = response.status().is_server_error();
     let headers = response.headers_mut();
     if has_failed {
@@ -323,9 +332,9 @@ fn add_consistency_headers(context: &Context, request: &ApiRequest<'_>, response
     if headers.contains_key(name::INDEX) {
         let consistency =
             request.options.consistency(context.host.config.default_consistency, || context.leader_contact());
-        headers.insert(name::EFFECTIVE_CONSISTENCY, headers::consistency(consistency));
+        headers.insert(name::EFFECTIVE_CONSISTENCY, headers::consistency_value(consistency));
         if request.query.has("cached") {
-            headers.insert(name::CACHE, value::MISS);
+            headers.insert(name::CACHE_STATUS, value::CACHE_MISS);
         }
     }
 }
@@ -334,24 +343,24 @@ fn add_consistency_headers(context: &Context, request: &ApiRequest<'_>, response
 /// that.
 async fn handle_before_join(
     waiting: &WaitingNode,
-    context: &SetOnce<Context>,
+    context: &SetOnce<MemberContext>,
     route: &Route,
     request: &mut ApiRequest<'_>,
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     match route.handler {
-        Handler::Process(response) => return response(NodeState::Waiting(waiting, context), request),
-        Handler::Node { waiting: response, .. } => return response(waiting, request, body).await,
-        Handler::Query(_) | Handler::Member(_) | Handler::Agent(_) | Handler::Change => {}
+        Handler::AboutProcess(response) => return response(NodeState::NotYetMember(waiting, context), request),
+        Handler::OnAnyNode { before_join: response, .. } => return response(waiting, request, body).await,
+        Handler::StateQuery(_) | Handler::OnMember(_) | Handler::AboutHost(_) | Handler::QueueableChange => {}
     }
-    match waiting.member(context).await {
+    match waiting.wait_for_membership(context).await {
         Some(context) => handle_on_member(context, route, request, body).await,
         None => Err(ApiError::no_cluster(waiting.non_member_reason())),
     }
 }
 
 async fn handle_on_member(
-    context: &Context,
+    context: &MemberContext,
     route: &Route,
     request: &mut ApiRequest<'_>,
     body: Upload,
@@ -360,40 +369,40 @@ async fn handle_on_member(
         context.cluster.liveness.heard(&host.name);
     }
     // If the body decides whether a request writes, the handler performs the checks that depend on it.
-    if route.writes == Writes::Yes
+    if route.writes_state == WritesState::Yes
         && let Some(elsewhere) = context.leader_redirect(request)?
     {
         return Ok(elsewhere);
     }
-    read_parameters(route, request)?;
-    request.caller = context.cluster.access.with_address(request.caller, request.client.address());
+    parse_common_parameters(route, request)?;
+    request.caller = context.cluster.acl.with_address(request.caller, request.client.address());
     let response = pin!(authorize_and_run(context, route, request, body));
     if request.client.agent().is_none() {
         return response.await;
     }
-    outpaced::respond_to_agent(context, outpaced::is_current_read(context, route, request), response).await
+    outpaced::respond_to_agent(context, outpaced::is_retryable_fresh_read(context, route, request), response).await
 }
 
 /// Checks the permissions of the client, and runs the handler.
 async fn authorize_and_run(
-    context: &Context,
+    context: &MemberContext,
     route: &Route,
     request: &ApiRequest<'_>,
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
-    let admitted = context.admit(route, request).await?;
+    let admitted = context.admit_to_route(route, request).await?;
     let response = match route.handler {
-        Handler::Query(query) => query::handle(context, request, query(request)?).await,
-        Handler::Member(reply) | Handler::Node { member: reply, .. } => reply(context, request, body).await,
+        Handler::StateQuery(query) => query::handle(context, request, query(request)?).await,
+        Handler::OnMember(reply) | Handler::OnAnyNode { on_member: reply, .. } => reply(context, request, body).await,
         // These requests are about the host that answers them, which is not that of the client.
-        Handler::Agent(_) | Handler::Change if request.client.agent().is_some() => {
+        Handler::AboutHost(_) | Handler::QueueableChange if request.client.agent().is_some() => {
             Err(ApiError::forbidden("only the host itself answers requests about it"))
         }
-        Handler::Agent(reply) => reply(context.agent_context(), request, body).await,
-        Handler::Change => Box::pin(postpone::apply_or_queue(context, request, body)).await,
-        Handler::Process(reply) => reply(NodeState::Member(context), request),
+        Handler::AboutHost(reply) => reply(context.agent_context(), request, body).await,
+        Handler::QueueableChange => Box::pin(postpone::apply_or_queue(context, request, body)).await,
+        Handler::AboutProcess(reply) => reply(NodeState::Member(context), request),
     }?;
-    context.admit_response(route, request, admitted)?;
+    context.reauthorize_response(route, request, admitted)?;
     Ok(response)
 }
 
@@ -405,42 +414,44 @@ async fn handle_on_agent(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     // By these requests the host acts for itself, so its clients must not send them in its name.
-    if route.template().starts_with(AGENT_PATH_PREFIX) {
+    if route.template().starts_with(INTERNAL_AGENT_PREFIX) {
         return Err(ApiError::forbidden("only the host itself may send this request"));
     }
     // A server cannot distinguish the clients of an agent.
-    if route.acl == Acl::Administrator && !matches!(request.client, Client::Local(_)) {
-        return Err(permissions::only_for_administrators(&agent.host, "do this", ""));
+    if route.permission == RequiredPermission::Administrator && !matches!(request.client, Client::AdminSocket(_)) {
+        return Err(permissions::admin_only_error(&agent.host, "do this", ""));
     }
     // All but `forward` are on the heap, so that a blocking query stays small.
     match route.handler {
-        Handler::Process(response) => response(NodeState::Agent(agent), request),
-        Handler::Agent(response) => {
-            read_parameters(route, request)?;
-            Box::pin(agent.admit(route, request)).await?;
+        Handler::AboutProcess(response) => response(NodeState::Agent(agent), request),
+        Handler::AboutHost(response) => {
+            parse_common_parameters(route, request)?;
+            Box::pin(agent.admit_to_route(route, request)).await?;
             response(agent.agent_context(), request, body).await
         }
-        Handler::Change => Box::pin(postpone::apply_or_queue(agent, request, body)).await,
+        Handler::QueueableChange => Box::pin(postpone::apply_or_queue(agent, request, body)).await,
         // A server would leave the cluster itself.
-        Handler::Member(_) if route.template() == LEAVE_PATH => {
-            Box::pin(agent.admit(route, request)).await?;
+        Handler::OnMember(_) if route.template() == LEAVE_PATH => {
+            Box::pin(agent.admit_to_route(route, request)).await?;
             Box::pin(agent.leave(request, body)).await
         }
-        Handler::Member(_) if issuer::receives_secret(route) && request.client.sends_clear_text() => {
+        Handler::OnMember(_) if issuer::receives_secret(route) && request.client.sends_clear_text() => {
             Ok(issuer::refuse_clear_text())
         }
         // These form or join a cluster.
-        Handler::Node { .. } if route.template() == JOIN_PATH => {
+        Handler::OnAnyNode { .. } if route.template() == JOIN_PATH => {
             Box::pin(entry::join_from_agent(agent, route, request, body)).await
         }
-        Handler::Node { .. } if route.method != RouteMethod::Get => Err(entry::already_joined_error()),
-        Handler::Query(_) | Handler::Member(_) | Handler::Node { .. } => forward(agent, route, request, body).await,
+        Handler::OnAnyNode { .. } if route.method != RouteMethod::Get => Err(entry::already_joined_error()),
+        Handler::StateQuery(_) | Handler::OnMember(_) | Handler::OnAnyNode { .. } => {
+            forward(agent, route, request, body).await
+        }
     }
 }
 
 /// Checks the parameters that several routes have.
-fn read_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
-    if route.reads != ReadParams::Ignored && route.writes != Writes::BodyDecides {
+fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
+    if route.read_params != ReadParams::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
     if let Some(named) = request.query.first(DC.name).filter(|_| route.has_param(DC)) {
@@ -452,31 +463,31 @@ fn read_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), Ap
 /// Returns Consul's response to a path that contains `//`, `.` or `..`, or non-printable characters. Returns `None` if the path is clean,
 /// or if it contains a key literally.
 fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
-    let refused = strict && !path::printable(decoded);
-    let clean = path::cleaned(decoded);
-    if (!refused && clean.is_none()) || is_literal(parts, decoded) {
+    let refused = strict && !path::is_printable(decoded);
+    let clean = path::clean_if_needed(decoded);
+    if (!refused && clean.is_none()) || skips_path_cleaning(parts, decoded) {
         return None;
     }
     match clean {
         Some(clean) if !refused => Some(permanent_redirect(parts, &clean)),
-        Some(_) | None => Some(ApiError::BadPath.respond(false)),
+        Some(_) | None => Some(ApiError::BadPath.to_response(false)),
     }
 }
 
 /// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and
 /// names of the catalog, which are set in bodies. Consul redirects an escaped slash in a key, so keys need a parameter for this.
-fn is_literal(parts: &Parts, decoded: &[u8]) -> bool {
+fn skips_path_cleaning(parts: &Parts, decoded: &[u8]) -> bool {
     match router::path_param_kind(decoded) {
         PathParamKind::None => false,
         PathParamKind::Keys => {
             QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL_KEY_PARAMETER))
         }
-        PathParamKind::Others => path::cleaned(parts.uri.path().as_bytes()).is_none(),
+        PathParamKind::IdOrName => path::clean_if_needed(parts.uri.path().as_bytes()).is_none(),
     }
 }
 
 /// Adds the final slash to a path. That of the web page becomes relative, because a proxy may add a path.
-fn with_slash(path: &[u8]) -> Vec<u8> {
+fn with_trailing_slash(path: &[u8]) -> Vec<u8> {
     let path = if path == b"/ui" { &path[1..] } else { path };
     [path, &b"/"[..]].concat()
 }
@@ -490,9 +501,9 @@ fn permanent_redirect(parts: &Parts, path: &[u8]) -> Response<Body> {
     let reads = parts.method == Method::GET;
     let page = || format!("<a href=\"{}\">Moved Permanently</a>.\n\n", escape_html(&location));
     let body = if reads { Body::from(page().into_bytes()) } else { Body::EMPTY };
-    let mut response = headers::response(status::MOVED, body);
+    let mut response = headers::response(status::REDIRECT_TO_CLEAN_PATH, body);
     if reads || parts.method == Method::HEAD {
-        response.headers_mut().insert(CONTENT_TYPE, value::HTML);
+        response.headers_mut().insert(CONTENT_TYPE, value::MIME_HTML);
     }
     response.headers_mut().insert(LOCATION, headers::text_value(&location));
     response
@@ -507,35 +518,35 @@ fn escape_html(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn parts(method: &str, uri: &str) -> Parts {
+    fn request_parts(method: &str, uri: &str) -> Parts {
         Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0
     }
 
-    fn text(response: Response<Body>) -> String {
-        let (Body::Full(bytes) | Body::Unaccounted(bytes)) = response.into_body() else { panic!("a stream") };
+    fn body_text(response: Response<Body>) -> String {
+        let (Body::Full(bytes) | Body::FullUnbudgeted(bytes)) = response.into_body() else { panic!("a stream") };
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
     #[test]
     fn a_non_canonical_path_is_redirected_like_in_go() {
-        let response = permanent_redirect(&parts("GET", "/v1/kv/ckv/../ckv/a?x=1&y='"), b"/v1/kv/ckv/a");
-        assert_eq!(response.status(), status::MOVED);
+        let response = permanent_redirect(&request_parts("GET", "/v1/kv/ckv/../ckv/a?x=1&y='"), b"/v1/kv/ckv/a");
+        assert_eq!(response.status(), status::REDIRECT_TO_CLEAN_PATH);
         assert_eq!(response.headers()[LOCATION], "/v1/kv/ckv/a?x=1&y='");
         assert_eq!(response.headers()[CONTENT_TYPE], "text/html; charset=utf-8");
         let page = "<a href=\"/v1/kv/ckv/a?x=1&amp;y=&#39;\">Moved Permanently</a>.\n\n";
-        assert_eq!(text(response), page);
-        let response = permanent_redirect(&parts("PUT", "/v1/kv/ckv//dbl"), b"/v1/kv/ckv/dbl");
+        assert_eq!(body_text(response), page);
+        let response = permanent_redirect(&request_parts("PUT", "/v1/kv/ckv//dbl"), b"/v1/kv/ckv/dbl");
         assert!(!response.headers().contains_key(CONTENT_TYPE));
-        assert_eq!(text(response), "");
-        assert_eq!(with_slash(b"/v1/kv"), b"/v1/kv/");
-        let response = permanent_redirect(&parts("GET", "/ui"), &with_slash(b"/ui"));
+        assert_eq!(body_text(response), "");
+        assert_eq!(with_trailing_slash(b"/v1/kv"), b"/v1/kv/");
+        let response = permanent_redirect(&request_parts("GET", "/ui"), &with_trailing_slash(b"/ui"));
         assert_eq!(response.headers()[LOCATION], "ui/", "relative, for proxies that add a path");
     }
 
     #[test]
     fn ids_and_keys_that_are_named_literally_are_not_cleaned() {
         let status = |strict, uri| {
-            let parts = parts("GET", uri);
+            let parts = request_parts("GET", uri);
             let decoded = path::unescape(parts.uri.path().as_bytes(), false).unwrap();
             unclean_path_response(strict, &parts, &decoded).map(|response| response.status().as_u16())
         };

@@ -20,7 +20,7 @@ use std::net::IpAddr;
 const HOSTS_FILE: &str = "/etc/hosts";
 
 /// Refuses requests that no web page may send.
-pub(crate) fn check(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Result<(), ApiError> {
+pub(crate) fn check_browser_request(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Result<(), ApiError> {
     // That host has checked the requests of its clients, which use its names.
     if client.agent().is_some() {
         return Ok(());
@@ -28,7 +28,7 @@ pub(crate) fn check(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Res
     // Only programs on this host, including its browser, can reach a loopback address, and their own address is a loopback address, too.
     if client.address().is_some_and(|address| address.to_canonical().is_loopback())
         && let Some(host) =
-            parts.headers.get_all(HOST).iter().map(text).find(|host| !is_known_host(node, strip_port(host)))
+            parts.headers.get_all(HOST).iter().map(header_text).find(|host| !is_known_host(node, strip_port(host)))
     {
         node.host().refusal_metrics().unknown_host.inc();
         return Err(ApiError::forbidden(format!(
@@ -49,7 +49,7 @@ pub(crate) fn check(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Res
 }
 
 /// Returns the text of a header. Invalid text is replaced by one that matches nothing.
-fn text(value: &HeaderValue) -> &str {
+fn header_text(value: &HeaderValue) -> &str {
     value.to_str().unwrap_or("?.?")
 }
 
@@ -65,7 +65,7 @@ fn is_known_host(node: &NodeState<'_>, name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let is_name = |other: &str| other.eq_ignore_ascii_case(name);
     let advertised = || node.host().config.advertise.parse::<Uri>().ok()?.host().map(is_name);
-    cannot_be_rebound(name)
+    is_safe_from_dns_rebinding(name)
         || node.host().limits.current().allowed_hosts.iter().any(|allowed| allowed == "*" || is_name(allowed))
         || is_name(&node.host().node_name)
         || advertised() == Some(true)
@@ -74,27 +74,27 @@ fn is_known_host(node: &NodeState<'_>, name: &str) -> bool {
 }
 
 /// Returns the tenant to which the host of this request is reserved, if there is one.
-pub(crate) fn tenant(node: &NodeState<'_>, headers: &HeaderMap) -> Option<String> {
+pub(crate) fn tenant_for_host_header(node: &NodeState<'_>, headers: &HeaderMap) -> Option<String> {
     let NodeState::Member(context) = node else { return None };
-    let host = text(headers.get(HOST)?);
+    let host = header_text(headers.get(HOST)?);
     // Most clients use an address or a short name, which cannot belong to a tenant.
-    if cannot_be_rebound(strip_port(host)) {
+    if is_safe_from_dns_rebinding(strip_port(host)) {
         return None;
     }
     let tenants = context.cluster.issuer.records().tenants().ok()?;
-    tenants.of_domain(host).map(|tenant| tenant.name.clone())
+    tenants.find_by_domain(host).map(|tenant| tenant.name.clone())
 }
 
 /// Returns whether this is the host name of a tenant. A proxy on this host forwards the name that verifiers use for the tenant.
 fn is_issuer_host(node: &NodeState<'_>, name: &str) -> bool {
     let NodeState::Member(context) = node else { return false };
     let tenants = context.cluster.issuer.records().tenants();
-    tenants.is_ok_and(|tenants| tenants.list.iter().any(|tenant| tenant.host().eq_ignore_ascii_case(name)))
+    tenants.is_ok_and(|tenants| tenants.list.iter().any(|tenant| tenant.issuer_host().eq_ignore_ascii_case(name)))
 }
 
 /// Returns whether no public name server resolves this host: an address, a name without a dot, or a name under
 /// `localhost`.
-fn cannot_be_rebound(name: &str) -> bool {
+fn is_safe_from_dns_rebinding(name: &str) -> bool {
     // A host that ends in a number is an address, also in an old notation such as 127.1.
     let last = name.rsplit('.').next().unwrap_or(name);
     let is_number = last.strip_prefix("0x").map_or_else(
@@ -116,7 +116,7 @@ fn hosts_file_defines(hosts: &str, name: &str) -> bool {
 
 /// Returns the origin of the page that sends this request, if it differs from that of this node.
 fn foreign_origin<'h>(headers: &'h HeaderMap, allowed: &[String]) -> Option<&'h str> {
-    let origin = headers.get(ORIGIN).map(text);
+    let origin = headers.get(ORIGIN).map(header_text);
     let host = origin.and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
     if host.is_some_and(|host| allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(strip_port(host)))) {
         return None;
@@ -130,7 +130,7 @@ fn foreign_origin<'h>(headers: &'h HeaderMap, allowed: &[String]) -> Option<&'h 
         // Browsers send this header only to https and to this host. Behind a proxy, `Host` may be the name that the proxy uses for this
         // node.
         None => match origin {
-            Some(origin) if !is_same_origin(origin, headers.get(HOST).map(text)) => foreign,
+            Some(origin) if !is_same_origin(origin, headers.get(HOST).map(header_text)) => foreign,
             Some(_) | None => None,
         },
     }
@@ -159,10 +159,10 @@ mod tests {
     fn only_names_of_public_dns_can_be_rebound() {
         let safe = ["127.0.0.1", "10.1.2.3", "[::1]", "[fe80::1%25eth0]", "127.1", "0x7f.0x1", "2130706433"];
         for name in safe.iter().chain(&["localhost", "konsul.localhost", "ip6-localhost", "n1", ""]) {
-            assert!(cannot_be_rebound(name), "{name}");
+            assert!(is_safe_from_dns_rebinding(name), "{name}");
         }
         for name in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "1.example", "?.?"] {
-            assert!(!cannot_be_rebound(name), "{name}");
+            assert!(!is_safe_from_dns_rebinding(name), "{name}");
         }
     }
 
@@ -172,7 +172,7 @@ mod tests {
         for (host, name) in table {
             assert_eq!(strip_port(host), name);
         }
-        assert!(cannot_be_rebound(strip_port("[::1]")));
+        assert!(is_safe_from_dns_rebinding(strip_port("[::1]")));
     }
 
     #[test]

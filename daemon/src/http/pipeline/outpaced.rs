@@ -3,22 +3,24 @@
 //! For an agent, such a server has no leader. The agent then changes to the first server that has one. If it reaches no other server, it
 //! stays, and its writes and stale reads continue. Agents of earlier versions do the same.
 
-use super::query::may_be_stale;
-use crate::http::context::{ApiRequest, Context};
+use super::query::accepts_local_state;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, value};
-use crate::http::route::{Acl, Method, Route};
+use crate::http::route::{Method, RequiredPermission, Route};
 use crate::raft::{self, ReadError};
 use std::pin::Pin;
 
 /// Returns whether the request is a read that needs the current state, and may be repeated at another server.
-pub(super) fn is_current_read(context: &Context, route: &Route, request: &ApiRequest<'_>) -> bool {
-    route.method == Method::Get && route.acl != Acl::AgentHost && !may_be_stale(context, request)
+pub(super) fn is_retryable_fresh_read(context: &MemberContext, route: &Route, request: &ApiRequest<'_>) -> bool {
+    route.method == Method::Get
+        && route.permission != RequiredPermission::AgentConnection
+        && !accepts_local_state(context, request)
 }
 
 /// Returns the response for an agent. A current read does not wait for a server that is outpaced or cannot store entries.
 pub(super) async fn respond_to_agent(
-    context: &Context,
+    context: &MemberContext,
     is_current_read: bool,
     response: Pin<&mut impl Future<Output = ApiResult>>,
 ) -> ApiResult {

@@ -3,11 +3,11 @@
 
 use crate::acl::Caller;
 use crate::clock::Timestamp;
-use crate::http::change::Change;
-use crate::http::context::{AgentNode, ApiRequest, Context};
+use crate::http::change::RequestedChange;
+use crate::http::context::{AgentNode, ApiRequest, MemberContext};
 use crate::http::local_view::permissions::PermissionChecker;
 use crate::http::permissions;
-use crate::http::protocol::client::{Client, Process};
+use crate::http::protocol::client::{Client, ProcessCredentials};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name};
 use crate::http::protocol::query::{QueryString, ReadOptions};
@@ -18,7 +18,7 @@ use crate::http::routes::agent::change;
 use crate::http::servers::{AgentContext, ApiFuture, HostChange};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
-use crate::upstream::{self, Reach};
+use crate::upstream::{self, Connectivity};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use hyper::header::{HeaderMap, HeaderValue};
@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 /// Pause between two attempts to find a server.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A running check learns of a report within this time, which does not include writing it to the catalog.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+const CHECK_UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// For this time after a server has lost its leader, a request waits for the election. Later ones are stored at once.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -39,7 +39,7 @@ const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 pub(crate) trait ChangeBackend: Sync {
     fn context(&self) -> AgentContext<'_>;
 
-    fn pending(&self) -> &PendingChanges;
+    fn pending_changes(&self) -> &PendingChanges;
 
     /// Returns whether it is worth trying a change while its client waits.
     fn may_write_now(&self) -> bool;
@@ -56,12 +56,12 @@ impl ChangeBackend for AgentNode {
         self.agent_context()
     }
 
-    fn pending(&self) -> &PendingChanges {
-        &self.pending
+    fn pending_changes(&self) -> &PendingChanges {
+        &self.pending_changes
     }
 
     fn may_write_now(&self) -> bool {
-        expects_leader(self) && self.upstream.confirmed_original().initialized()
+        expects_leader(self) && self.upstream.confirmed_not_cloned().initialized()
     }
 
     fn reaches_leader(&self) -> BoxFuture<'_, bool> {
@@ -69,17 +69,17 @@ impl ChangeBackend for AgentNode {
     }
 
     fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {
-        Box::pin(self.authorize_pending(request, changes))
+        Box::pin(self.authorize_pending_changes(request, changes))
     }
 }
 
-impl ChangeBackend for Context {
+impl ChangeBackend for MemberContext {
     fn context(&self) -> AgentContext<'_> {
         self.agent_context()
     }
 
-    fn pending(&self) -> &PendingChanges {
-        &self.cluster.pending
+    fn pending_changes(&self) -> &PendingChanges {
+        &self.cluster.pending_changes
     }
 
     fn may_write_now(&self) -> bool {
@@ -96,10 +96,10 @@ impl ChangeBackend for Context {
     fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool> {
         Box::pin(async move {
             // A fenced server gets no view, and must not acknowledge anything.
-            let rows = self.view(Consistency::Stale).await?;
-            let guard = self.cluster.access.guard(request.caller, &rows)?;
+            let host_registrations = self.view(Consistency::Stale).await?;
+            let guard = self.cluster.acl.guard_for(request.caller, &host_registrations)?;
             if !guard.allows_all() {
-                PermissionChecker { guard, rows, host: &self.host.node_name }.check(changes)?;
+                PermissionChecker { guard, host_registrations, host: &self.host.node_name }.check(changes)?;
             }
             Ok(true)
         })
@@ -108,15 +108,15 @@ impl ChangeBackend for Context {
 
 /// Makes the changes that a request describes. If no server can take them, they wait.
 pub(super) async fn apply_or_queue(node: &impl ChangeBackend, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let changes = change::read(request, body).await?;
+    let changes = change::parse_changes(request, body).await?;
     // Older changes of the same service come first.
-    let others_wait = !node.pending().is_empty();
+    let others_wait = !node.pending_changes().is_empty();
     let now = || change::apply(node.context(), request, &changes);
     let answered = if !others_wait && node.may_write_now() {
         Some(now().await)
-    } else if let [Change::Report { .. }] = changes[..] {
+    } else if let [RequestedChange::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.
-        timeout(REPORT_TIMEOUT, now()).await.ok()
+        timeout(CHECK_UPDATE_TIMEOUT, now()).await.ok()
     } else {
         None
     };
@@ -125,36 +125,39 @@ pub(super) async fn apply_or_queue(node: &impl ChangeBackend, request: &ApiReque
         Some(answered) if !others_wait => return answered,
         Some(_) | None => {}
     }
-    let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
+    let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::ServiceOrCheck).collect();
     let is_judged = node.authorize(request, &wanted).await?;
-    changes.iter().flat_map(Change::checks).try_for_each(|check| node.context().agent.refuse_unavailable(check))?;
-    let token = permissions::token(&request.query, request.headers);
+    changes
+        .iter()
+        .flat_map(RequestedChange::checks)
+        .try_for_each(|check| node.context().host_checks.require_runnable(check))?;
+    let token = permissions::non_anonymous_token(&request.query, request.headers);
     let token = token.map(|token| String::from_utf8_lossy(token).into_owned());
-    let is_local = matches!(request.client, Client::Local(_));
+    let is_local = matches!(request.client, Client::AdminSocket(_));
     let pending = changes.into_iter().map(|change| PendingChange { change, token: token.clone(), is_local, is_judged });
-    if let Err(error) = node.pending().add(pending.collect()).await {
-        if let EnqueueError::File(_) = error {
+    if let Err(error) = node.pending_changes().add(pending.collect()).await {
+        if let EnqueueError::WriteFile(_) = error {
             tracing::warn!(error = chain(&error), "a change was refused: no server answers, and it was not stored");
         }
-        return Err(ApiError::NoServer { why: error.to_string() });
+        return Err(ApiError::NoServerReachable { why: error.to_string() });
     }
     let mut response = headers::empty_ok();
-    response.headers_mut().insert(name::PENDING, HeaderValue::from_static("1"));
+    response.headers_mut().insert(name::CHANGE_QUEUED, HeaderValue::from_static("1"));
     Ok(response)
 }
 
 /// Returns whether it is worth waiting for a server that can make a change.
 fn expects_leader(agent: &AgentNode) -> bool {
-    match agent.upstream.reach() {
-        Reach::Starting | Reach::Leader => true,
-        Reach::NoLeader | Reach::NoServer => false,
+    match agent.upstream.connectivity() {
+        Connectivity::Starting | Connectivity::ServerWithLeader => true,
+        Connectivity::NoLeader | Connectivity::NoServer => false,
     }
 }
 
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
 pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
     loop {
-        let mut changes = node.pending().next_batch().await;
+        let mut changes = node.pending_changes().next_batch().await;
         let count = changes.len();
         if !node.reaches_leader().await {
             changes.clear();
@@ -166,7 +169,7 @@ pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
         }
         let is_complete = changes.len() == count;
         if !changes.is_empty() {
-            node.pending().finish(changes).await;
+            node.pending_changes().remove_applied(changes).await;
         }
         if !is_complete {
             sleep(RETRY_DELAY.mul_f64(rand::random_range(0.75..1.25))).await;
@@ -176,7 +179,7 @@ pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
 
 /// Makes a change. Returns `false` if it has to be repeated, because no server has decided on it.
 async fn try_replay(node: &impl ChangeBackend, pending: &PendingChange) -> bool {
-    match replay(node, pending).await {
+    match replay_change(node, pending).await {
         Ok(_) => true,
         Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
         Err(error) => {
@@ -194,22 +197,22 @@ async fn try_replay(node: &impl ChangeBackend, pending: &PendingChange) -> bool 
 /// Returns whether a server that has a leader answers again. While this host is cut off, the last known permissions of clients count. They
 /// may have been revoked since.
 async fn reaches_server(agent: &AgentNode) -> bool {
-    let request = upstream::request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
+    let request = upstream::build_request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
     let Ok(request) = request else { return false };
-    let response = agent.upstream.with_wait(Duration::ZERO).call(request).await;
+    let response = agent.upstream.with_wait(Duration::ZERO).send_internal(request).await;
     let is_found = response.is_ok_and(|response| has_leader(&response.into_parts().0));
     if is_found {
-        agent.upstream.confirm();
+        agent.upstream.record_leader_contact();
     }
     is_found
 }
 
 /// Makes a change as if its client requested it now.
-async fn replay(node: &impl ChangeBackend, pending: &PendingChange) -> ApiResult {
+async fn replay_change(node: &impl ChangeBackend, pending: &PendingChange) -> ApiResult {
     let client = if pending.is_local {
-        Client::Local(Process { uid: 0, gid: 0, pid: None })
+        Client::AdminSocket(ProcessCredentials { uid: 0, gid: 0, pid: None })
     } else {
-        Client::Remote(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
+        Client::PlainTcp(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
     };
     let mut headers = HeaderMap::new();
     if let Some(token) = &pending.token {
@@ -219,7 +222,7 @@ async fn replay(node: &impl ChangeBackend, pending: &PendingChange) -> ApiResult
     let query = QueryString::parse(None)?;
     let request = ApiRequest {
         client: &client,
-        caller: Caller::of(permissions::principal(&client, &query, &headers)),
+        caller: Caller::without_address(permissions::identify_client(&client, &query, &headers)),
         uri: &Uri::default(),
         headers: &headers,
         path_suffix: b"",

@@ -1,6 +1,6 @@
 //! Queries of the replicated state: reads with the requested consistency, at once or after a change.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, status};
 use crate::http::protocol::gzip;
@@ -8,7 +8,7 @@ use crate::http::protocol::headers::{self, value};
 use crate::http::read::blocking::with_jitter;
 use crate::http::read::reader::{CacheLookup, FinishedRead};
 use crate::http::read::{CallerQuery, Query, QueryResponse};
-use crate::http::validity::Validity;
+use crate::http::validity::CacheValidity;
 use crate::raft::{Consistency, ReadPermit};
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -16,27 +16,29 @@ use std::sync::Arc;
 use std::time::Instant;
 
 pub(super) async fn handle(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     query: Arc<dyn Query>,
 ) -> Result<Response<Body>, ApiError> {
     let tells_contact = query.reports_last_contact();
-    let caller_query = CallerQuery { query, caller: request.caller, access: context.cluster.access.clone() };
+    let caller_query = CallerQuery { query, caller: request.caller, acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
     let is_of_agent = request.client.agent().is_some();
     let began = Instant::now();
     // How long the client's token is still valid.
     let token_ttl = if is_of_agent || request.options.seen_index.is_some() {
         // Checked here, because the response may come from another client's equal query, and the token may have expired since.
-        let guard = caller_query.guard(&context.cluster.consensus.view(&permit)?)?;
-        guard.valid_for(context.host.clock.wall().as_millis())
+        let guard = caller_query.acl_guard(&context.cluster.consensus.view(&permit)?)?;
+        guard.remaining_validity(context.host.clock.wall().as_millis())
     } else {
         None
     };
     let FinishedRead { state_index, index, response: reply } = match request.options.seen_index {
         None => match try_inline_read(context, &caller_query, &permit)? {
-            ReadAttempt::Small(opened) => opened,
-            ReadAttempt::Large => Box::pin(context.reader.open(caller_query, permit, Arc::default())).await?,
+            InlineReadOutcome::Finished(opened) => opened,
+            InlineReadOutcome::TooLarge => {
+                Box::pin(context.large_reader.read_in_steps(caller_query, permit, Arc::default())).await?
+            }
         },
         // On the heap, so that requests that do not wait stay small.
         Some(seen) => {
@@ -45,8 +47,8 @@ pub(super) async fn handle(
             let wait = token_ttl.map_or(wait, |token_ttl| wait.min(token_ttl));
             let answered = tokio::select! {
                 biased;
-                answered = Box::pin(context.blocking.wait_for_change(caller_query, &permit, seen, wait)) => answered?,
-                error = until_outdated(context, request), if has_age_limit(request) || !may_be_stale(context, request) => return Err(error),
+                answered = Box::pin(context.blocking_queries.wait_for_change(caller_query, &permit, seen, wait)) => answered?,
+                error = until_outdated(context, request), if has_age_limit(request) || !accepts_local_state(context, request) => return Err(error),
             };
             if has_age_limit(request) {
                 // The state may have become too old during the wait.
@@ -62,7 +64,7 @@ pub(super) async fn handle(
     }
     if is_of_agent {
         let token_ttl = token_ttl.map(|token_ttl| token_ttl.saturating_sub(began.elapsed()));
-        Validity { state_index, token_ttl }.write_headers(response.headers_mut());
+        CacheValidity { state_index, token_ttl }.write_headers(response.headers_mut());
     }
     Ok(response)
 }
@@ -72,70 +74,76 @@ fn has_age_limit(request: &ApiRequest<'_>) -> bool {
 }
 
 /// Whether the client accepts the state that this node has now.
-pub(super) fn may_be_stale(context: &Context, request: &ApiRequest<'_>) -> bool {
+pub(super) fn accepts_local_state(context: &MemberContext, request: &ApiRequest<'_>) -> bool {
     request.options.consistency(context.host.config.default_consistency, || context.leader_contact())
         == Consistency::Stale
 }
 
 /// Returns the error for a waiting client when this node misses changes, and the client does not accept that.
-async fn until_outdated(context: &Context, request: &ApiRequest<'_>) -> ApiError {
+async fn until_outdated(context: &MemberContext, request: &ApiRequest<'_>) -> ApiError {
     loop {
-        let error = context.blocking.until_leaderless().await;
-        if !may_be_stale(context, request) {
+        let error = context.blocking_queries.until_leaderless().await;
+        if !accepts_local_state(context, request) {
             return error;
         }
     }
 }
 
 /// The result of a read on a thread that serves requests.
-enum ReadAttempt {
+enum InlineReadOutcome {
     /// The response, written now or taken from the cache.
-    Small(FinishedRead),
+    Finished(FinishedRead),
     /// The read would take too long for this thread.
-    Large,
+    TooLarge,
 }
 
 fn try_inline_read(
-    context: &Context,
+    context: &MemberContext,
     caller_query: &CallerQuery,
     permit: &ReadPermit,
-) -> Result<ReadAttempt, ApiError> {
+) -> Result<InlineReadOutcome, ApiError> {
     let view = context.cluster.consensus.view(permit)?;
     let state_index = view.applied_index()?;
-    let guard = caller_query.guard(&view)?;
-    let known = match context.reader.cached(caller_query, &view, &guard)? {
+    let guard = caller_query.acl_guard(&view)?;
+    let known = match context.large_reader.cached(caller_query, &view, &guard)? {
         CacheLookup::Hit(index, response) => {
-            return Ok(ReadAttempt::Small(FinishedRead { state_index, index, response }));
+            return Ok(InlineReadOutcome::Finished(FinishedRead { state_index, index, response }));
         }
         CacheLookup::Miss(known) => known,
     };
     let Some(look) = caller_query.read_inline(&view, &guard, 0, &context.host.limits)? else {
-        return Ok(ReadAttempt::Large);
+        return Ok(InlineReadOutcome::TooLarge);
     };
     let (index, response) = look.into_response();
-    context.reader.cache(caller_query, known, &response);
-    Ok(ReadAttempt::Small(FinishedRead { state_index, index, response }))
+    context.large_reader.store_in_cache(caller_query, known, &response);
+    Ok(InlineReadOutcome::Finished(FinishedRead { state_index, index, response }))
 }
 
-fn respond(context: &Context, request: &ApiRequest<'_>, reply: QueryResponse) -> Result<Response<Body>, ApiError> {
+fn respond(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    reply: QueryResponse,
+) -> Result<Response<Body>, ApiError> {
     Ok(match reply {
-        QueryResponse::Absent => headers::response(status::ABSENT, Body::EMPTY),
-        QueryResponse::Json(body) => headers::ok(value::JSON, Body::Full(body)),
-        QueryResponse::Refused(why) => ApiError::refused(String::from(why)).respond(false),
+        QueryResponse::Absent => headers::response(status::STATUS_ABSENT, Body::EMPTY),
+        QueryResponse::Json(body) => headers::ok_response(value::MIME_JSON, Body::Full(body)),
+        QueryResponse::InvalidQuery(why) => ApiError::refused_500(String::from(why)).to_response(false),
         QueryResponse::Raw(body) => {
             let mut response = headers::response(status::OK, Body::Full(body));
             // The type of the value is unknown. A browser must neither guess it nor execute the value.
             let headers = response.headers_mut();
-            headers.insert(CONTENT_TYPE, value::RAW);
+            headers.insert(CONTENT_TYPE, value::MIME_RAW_VALUE);
             headers.insert(X_CONTENT_TYPE_OPTIONS, value::NOSNIFF);
-            headers.insert(CONTENT_SECURITY_POLICY, value::SANDBOX);
+            headers.insert(CONTENT_SECURITY_POLICY, value::CSP_SANDBOX);
             response
         }
         QueryResponse::Large(moment) => {
             let may_be_shortened = moment.may_be_filtered();
-            let response = gzip::stream(request.headers, |packed| context.reader.large_responses.send(moment, packed))?;
+            let response = gzip::streamed_json_response(request.headers, |packed| {
+                context.large_reader.large_responses.stream_body(moment, packed)
+            })?;
             if may_be_shortened { headers::mark_filtered(response) } else { response }
         }
-        QueryResponse::Filtered(reply) => headers::mark_filtered(respond(context, request, *reply)?),
+        QueryResponse::FilteredByAcls(reply) => headers::mark_filtered(respond(context, request, *reply)?),
     })
 }

@@ -2,21 +2,22 @@
 //! each other. Konsul has one of each, called `default`. A request that names another one is refused, because its client would otherwise
 //! read, overwrite or delete the data of other clients.
 //!
-//! Bodies name such parts as well; see [`only_default`](crate::go_format::object::only_default).
+//! Bodies name such parts as well; see [`read_default_scope_name`](crate::go_format::object::only_default).
 
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::{QueryString, quoted};
 use hyper::header::{HeaderMap, HeaderValue};
 
-const PARAMETERS: [&str; 7] = ["ns", "authmethod-ns", "partition", "peer", "sg", "sameness-group", "segment"];
-const HEADERS: [(&str, &str); 2] =
+const SCOPE_PARAMETERS: [&str; 7] = ["ns", "authmethod-ns", "partition", "peer", "sg", "sameness-group", "segment"];
+const SCOPE_HEADERS: [(&str, &str); 2] =
     [("x-consul-namespace", "X-Consul-Namespace"), ("x-consul-partition", "X-Consul-Partition")];
 
 /// Refuses every part except `default`.
-pub(super) fn check(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), ApiError> {
-    let parameters =
-        PARAMETERS.iter().flat_map(|name| query.all(name).map(move |part| ("query parameter", *name, part)));
-    let named = HEADERS.iter().flat_map(|(name, shown)| {
+pub(super) fn require_default(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), ApiError> {
+    let parameters = SCOPE_PARAMETERS
+        .iter()
+        .flat_map(|name| query.all_values(name).map(move |part| ("query parameter", *name, part)));
+    let named = SCOPE_HEADERS.iter().flat_map(|(name, shown)| {
         headers.get_all(*name).iter().map(HeaderValue::as_bytes).map(move |part| ("header", *shown, part))
     });
     match parameters.chain(named).find(|(_, _, part)| !is_default(part)) {
@@ -46,19 +47,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_but_the_default_one_is_refused() {
+    fn every_scope_but_the_default_one_is_refused() {
         let refused = |raw: &str, lines: &[(&'static str, &'static str)]| {
             let headers = lines.iter().map(|(name, part)| (name.parse().unwrap(), part.parse().unwrap())).collect();
-            check(&QueryString::parse(Some(raw)).unwrap(), &headers).err().map(|error| error.to_string())
+            require_default(&QueryString::parse(Some(raw)).unwrap(), &headers).err().map(|error| error.to_string())
         };
         for raw in ["", "recurse&ns=", "ns=default&partition=default&peer=", "segment=_all", "nsx=a"] {
             assert_eq!(refused(raw, &[("x-consul-namespace", "default"), ("x-consul-token", "a")]), None, "{raw}");
         }
-        for raw in PARAMETERS.map(|name| format!("recurse&{name}=team-a")) {
+        for raw in SCOPE_PARAMETERS.map(|name| format!("recurse&{name}=team-a")) {
             assert!(refused(&raw, &[]).is_some(), "{raw}");
         }
         assert!(refused("ns=default&ns=team-a", &[]).is_some(), "whichever of them would count");
-        for (name, _) in HEADERS {
+        for (name, _) in SCOPE_HEADERS {
             assert!(refused("", &[(name, "team-a")]).is_some(), "{name}");
         }
         let text = "Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature: there is no \"team-a\", only \

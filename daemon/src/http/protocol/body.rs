@@ -15,7 +15,7 @@ pub(crate) enum Body {
     /// The complete body. It is small, or already counted in the memory for responses.
     Full(Bytes),
     /// The complete body, written for this request alone. The pipeline counts it before it is sent.
-    Unaccounted(Bytes),
+    FullUnbudgeted(Bytes),
     /// Produced while it is sent. An error truncates it, which the client detects.
     Stream(mpsc::Receiver<io::Result<Bytes>>),
 }
@@ -25,8 +25,8 @@ impl Body {
 }
 
 /// Returns a copy of a response for other clients, or `None` if the response is produced while it is sent.
-pub(crate) fn copy(response: &Response<Body>) -> Option<Response<Bytes>> {
-    let (Body::Full(bytes) | Body::Unaccounted(bytes)) = response.body() else { return None };
+pub(crate) fn clone_unless_streamed(response: &Response<Body>) -> Option<Response<Bytes>> {
+    let (Body::Full(bytes) | Body::FullUnbudgeted(bytes)) = response.body() else { return None };
     let mut copy = Response::new(bytes.clone());
     *copy.status_mut() = response.status();
     copy.headers_mut().clone_from(response.headers());
@@ -35,7 +35,7 @@ pub(crate) fn copy(response: &Response<Body>) -> Option<Response<Bytes>> {
 
 impl From<Vec<u8>> for Body {
     fn from(bytes: Vec<u8>) -> Body {
-        Body::Unaccounted(Bytes::from(bytes))
+        Body::FullUnbudgeted(Bytes::from(bytes))
     }
 }
 
@@ -45,22 +45,24 @@ impl hyper::body::Body for Body {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match self.get_mut() {
-            Body::Full(bytes) | Body::Unaccounted(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Body::Full(bytes) | Body::Unaccounted(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Body::Full(bytes) | Body::FullUnbudgeted(bytes) if bytes.is_empty() => Poll::Ready(None),
+            Body::Full(bytes) | Body::FullUnbudgeted(bytes) => {
+                Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes)))))
+            }
             Body::Stream(chunks) => chunks.poll_recv(cx).map(|chunk| chunk.map(|chunk| chunk.map(Frame::data))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Body::Full(bytes) | Body::Unaccounted(bytes) => bytes.is_empty(),
+            Body::Full(bytes) | Body::FullUnbudgeted(bytes) => bytes.is_empty(),
             Body::Stream(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Body::Full(bytes) | Body::Unaccounted(bytes) => SizeHint::with_exact(to_u64(bytes.len())),
+            Body::Full(bytes) | Body::FullUnbudgeted(bytes) => SizeHint::with_exact(to_u64(bytes.len())),
             Body::Stream(_) => SizeHint::default(),
         }
     }

@@ -9,12 +9,12 @@ use tokio::net::unix::UCred;
 /// The origin of a connection.
 #[derive(Debug, Clone)]
 pub(crate) enum Client {
-    Remote(SocketAddr),
+    PlainTcp(SocketAddr),
     /// A client on the network that uses TLS, and the kind of the port that it connects to.
-    Encrypted(SocketAddr, PortKind),
+    Tls(SocketAddr, PortKind),
     /// An agent. It forwards the requests of its clients, and sends its own.
     Agent(Arc<AgentClient>),
-    Local(Process),
+    AdminSocket(ProcessCredentials),
 }
 
 /// A connection of an agent.
@@ -23,7 +23,7 @@ pub(crate) struct AgentClient {
     pub(crate) address: SocketAddr,
     pub(crate) name: Arc<str>,
     /// Whether the host has shown that it is alive since the response to its request was polled last.
-    pub(crate) is_alive: AtomicBool,
+    pub(crate) was_heard_since_poll: AtomicBool,
 }
 
 /// The routes that a port serves.
@@ -31,21 +31,21 @@ pub(crate) struct AgentClient {
 pub enum PortKind {
     Api,
     /// The routes of tenants, which programs use to get signed tokens.
-    Issuers,
+    TokenIssuers,
 }
 
 /// A process, identified by the kernel when it connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Process {
+pub(crate) struct ProcessCredentials {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// `None` if the process is in another PID namespace.
     pub(crate) pid: Option<i32>,
 }
 
-impl From<UCred> for Process {
-    fn from(found: UCred) -> Process {
-        Process { uid: found.uid(), gid: found.gid(), pid: found.pid().filter(|pid| *pid > 0) }
+impl From<UCred> for ProcessCredentials {
+    fn from(found: UCred) -> ProcessCredentials {
+        ProcessCredentials { uid: found.uid(), gid: found.gid(), pid: found.pid().filter(|pid| *pid > 0) }
     }
 }
 
@@ -53,41 +53,43 @@ impl Client {
     /// Returns the address of a client on the network. Limits apply to it.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         match self {
-            Client::Remote(address) | Client::Encrypted(address, _) => Some(address.ip()),
+            Client::PlainTcp(address) | Client::Tls(address, _) => Some(address.ip()),
             Client::Agent(host) => Some(host.address.ip()),
-            Client::Local(_) => None,
+            Client::AdminSocket(_) => None,
         }
     }
 
     /// Returns the name under which the requests of this client are counted against the rate limit.
     pub(crate) fn rate_limit_key(&self) -> String {
         match self {
-            Client::Remote(address) | Client::Encrypted(address, _) => address.ip().to_string(),
+            Client::PlainTcp(address) | Client::Tls(address, _) => address.ip().to_string(),
             Client::Agent(host) => format!("host {}", host.name),
-            Client::Local(_) => self.to_string(),
+            Client::AdminSocket(_) => self.to_string(),
         }
     }
 
     /// Returns whether others on the network can read what the client sends.
     pub(crate) fn sends_clear_text(&self) -> bool {
-        matches!(self, Client::Remote(address) if !address.ip().to_canonical().is_loopback())
+        matches!(self, Client::PlainTcp(address) if !address.ip().to_canonical().is_loopback())
     }
 
     /// Returns the agent that sent the request.
     pub(crate) fn agent(&self) -> Option<&AgentClient> {
         match self {
             Client::Agent(host) => Some(host),
-            Client::Remote(_) | Client::Encrypted(..) | Client::Local(_) => None,
+            Client::PlainTcp(_) | Client::Tls(..) | Client::AdminSocket(_) => None,
         }
     }
 
     /// Describes the client for the audit if it has no token. Only the address is known of a client on the network.
     pub(crate) fn audit_name(&self) -> String {
         match self {
-            Client::Remote(_) | Client::Encrypted(..) => "http client".to_owned(),
+            Client::PlainTcp(_) | Client::Tls(..) => "http client".to_owned(),
             Client::Agent(host) => format!("agent {}", host.name),
-            Client::Local(Process { uid, gid, pid: Some(pid) }) => format!("uid {uid} gid {gid} pid {pid}"),
-            Client::Local(Process { uid, gid, pid: None }) => format!("uid {uid} gid {gid}"),
+            Client::AdminSocket(ProcessCredentials { uid, gid, pid: Some(pid) }) => {
+                format!("uid {uid} gid {gid} pid {pid}")
+            }
+            Client::AdminSocket(ProcessCredentials { uid, gid, pid: None }) => format!("uid {uid} gid {gid}"),
         }
     }
 }
@@ -95,9 +97,9 @@ impl Client {
 impl fmt::Display for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Client::Remote(address) | Client::Encrypted(address, _) => address.fmt(f),
+            Client::PlainTcp(address) | Client::Tls(address, _) => address.fmt(f),
             Client::Agent(host) => host.address.fmt(f),
-            Client::Local(_) => f.write_str("admin socket"),
+            Client::AdminSocket(_) => f.write_str("admin socket"),
         }
     }
 }

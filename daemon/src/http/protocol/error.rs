@@ -25,16 +25,16 @@ pub(crate) mod status {
 
     pub(crate) const OK: StatusCode = StatusCode::OK;
     /// The client has the newest data already.
-    pub(crate) const UNCHANGED: StatusCode = StatusCode::NO_CONTENT;
+    pub(crate) const STATUS_UNCHANGED: StatusCode = StatusCode::NO_CONTENT;
     /// The object does not exist. The headers still contain the index to wait for.
-    pub(crate) const ABSENT: StatusCode = StatusCode::NOT_FOUND;
+    pub(crate) const STATUS_ABSENT: StatusCode = StatusCode::NOT_FOUND;
     /// A transaction or atomic batch was rolled back.
-    pub(crate) const ROLLED_BACK: StatusCode = StatusCode::CONFLICT;
+    pub(crate) const STATUS_ROLLED_BACK: StatusCode = StatusCode::CONFLICT;
     /// The cluster is unhealthy, and an operator has to act.
-    pub(crate) const UNHEALTHY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
-    pub(crate) const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+    pub(crate) const STATUS_UNHEALTHY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
+    pub(crate) const STATUS_NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
     /// Redirects to the cleaned path.
-    pub(crate) const MOVED: StatusCode = StatusCode::MOVED_PERMANENTLY;
+    pub(crate) const REDIRECT_TO_CLEAN_PATH: StatusCode = StatusCode::MOVED_PERMANENTLY;
     /// Redirects a browser to the web page.
     pub(crate) const REDIRECT_TO_UI: StatusCode = StatusCode::FOUND;
     /// Redirects the same request, including its body, to the leader.
@@ -45,14 +45,14 @@ pub(crate) mod status {
 pub(crate) type ApiResult = Result<Response<Body>, ApiError>;
 
 /// How long a login counts towards the limit on logins with the same signed token.
-const LOGIN_WAIT_S: u32 = 6;
+const LOGIN_LIMIT_WINDOW_S: u32 = 6;
 
 /// The reason why a request failed. `Display` is the text for the client; if it is empty, the response has no body.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     /// An error that has only a status and a text.
     #[error("{text}")]
-    Text { status: StatusCode, text: Cow<'static, str> },
+    StatusAndText { status: StatusCode, text: Cow<'static, str> },
     #[error("")]
     UnknownPath,
     #[error("")]
@@ -60,7 +60,7 @@ pub(crate) enum ApiError {
     #[error("")]
     BadQuery,
     #[error("method {method} not allowed")]
-    Method { method: String, allow: String },
+    MethodNotAllowed { method: String, allowed_methods: String },
     /// Returned by the endpoints of access control while it is off.
     #[error("ACL support disabled")]
     AclsDisabled,
@@ -68,26 +68,26 @@ pub(crate) enum ApiError {
     #[error("ACL not found")]
     UnknownToken,
     /// The client lacks a permission. A header names the permission, and so does the text in those cases where Consul's does.
-    #[error("{denied}{}", if *.is_explained { format!(": Missing {}", agent_denial_text(&.denied.missing)) } else { String::new() })]
-    Denied { denied: Denied, is_explained: bool },
+    #[error("{denied}{}", if *.text_names_permission { format!(": Missing {}", agent_denial_text(&.denied.missing)) } else { String::new() })]
+    Denied { denied: Denied, text_names_permission: bool },
     /// A server refuses the request of an agent. If a permission is missing, a header names it.
     #[error("{text}")]
-    DeniedByServer { text: String, missing: Option<String> },
+    DeniedByServer { text: String, missing_permission: Option<String> },
     #[error("this node is not the leader; send the request to {leader} at {url}")]
     NotLeader { leader: String, url: String },
     /// The client is an agent that the cluster does not know.
     #[error("this host is not in the cluster, or it was removed; join it with a new token")]
-    UnknownHost,
+    UnknownAgent,
     /// An agent cannot answer, because it reaches none.
-    #[error("{}: {why}", NO_LEADER)]
-    NoServer { why: String },
+    #[error("{}: {why}", NO_LEADER_MESSAGE)]
+    NoServerReachable { why: String },
     #[error("read the request body")]
-    Body {
+    ReadBody {
         #[source]
         source: hyper::Error,
     },
     #[error("{operation} in {dir}")]
-    WorkFile {
+    TempFileIo {
         operation: &'static str,
         dir: String,
         #[source]
@@ -100,11 +100,11 @@ pub(crate) enum ApiError {
     #[error("{}", propose_error_text(.0))]
     Propose(#[from] NotCommitted),
     #[error("{0}")]
-    Transfer(TransferError),
+    LeaderTransfer(TransferError),
     #[error("{0}")]
     Membership(#[from] MembershipError),
     #[error("{0}")]
-    Compare(CompareError),
+    CompareStates(CompareError),
     #[error(
         "too many requests from {client}: {per_second} per second are allowed in the long run; retry in {wait_s} s and \
          send fewer requests, or ask the operator to raise `http.rate_per_client` or to add this network to \
@@ -112,22 +112,22 @@ pub(crate) enum ApiError {
     )]
     RateLimited { client: String, per_second: u32, wait_s: u32 },
     #[error(
-        "the body was not received in time: {bytes} bytes in {waited_s} s; send it faster, or raise \
+        "the body was not received in time: {received_bytes} bytes in {waited_s} s; send it faster, or raise \
          `http.transfer_timeout`"
     )]
-    SlowBody { bytes: u64, waited_s: u64 },
+    SlowBody { received_bytes: u64, waited_s: u64 },
     #[error(transparent)]
-    Memory(#[from] MemoryFull),
+    MemoryFull(#[from] MemoryFull),
     #[error(
         "this signed token was already exchanged many times; reuse the access token, or retry in {} s",
-        LOGIN_WAIT_S
+        LOGIN_LIMIT_WINDOW_S
     )]
     TooManyLogins,
     #[error(
         "{waiting} blocking queries are already waiting, which is the limit of {max}; retry later, or raise \
          `http.watches_max`"
     )]
-    TooManyWaiters { waiting: usize, max: usize },
+    TooManyBlockingQueries { waiting: usize, max: usize },
 }
 
 /// Formats a missing permission as Consul's agents do: `service:write on web`.
@@ -138,14 +138,14 @@ fn agent_denial_text(missing: &MissingPermission) -> String {
 }
 
 /// Every Consul client knows this text. An error may give a reason behind it.
-const NO_LEADER: &str = "No cluster leader";
+const NO_LEADER_MESSAGE: &str = "No cluster leader";
 
 fn read_error_text(error: &ReadError) -> String {
-    if let ReadError::NoLeader { .. } = error { NO_LEADER.to_owned() } else { error.to_string() }
+    if let ReadError::NoLeader { .. } = error { NO_LEADER_MESSAGE.to_owned() } else { error.to_string() }
 }
 
 fn propose_error_text(error: &NotCommitted) -> String {
-    if let NotCommitted::NoLeader { .. } = error { NO_LEADER.to_owned() } else { error.to_string() }
+    if let NotCommitted::NoLeader { .. } = error { NO_LEADER_MESSAGE.to_owned() } else { error.to_string() }
 }
 
 /// A task has panicked.
@@ -166,7 +166,7 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> ApiError {
         match error {
             ProposeError::NotCommitted(error) => error.into(),
-            ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused(text),
+            ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused_500(text),
             ProposeError::NotApplied(NotApplied::UnexpectedOutcome(outcome)) => {
                 ApiError::Unexpected { what: format!("outcome {outcome:?}") }
             }
@@ -178,8 +178,10 @@ impl From<CatalogError> for ApiError {
     fn from(error: CatalogError) -> ApiError {
         let failed = match error {
             CatalogError::Refused(refused) => return ProposeError::NotApplied(refused).into(),
-            CatalogError::Denied { text, missing } => return ApiError::DeniedByServer { text, missing },
-            CatalogError::Failed(failed) => failed,
+            CatalogError::PermissionDenied { text, missing_permission } => {
+                return ApiError::DeniedByServer { text, missing_permission };
+            }
+            CatalogError::Unavailable(failed) => failed,
         };
         // Clients get the same response as for requests that use the log without the agent.
         match failed.downcast::<ReadError>().map(|error| ApiError::Read(*error)) {
@@ -201,14 +203,14 @@ impl From<JsonError> for ApiError {
 
 impl From<Denied> for ApiError {
     fn from(denied: Denied) -> ApiError {
-        ApiError::Denied { denied, is_explained: false }
+        ApiError::Denied { denied, text_names_permission: false }
     }
 }
 
 impl From<AccessError> for ApiError {
     fn from(error: AccessError) -> ApiError {
         match error {
-            AccessError::Unknown => ApiError::UnknownToken,
+            AccessError::UnknownToken => ApiError::UnknownToken,
             AccessError::State(source) => source.into(),
         }
     }
@@ -222,37 +224,37 @@ impl From<konsul_state::StateError> for ApiError {
 
 impl ApiError {
     pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::BAD_REQUEST, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::BAD_REQUEST, text: text.into() }
     }
 
     /// A semantic error of Consul's endpoints: 500, regardless of the cause.
-    pub(crate) fn refused(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::INTERNAL_SERVER_ERROR, text: text.into() }
+    pub(crate) fn refused_500(text: impl Into<Cow<'static, str>>) -> ApiError {
+        ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text: text.into() }
     }
 
     pub(crate) fn forbidden(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::FORBIDDEN, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::FORBIDDEN, text: text.into() }
     }
 
     pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::NOT_FOUND, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::NOT_FOUND, text: text.into() }
     }
 
     pub(crate) fn conflict(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::CONFLICT, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::CONFLICT, text: text.into() }
     }
 
     pub(crate) fn too_large(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::PAYLOAD_TOO_LARGE, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::PAYLOAD_TOO_LARGE, text: text.into() }
     }
 
     pub(crate) fn timed_out(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::GATEWAY_TIMEOUT, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::GATEWAY_TIMEOUT, text: text.into() }
     }
 
     /// The node is in no cluster yet, or not connected to it, so it can answer hardly any request.
     pub(crate) fn no_cluster(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::Text { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
+        ApiError::StatusAndText { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
     }
 
     /// Returned for work that this node does not begin because it is stopping.
@@ -263,7 +265,7 @@ impl ApiError {
     /// Converts the error of a request that returns 409 if the state machine refuses its command.
     pub(crate) fn conflict_if_refused(error: impl Into<ApiError>) -> ApiError {
         match error.into() {
-            ApiError::Text { status: StatusCode::INTERNAL_SERVER_ERROR, text } => ApiError::conflict(text),
+            ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text } => ApiError::conflict(text),
             other => other,
         }
     }
@@ -284,7 +286,7 @@ impl ApiError {
     }
 
     /// Returns whether this node did not begin the request, and another one may process it.
-    fn is_for_another_node(&self) -> bool {
+    fn may_retry_on_other_node(&self) -> bool {
         matches!(
             self,
             ApiError::Read(
@@ -295,18 +297,18 @@ impl ApiError {
 
     pub(crate) fn status(&self) -> StatusCode {
         match self {
-            ApiError::Text { status, .. } => *status,
+            ApiError::StatusAndText { status, .. } => *status,
             ApiError::UnknownPath => StatusCode::NOT_FOUND,
-            ApiError::BadPath | ApiError::Body { .. } => StatusCode::BAD_REQUEST,
-            ApiError::Method { .. } => StatusCode::METHOD_NOT_ALLOWED,
+            ApiError::BadPath | ApiError::ReadBody { .. } => StatusCode::BAD_REQUEST,
+            ApiError::MethodNotAllowed { .. } => StatusCode::METHOD_NOT_ALLOWED,
             ApiError::BadQuery
-            | ApiError::NoServer { .. }
-            | ApiError::WorkFile { .. }
+            | ApiError::NoServerReachable { .. }
+            | ApiError::TempFileIo { .. }
             | ApiError::Unexpected { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             ApiError::AclsDisabled => StatusCode::UNAUTHORIZED,
             ApiError::UnknownToken | ApiError::Denied { .. } | ApiError::DeniedByServer { .. } => StatusCode::FORBIDDEN,
             ApiError::NotLeader { .. } => StatusCode::CONFLICT,
-            ApiError::UnknownHost => StatusCode::GONE,
+            ApiError::UnknownAgent => StatusCode::GONE,
             ApiError::Read(error) => match error {
                 ReadError::NoLeader { .. } | ReadError::StateUnreadable { .. } => StatusCode::INTERNAL_SERVER_ERROR,
                 ReadError::BehindLeader { .. }
@@ -323,7 +325,7 @@ impl ApiError {
                 NotCommitted::ReadOnly { .. } | NotCommitted::Stopping => StatusCode::SERVICE_UNAVAILABLE,
                 NotCommitted::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             },
-            ApiError::Transfer(error) => match error {
+            ApiError::LeaderTransfer(error) => match error {
                 TransferError::NoLeader => StatusCode::SERVICE_UNAVAILABLE,
                 TransferError::NoSuchMember { .. } => StatusCode::NOT_FOUND,
                 TransferError::TargetIsLearner { .. }
@@ -341,21 +343,21 @@ impl ApiError {
                 MembershipError::OutcomeUnknown { .. } => StatusCode::GATEWAY_TIMEOUT,
                 MembershipError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             },
-            ApiError::Compare(error) => match error {
+            ApiError::CompareStates(error) => match error {
                 CompareError::NoLeader => StatusCode::SERVICE_UNAVAILABLE,
                 CompareError::ClusterVersionTooOld { .. } => StatusCode::CONFLICT,
                 CompareError::WriteCheckPoint(_) | CompareError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
-            ApiError::TooManyWaiters { .. }
+            ApiError::TooManyBlockingQueries { .. }
             | ApiError::RateLimited { .. }
             | ApiError::TooManyLogins
-            | ApiError::Memory(_) => StatusCode::TOO_MANY_REQUESTS,
+            | ApiError::MemoryFull(_) => StatusCode::TOO_MANY_REQUESTS,
             ApiError::SlowBody { .. } => StatusCode::REQUEST_TIMEOUT,
         }
     }
 
     /// Returns the number of seconds after which a retry may succeed.
-    fn retry_after(&self) -> Option<u32> {
+    fn retry_after_s(&self) -> Option<u32> {
         if let ApiError::Propose(NotCommitted::Busy { retry_after_s, .. }) = self {
             return Some(*retry_after_s);
         }
@@ -363,21 +365,21 @@ impl ApiError {
             return Some(*wait_s);
         }
         if let ApiError::TooManyLogins = self {
-            return Some(LOGIN_WAIT_S);
+            return Some(LOGIN_LIMIT_WINDOW_S);
         }
         let is_short = matches!(
             self,
-            ApiError::TooManyWaiters { .. }
-                | ApiError::Memory(_)
-                | ApiError::Text { status: StatusCode::SERVICE_UNAVAILABLE, .. }
+            ApiError::TooManyBlockingQueries { .. }
+                | ApiError::MemoryFull(_)
+                | ApiError::StatusAndText { status: StatusCode::SERVICE_UNAVAILABLE, .. }
         );
-        (is_short || self.is_for_another_node()).then_some(1)
+        (is_short || self.may_retry_on_other_node()).then_some(1)
     }
 
     /// Logs errors that an operator must look at, but not mistakes of a client or a missing leader.
-    fn log(&self) {
-        use ApiError::{Read, Unexpected, WorkFile};
-        if !matches!(self, WorkFile { .. } | Unexpected { .. } | Read(ReadError::StateUnreadable { .. })) {
+    fn log_if_actionable(&self) {
+        use ApiError::{Read, TempFileIo, Unexpected};
+        if !matches!(self, TempFileIo { .. } | Unexpected { .. } | Read(ReadError::StateUnreadable { .. })) {
             return;
         }
         let mut text = chain(self);
@@ -388,17 +390,17 @@ impl ApiError {
     }
 
     /// Returns the error response: JSON for Konsul's own endpoints, plain text as in Consul for the others.
-    pub(crate) fn respond(&self, json: bool) -> Response<Body> {
-        self.log();
+    pub(crate) fn to_response(&self, json: bool) -> Response<Body> {
+        self.log_if_actionable();
         let mut text = self.to_string();
-        if json && let ApiError::Denied { denied, is_explained: false } = self {
+        if json && let ApiError::Denied { denied, text_names_permission: false } = self {
             text = format!("{text}: this needs {}", denied.missing);
         }
         let (body, content_type) = if json {
             let body = serde_json::to_vec(&ErrorResponse { error: text }).expect("a string is JSON");
-            (body, Some(value::JSON))
+            (body, Some(value::MIME_JSON))
         } else {
-            let content_type = (!text.is_empty()).then_some(value::TEXT);
+            let content_type = (!text.is_empty()).then_some(value::MIME_TEXT);
             (text.into_bytes(), content_type)
         };
         let mut response = headers::response(self.status(), Body::from(body));
@@ -406,27 +408,28 @@ impl ApiError {
         if let Some(content_type) = content_type {
             headers.insert(CONTENT_TYPE, content_type);
         }
-        if let Some(seconds) = self.retry_after() {
+        if let Some(seconds) = self.retry_after_s() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
-        if let ApiError::SlowBody { .. } | ApiError::Text { status: StatusCode::PAYLOAD_TOO_LARGE, .. } = self {
+        if let ApiError::SlowBody { .. } | ApiError::StatusAndText { status: StatusCode::PAYLOAD_TOO_LARGE, .. } = self
+        {
             // The rest of the body would be parsed as the next request.
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        if self.is_for_another_node() {
-            headers.insert(name::UNPROCESSED, value::TRUE);
+        if self.may_retry_on_other_node() {
+            headers.insert(name::REQUEST_UNPROCESSED, value::TRUE);
         }
         if let ApiError::Denied { denied, .. } = self {
             headers.insert(name::MISSING_PERMISSION, headers::text_value(&denied.missing.to_string()));
         }
-        if let ApiError::DeniedByServer { missing: Some(missing), .. } = self {
+        if let ApiError::DeniedByServer { missing_permission: Some(missing), .. } = self {
             headers.insert(name::MISSING_PERMISSION, headers::text_value(missing));
         }
-        if let ApiError::Method { allow, .. } = self {
-            headers.insert(ALLOW, headers::text_value(allow));
+        if let ApiError::MethodNotAllowed { allowed_methods, .. } = self {
+            headers.insert(ALLOW, headers::text_value(allowed_methods));
         }
         if let ApiError::NotLeader { leader, url } = self {
-            headers::leader(headers, leader, url);
+            headers::add_leader(headers, leader, url);
         }
         response
     }
@@ -445,9 +448,12 @@ mod tests {
             ApiError::from(NotCommitted::NoLeader { waited_ms: 7000 }),
             ApiError::from(ReadError::NoLeader { waited_ms: 7000 }),
         ] {
-            assert_eq!((error.status(), error.to_string()), (StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER.to_owned()));
+            assert_eq!(
+                (error.status(), error.to_string()),
+                (StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER_MESSAGE.to_owned())
+            );
         }
-        let explained = ApiError::NoServer { why: "no network".to_owned() };
+        let explained = ApiError::NoServerReachable { why: "no network".to_owned() };
         assert_eq!(explained.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(explained.to_string(), "No cluster leader: no network");
     }
@@ -455,14 +461,14 @@ mod tests {
     #[test]
     fn an_overload_response_has_retry_after() {
         let busy = ApiError::from(NotCommitted::Busy { in_flight_bytes: 9, max_bytes: 8, retry_after_s: 3 });
-        let response = busy.respond(false);
+        let response = busy.to_response(false);
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(response.headers()[RETRY_AFTER], "3");
     }
 
     #[test]
-    fn native_endpoints_return_json_errors() {
-        let response = ApiError::Transfer(TransferError::NoOtherVoter).respond(true);
+    fn konsul_endpoints_return_json_errors() {
+        let response = ApiError::LeaderTransfer(TransferError::NoOtherVoter).to_response(true);
         assert_eq!(response.status(), StatusCode::CONFLICT);
         assert_eq!(response.headers()[CONTENT_TYPE], "application/json");
     }

@@ -11,13 +11,13 @@ use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderMap};
 use std::io::Write as _;
 
 /// Compressing a smaller body costs more than it saves.
-const BYTES_MIN: usize = 1024;
+const COMPRESSIBLE_BYTES_MIN: usize = 1024;
 
 /// Returns the body of a response that is worth compressing, if the client accepts gzip. Servers may have compressed a forwarded response.
 pub(crate) fn compressible_body(request: &HeaderMap, response: &Response<Body>) -> Option<Bytes> {
-    let (Body::Full(bytes) | Body::Unaccounted(bytes)) = response.body() else { return None };
+    let (Body::Full(bytes) | Body::FullUnbudgeted(bytes)) = response.body() else { return None };
     let is_packed = response.headers().contains_key(CONTENT_ENCODING);
-    (bytes.len() >= BYTES_MIN && !is_packed && accepts(request)).then(|| bytes.clone())
+    (bytes.len() >= COMPRESSIBLE_BYTES_MIN && !is_packed && is_accepted_by(request)).then(|| bytes.clone())
 }
 
 pub(crate) fn compress(bytes: &[u8], effort: Compression) -> Vec<u8> {
@@ -28,22 +28,25 @@ pub(crate) fn compress(bytes: &[u8], effort: Compression) -> Vec<u8> {
 
 /// Replaces the body by its compressed form.
 pub(crate) fn replace_body(response: &mut Response<Body>, compressed: Vec<u8>) {
-    response.headers_mut().insert(CONTENT_ENCODING, value::GZIP);
+    response.headers_mut().insert(CONTENT_ENCODING, value::ENCODING_GZIP);
     *response.body_mut() = Body::from(compressed);
 }
 
 /// Returns 200 with JSON that is sent while it is produced. `send` starts that, compressed or not.
-pub(crate) fn stream(request: &HeaderMap, send: impl FnOnce(bool) -> Result<Body, MemoryFull>) -> ApiResult {
-    let compressed = accepts(request);
-    let mut response = headers::ok(value::JSON, send(compressed)?);
+pub(crate) fn streamed_json_response(
+    request: &HeaderMap,
+    send: impl FnOnce(bool) -> Result<Body, MemoryFull>,
+) -> ApiResult {
+    let compressed = is_accepted_by(request);
+    let mut response = headers::ok_response(value::MIME_JSON, send(compressed)?);
     if compressed {
-        response.headers_mut().insert(CONTENT_ENCODING, value::GZIP);
+        response.headers_mut().insert(CONTENT_ENCODING, value::ENCODING_GZIP);
     }
     Ok(response)
 }
 
 /// Returns whether the client accepts gzip.
-pub(crate) fn accepts(request: &HeaderMap) -> bool {
+pub(crate) fn is_accepted_by(request: &HeaderMap) -> bool {
     let Some(accepted) = request.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()) else {
         return false;
     };
@@ -72,16 +75,16 @@ mod tests {
         for (accepted, expected) in table {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(accepted));
-            assert_eq!(accepts(&headers), expected, "{accepted}");
-            for length in [BYTES_MIN - 1, BYTES_MIN] {
-                let response = headers::ok(value::JSON, Body::from(vec![b'1'; length]));
+            assert_eq!(is_accepted_by(&headers), expected, "{accepted}");
+            for length in [COMPRESSIBLE_BYTES_MIN - 1, COMPRESSIBLE_BYTES_MIN] {
+                let response = headers::ok_response(value::MIME_JSON, Body::from(vec![b'1'; length]));
                 assert_eq!(
                     compressible_body(&headers, &response).is_some(),
-                    expected && length == BYTES_MIN,
+                    expected && length == COMPRESSIBLE_BYTES_MIN,
                     "{accepted} {length}"
                 );
             }
         }
-        assert!(!accepts(&HeaderMap::new()));
+        assert!(!is_accepted_by(&HeaderMap::new()));
     }
 }

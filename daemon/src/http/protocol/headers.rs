@@ -15,12 +15,12 @@ pub(crate) mod name {
     pub(crate) const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
     pub(crate) const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
     pub(crate) const EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
-    pub(crate) const CACHE: HeaderName = HeaderName::from_static("x-cache");
+    pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("x-cache");
     pub(crate) const REASON: HeaderName = HeaderName::from_static("x-consul-reason");
     pub(crate) const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
     pub(crate) const LEADER_REDIRECT: HeaderName = HeaderName::from_static("x-leader-redirect");
-    pub(crate) const ARCHIVE: HeaderName = HeaderName::from_static("x-konsul-archive");
-    pub(crate) const SEGMENT: HeaderName = HeaderName::from_static("x-konsul-segment");
+    pub(crate) const ARCHIVE_INFO: HeaderName = HeaderName::from_static("x-konsul-archive");
+    pub(crate) const LOG_SEGMENT_INFO: HeaderName = HeaderName::from_static("x-konsul-segment");
     /// The permission that a client lacks.
     pub(crate) const MISSING_PERMISSION: HeaderName = HeaderName::from_static("x-konsul-missing");
     /// Marks a list from which elements are missing because the client lacks the permissions for them.
@@ -30,64 +30,65 @@ pub(crate) mod name {
     /// The members whose refusals are missing from a list.
     pub(crate) const UNREACHED_MEMBERS: HeaderName = HeaderName::from_static("x-konsul-unreached");
     /// The beginning of the period that a list of refusals covers.
-    pub(crate) const RECORDED_SINCE: HeaderName = HeaderName::from_static("x-konsul-recorded-since");
-    pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-leader");
+    pub(crate) const REFUSALS_RECORDED_SINCE: HeaderName = HeaderName::from_static("x-konsul-recorded-since");
+    pub(crate) const LEADER_NAME: HeaderName = HeaderName::from_static("x-leader");
     pub(crate) const LEADER_URL: HeaderName = HeaderName::from_static("x-leader-url");
     /// Identifies the rows of a host.
-    pub(crate) const HASH: HeaderName = HeaderName::from_static("x-konsul-hash");
+    pub(crate) const HOST_ROWS_HASH: HeaderName = HeaderName::from_static("x-konsul-hash");
     /// SHA-256 of the public key of the cluster's CA.
     pub(crate) const CA_PIN: HeaderName = HeaderName::from_static("x-konsul-pin");
     /// The addresses of all members, the leader first.
-    pub(crate) const SERVERS: HeaderName = HeaderName::from_static("x-konsul-servers");
+    pub(crate) const SERVER_ADDRESSES: HeaderName = HeaderName::from_static("x-konsul-servers");
     /// Marks a response that has only those rows of a host that changed after this index.
-    pub(crate) const SINCE: HeaderName = HeaderName::from_static("x-konsul-since");
+    pub(crate) const CHANGED_SINCE_INDEX: HeaderName = HeaderName::from_static("x-konsul-since");
     /// How many connections of one host a server accepts.
-    pub(crate) const CONNECTIONS: HeaderName = HeaderName::from_static("x-konsul-connections");
+    pub(crate) const HOST_CONNECTIONS_MAX: HeaderName = HeaderName::from_static("x-konsul-connections");
     /// The index of the state from which a response was read.
     pub(crate) const STATE_INDEX: HeaderName = HeaderName::from_static("x-konsul-state");
     /// How long the client's token is still valid, in milliseconds.
-    pub(crate) const VALID_FOR: HeaderName = HeaderName::from_static("x-konsul-valid-for");
+    pub(crate) const TOKEN_VALID_FOR_MS: HeaderName = HeaderName::from_static("x-konsul-valid-for");
     /// The index of the newest change that took permissions from clients.
     pub(crate) const REVOCATION_INDEX: HeaderName = HeaderName::from_static("x-konsul-revoked");
     /// Identifies what an agent knows of the cluster.
-    pub(crate) const CONTACTS: HeaderName = HeaderName::from_static("x-konsul-contacts");
+    pub(crate) const CLUSTER_INFO_FINGERPRINT: HeaderName = HeaderName::from_static("x-konsul-contacts");
     /// Identifies the permissions on which DNS replies depend.
-    pub(crate) const DNS_PERMISSIONS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
+    pub(crate) const DNS_PERMISSIONS_ID: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
     /// The name of the datacenter, for an agent.
     pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");
     /// The answering server did not begin the request of an agent, so another server may process it.
-    pub(crate) const UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
+    pub(crate) const REQUEST_UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
     /// Whether the row existed that a change concerns.
-    pub(crate) const EXISTED: HeaderName = HeaderName::from_static("x-konsul-existed");
+    pub(crate) const ROW_EXISTED: HeaderName = HeaderName::from_static("x-konsul-existed");
     /// Marks a change that waits on this host until a server answers.
-    pub(crate) const PENDING: HeaderName = HeaderName::from_static("x-konsul-pending");
+    pub(crate) const CHANGE_QUEUED: HeaderName = HeaderName::from_static("x-konsul-pending");
 }
 
 pub(crate) mod value {
     use hyper::header::HeaderValue;
 
-    pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
-    pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+    pub(crate) const MIME_JSON: HeaderValue = HeaderValue::from_static("application/json");
+    pub(crate) const MIME_TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
     /// For raw values. There is no charset, because it is unknown.
-    pub(crate) const RAW: HeaderValue = HeaderValue::from_static("text/plain");
-    pub(crate) const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
-    pub(crate) const GZIP_FILE: HeaderValue = HeaderValue::from_static("application/x-gzip");
-    pub(crate) const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
-    pub(crate) const DNS_MESSAGE: HeaderValue = HeaderValue::from_static("application/dns-message");
-    pub(crate) const OPENMETRICS: HeaderValue =
+    pub(crate) const MIME_RAW_VALUE: HeaderValue = HeaderValue::from_static("text/plain");
+    pub(crate) const MIME_HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+    pub(crate) const MIME_GZIP: HeaderValue = HeaderValue::from_static("application/x-gzip");
+    pub(crate) const MIME_OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
+    pub(crate) const MIME_DNS_MESSAGE: HeaderValue = HeaderValue::from_static("application/dns-message");
+    pub(crate) const MIME_OPENMETRICS: HeaderValue =
         HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
     /// The older text format of Prometheus.
-    pub(crate) const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    pub(crate) const ACCEPT_ENCODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
-    pub(crate) const GZIP: HeaderValue = HeaderValue::from_static("gzip");
+    pub(crate) const MIME_PROMETHEUS: HeaderValue =
+        HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    pub(crate) const VARY_ACCEPT_ENCODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
+    pub(crate) const ENCODING_GZIP: HeaderValue = HeaderValue::from_static("gzip");
     pub(crate) const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
-    pub(crate) const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
+    pub(crate) const CSP_SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
     pub(crate) const TRUE: HeaderValue = HeaderValue::from_static("true");
     pub(crate) const FALSE: HeaderValue = HeaderValue::from_static("false");
     pub(crate) const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
     pub(crate) const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
-    pub(crate) const HIT: HeaderValue = HeaderValue::from_static("HIT");
-    pub(crate) const MISS: HeaderValue = HeaderValue::from_static("MISS");
+    pub(crate) const CACHE_HIT: HeaderValue = HeaderValue::from_static("HIT");
+    pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
     pub(crate) const ZERO: HeaderValue = HeaderValue::from_static("0");
 }
 
@@ -108,7 +109,7 @@ pub(crate) fn empty_ok() -> Response<Body> {
 }
 
 /// Returns 200 with a body of this type.
-pub(crate) fn ok(content_type: HeaderValue, body: Body) -> Response<Body> {
+pub(crate) fn ok_response(content_type: HeaderValue, body: Body) -> Response<Body> {
     let mut response = response(StatusCode::default(), body);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
@@ -133,7 +134,7 @@ pub(crate) fn mark_filtered(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Returns Consul's name for the consistency of a read.
-pub(crate) fn consistency(consistency: Consistency) -> HeaderValue {
+pub(crate) fn consistency_value(consistency: Consistency) -> HeaderValue {
     HeaderValue::from_static(match consistency {
         Consistency::Stale => "stale",
         Consistency::Leader => "leader",
@@ -150,13 +151,13 @@ pub(crate) fn add_last_contact(headers: &mut HeaderMap, contact: LeaderContact) 
 }
 
 /// Adds the name and the URL of the leader.
-pub(crate) fn leader(headers: &mut HeaderMap, leader: &str, url: &str) {
-    headers.insert(name::LEADER, text_value(leader));
+pub(crate) fn add_leader(headers: &mut HeaderMap, leader: &str, url: &str) {
+    headers.insert(name::LEADER_NAME, text_value(leader));
     headers.insert(name::LEADER_URL, text_value(url));
 }
 
 /// Forbids caching of a response with secrets. `Pragma` is for HTTP/1.0 caches, as RFC 6749, section 5.1 requires.
-pub(crate) fn no_store(headers: &mut HeaderMap) {
+pub(crate) fn forbid_caching(headers: &mut HeaderMap) {
     headers.insert(CACHE_CONTROL, value::NO_STORE);
     headers.insert(PRAGMA, value::NO_CACHE);
 }
@@ -187,15 +188,15 @@ mod tests {
             (name::KNOWN_LEADER, api::KNOWN_LEADER),
             (name::LAST_CONTACT, api::LAST_CONTACT),
             (name::LEADER_REDIRECT, api::LEADER_REDIRECT),
-            (name::LEADER, api::LEADER_NAME),
+            (name::LEADER_NAME, api::LEADER_NAME),
             (name::LEADER_URL, api::LEADER_URL),
             (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
             (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
             (name::DROPPED_REFUSALS, api::DROPPED_REFUSALS),
             (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),
-            (name::RECORDED_SINCE, api::REFUSALS_RECORDED_SINCE),
-            (name::ARCHIVE, konsul_api::archive::ARCHIVE_INFO_HEADER),
-            (name::SEGMENT, konsul_api::archive::SEGMENT_INFO_HEADER),
+            (name::REFUSALS_RECORDED_SINCE, api::REFUSALS_RECORDED_SINCE),
+            (name::ARCHIVE_INFO, konsul_api::archive::ARCHIVE_INFO_HEADER),
+            (name::LOG_SEGMENT_INFO, konsul_api::archive::SEGMENT_INFO_HEADER),
         ] {
             assert_eq!(ours.as_str(), published.to_ascii_lowercase());
         }

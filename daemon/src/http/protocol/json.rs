@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_state::Entry;
 
 /// Writes a number in decimal digits.
-pub(crate) fn number(out: &mut Vec<u8>, mut n: u64) {
+pub(crate) fn write_number(out: &mut Vec<u8>, mut n: u64) {
     let mut digits = [0u8; 20];
     let mut at = digits.len();
     loop {
@@ -19,13 +19,13 @@ pub(crate) fn number(out: &mut Vec<u8>, mut n: u64) {
 }
 
 /// Writes a quoted string. Invalid UTF-8 becomes the replacement character; `<`, `>` and `&` are escaped, as in Go.
-pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
+pub(crate) fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
     if text.iter().all(|b| needs_no_escape(*b)) {
         out.extend_from_slice(text);
     } else {
         for chunk in text.utf8_chunks() {
-            chunk.valid().chars().for_each(|c| character(out, c));
+            chunk.valid().chars().for_each(|c| write_escaped_char(out, c));
             for _ in chunk.invalid() {
                 out.extend_from_slice(br"\ufffd");
             }
@@ -38,7 +38,7 @@ fn needs_no_escape(byte: u8) -> bool {
     (0x20..0x7f).contains(&byte) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }
 
-fn character(out: &mut Vec<u8>, c: char) {
+fn write_escaped_char(out: &mut Vec<u8>, c: char) {
     match c {
         '"' => out.extend_from_slice(br#"\""#),
         '\\' => out.extend_from_slice(br"\\"),
@@ -46,11 +46,11 @@ fn character(out: &mut Vec<u8>, c: char) {
         '\r' => out.extend_from_slice(br"\r"),
         '\t' => out.extend_from_slice(br"\t"),
         '\u{0}'..='\u{1f}' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-            const HEX: &[u8; 16] = b"0123456789abcdef";
+            const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
             out.extend_from_slice(br"\u");
             let [_, _, high, low] = u32::from(c).to_be_bytes();
             for byte in [high, low] {
-                out.extend_from_slice(&[HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
+                out.extend_from_slice(&[HEX_DIGITS[usize::from(byte >> 4)], HEX_DIGITS[usize::from(byte & 15)]]);
             }
         }
         c => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -58,7 +58,7 @@ fn character(out: &mut Vec<u8>, c: char) {
 }
 
 /// Writes elements with commas between them.
-pub(crate) fn list<T>(
+pub(crate) fn write_comma_separated<T>(
     out: &mut Vec<u8>,
     elements: impl IntoIterator<Item = T>,
     mut write: impl FnMut(&mut Vec<u8>, T),
@@ -74,18 +74,18 @@ pub(crate) fn list<T>(
 }
 
 /// Writes bytes as Consul does: in base64, or `null` if there are none.
-pub(crate) fn bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn write_base64_or_null(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
         out.extend_from_slice(b"null");
         return;
     }
     out.push(b'"');
-    base64(out, bytes);
+    write_unquoted_base64(out, bytes);
     out.push(b'"');
 }
 
 /// Writes base64 without quotes. If a value is written in parts, each part except the last needs a multiple of three bytes.
-pub(crate) fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn write_unquoted_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);
     let written = STANDARD.encode_slice(bytes, &mut out[start..]).expect("four characters for three bytes");
@@ -94,25 +94,25 @@ pub(crate) fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Writes an entry with its fields in Consul's order. `Session` is only present while the key is locked. `KeyBase64` is Konsul's own, for
 /// the rare key that is not UTF-8: JSON contains only text, so `Key` has replacement characters then, as in Consul.
-pub(crate) fn entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
-    entry_before_value(out, entry);
-    bytes(out, entry.value);
-    entry_after_value(out, entry);
+pub(crate) fn write_kv_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
+    write_entry_before_value(out, entry);
+    write_base64_or_null(out, entry.value);
+    write_entry_after_value(out, entry);
 }
 
 /// Writes an entry up to its value.
-pub(crate) fn entry_before_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
+pub(crate) fn write_entry_before_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
     out.extend_from_slice(b"{\"LockIndex\":");
-    number(out, entry.lock_index);
+    write_number(out, entry.lock_index);
     out.extend_from_slice(b",\"Key\":");
-    string(out, entry.key);
+    write_string(out, entry.key);
     out.extend_from_slice(b",\"Flags\":");
-    number(out, entry.flags);
+    write_number(out, entry.flags);
     out.extend_from_slice(b",\"Value\":");
 }
 
 /// Writes the fields after the value.
-pub(crate) fn entry_after_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
+pub(crate) fn write_entry_after_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
     if let Some(session) = entry.session {
         out.extend_from_slice(b",\"Session\":\"");
         let mut text = [0; uuid::fmt::Hyphenated::LENGTH];
@@ -120,20 +120,20 @@ pub(crate) fn entry_after_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
         out.push(b'"');
     }
     out.extend_from_slice(b",\"CreateIndex\":");
-    number(out, entry.create_index.get());
+    write_number(out, entry.create_index.get());
     out.extend_from_slice(b",\"ModifyIndex\":");
-    number(out, entry.modify_index.get());
+    write_number(out, entry.modify_index.get());
     if std::str::from_utf8(entry.key).is_err() {
         out.extend_from_slice(b",\"KeyBase64\":");
-        bytes(out, entry.key);
+        write_base64_or_null(out, entry.key);
     }
     out.push(b'}');
 }
 
 /// Formats compact JSON for `?pretty`: 4 spaces of indentation per level, and a final newline.
-pub(crate) fn pretty(compact: &[u8]) -> Vec<u8> {
+pub(crate) fn pretty_print(compact: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(compact.len() * 2);
-    Indenter::default().add(&mut out, compact);
+    Indenter::default().write_indented(&mut out, compact);
     out.push(b'\n');
     out
 }
@@ -145,11 +145,11 @@ pub(crate) struct Indenter {
     in_string: bool,
     is_escaped: bool,
     /// The last byte opened an object or a list. If it is empty, it is closed on the same line.
-    has_opened: bool,
+    is_after_open_bracket: bool,
 }
 
 impl Indenter {
-    pub(crate) fn add(&mut self, out: &mut Vec<u8>, compact: &[u8]) {
+    pub(crate) fn write_indented(&mut self, out: &mut Vec<u8>, compact: &[u8]) {
         for &byte in compact {
             if self.in_string {
                 out.push(byte);
@@ -158,7 +158,7 @@ impl Indenter {
                 continue;
             }
             let closes = matches!(byte, b'}' | b']');
-            if std::mem::take(&mut self.has_opened) {
+            if std::mem::take(&mut self.is_after_open_bracket) {
                 if closes {
                     out.push(byte);
                     continue;
@@ -169,7 +169,7 @@ impl Indenter {
             match byte {
                 b'{' | b'[' => {
                     out.push(byte);
-                    self.has_opened = true;
+                    self.is_after_open_bracket = true;
                 }
                 b'}' | b']' => {
                     self.depth -= 1;
@@ -202,7 +202,7 @@ mod tests {
 
     fn quoted(text: &[u8]) -> String {
         let mut out = Vec::new();
-        string(&mut out, text);
+        write_string(&mut out, text);
         String::from_utf8(out).unwrap()
     }
 
@@ -218,13 +218,13 @@ mod tests {
     fn numbers_and_bytes_are_written_whole() {
         for n in [0, 9, 10, 12345, u64::MAX] {
             let mut out = Vec::new();
-            number(&mut out, n);
+            write_number(&mut out, n);
             assert_eq!(out, n.to_string().as_bytes());
         }
         for (raw, encoded) in [(&b""[..], "null"), (b"h", "\"aA==\""), (b"hello", "\"aGVsbG8=\""), (b"abc", "\"YWJj\"")]
         {
             let mut out = Vec::new();
-            bytes(&mut out, raw);
+            write_base64_or_null(&mut out, raw);
             assert_eq!(out, encoded.as_bytes());
         }
     }
@@ -235,7 +235,7 @@ mod tests {
             let mut out = Vec::new();
             let (create_index, modify_index) = (Index::new(1), Index::new(1));
             let nothing = Entry { lock_index: 0, key, flags: 0, value: b"", session: None, create_index, modify_index };
-            entry(&mut out, &nothing);
+            write_kv_entry(&mut out, &nothing);
             String::from_utf8(out).unwrap()
         };
         assert!(written(b"caf\xe9").contains(r#""Key":"caf\ufffd","#));
@@ -247,11 +247,11 @@ mod tests {
     fn pretty_json_is_indented_like_go_with_a_final_newline() {
         let compact = br#"[{"Key":"a:[,\"{","Tags":[],"Meta":{},"Value":null}]"#;
         let expected = "[\n    {\n        \"Key\": \"a:[,\\\"{\",\n        \"Tags\": [],\n        \"Meta\": {},\n        \"Value\": null\n    }\n]\n";
-        assert_eq!(String::from_utf8(pretty(compact)).unwrap(), expected);
+        assert_eq!(String::from_utf8(pretty_print(compact)).unwrap(), expected);
         let (mut indenter, mut pieces) = (Indenter::default(), Vec::new());
-        compact.iter().for_each(|byte| indenter.add(&mut pieces, &[*byte]));
+        compact.iter().for_each(|byte| indenter.write_indented(&mut pieces, &[*byte]));
         assert_eq!(String::from_utf8(pieces).unwrap() + "\n", expected);
-        assert_eq!(pretty(b"true"), b"true\n");
-        assert_eq!(pretty(b"[]"), b"[]\n");
+        assert_eq!(pretty_print(b"true"), b"true\n");
+        assert_eq!(pretty_print(b"[]"), b"[]\n");
     }
 }

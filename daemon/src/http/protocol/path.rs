@@ -13,7 +13,7 @@ pub(crate) fn unescape(raw: &[u8], plus_is_space: bool) -> Option<Cow<'_, [u8]>>
     let mut rest = raw.iter();
     while let Some(&byte) = rest.next() {
         out.push(match byte {
-            b'%' => hex(*rest.next()?)? << 4 | hex(*rest.next()?)?,
+            b'%' => hex_digit_value(*rest.next()?)? << 4 | hex_digit_value(*rest.next()?)?,
             b'+' if plus_is_space => b' ',
             other => other,
         });
@@ -21,19 +21,19 @@ pub(crate) fn unescape(raw: &[u8], plus_is_space: bool) -> Option<Cow<'_, [u8]>>
     Some(Cow::Owned(out))
 }
 
-fn hex(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     u8::try_from(char::from(digit).to_digit(16)?).ok()
 }
 
 /// Returns whether Go considers every character printable. Invalid UTF-8 counts as the replacement character, which is printable.
-pub(crate) fn printable(path: &[u8]) -> bool {
+pub(crate) fn is_printable(path: &[u8]) -> bool {
     if path.iter().all(|b| (0x20..0x7f).contains(b)) {
         return true;
     }
-    path.utf8_chunks().flat_map(|chunk| chunk.valid().chars()).all(is_print)
+    path.utf8_chunks().flat_map(|chunk| chunk.valid().chars()).all(is_printable_char)
 }
 
-fn is_print(c: char) -> bool {
+fn is_printable_char(c: char) -> bool {
     if c.is_ascii() {
         return (' '..='~').contains(&c);
     }
@@ -44,7 +44,7 @@ fn is_print(c: char) -> bool {
 }
 
 /// Returns the path without empty, `.` and `..` segments; a final slash stays. Returns `None` if the path is already clean.
-pub(crate) fn cleaned(path: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn clean_if_needed(path: &[u8]) -> Option<Vec<u8>> {
     let suspicious = path.windows(2).any(|pair| pair == b"//" || pair == b"/.");
     if !suspicious && path.first() == Some(&b'/') {
         return None;
@@ -116,12 +116,12 @@ mod tests {
     #[test]
     fn a_character_is_printable_as_in_go() {
         for text in ["/v1/kv/a b", "/é", "/日本", "/e\u{301}", "/\u{1f600}", "/~"] {
-            assert!(printable(text.as_bytes()), "{text:?}");
+            assert!(is_printable(text.as_bytes()), "{text:?}");
         }
         for text in ["/\u{1}", "/\n", "/\u{7f}", "/\u{a0}", "/\u{200b}", "/\u{2028}", "/\u{feff}", "/\u{e000}"] {
-            assert!(!printable(text.as_bytes()), "{text:?}");
+            assert!(!is_printable(text.as_bytes()), "{text:?}");
         }
-        assert!(printable(b"/\xff"), "broken UTF-8 is the replacement character, and that prints");
+        assert!(is_printable(b"/\xff"), "broken UTF-8 is the replacement character, and that prints");
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
             ("/", None),
         ];
         for (path, clean) in table {
-            assert_eq!(cleaned(path.as_bytes()).as_deref(), clean.map(str::as_bytes), "{path}");
+            assert_eq!(clean_if_needed(path.as_bytes()).as_deref(), clean.map(str::as_bytes), "{path}");
         }
     }
 

@@ -18,10 +18,10 @@ const QUERY_WAIT_MAX: Duration = Duration::from_secs(600);
 /// The decoded parameters in their original order.
 #[derive(Debug, Default)]
 pub(crate) struct QueryString<'r> {
-    pairs: Vec<(Text<'r>, Text<'r>)>,
+    pairs: Vec<(DecodedBytes<'r>, DecodedBytes<'r>)>,
 }
 
-type Text<'r> = Cow<'r, [u8]>;
+type DecodedBytes<'r> = Cow<'r, [u8]>;
 
 /// The consistency that a request asks for, and whether it waits for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl<'r> QueryString<'r> {
 
     /// Returns the first value of the parameter, if it is present.
     pub(crate) fn first(&self, name: &str) -> Option<&[u8]> {
-        self.all(name).next()
+        self.all_values(name).next()
     }
 
     /// Returns the first value unless it is empty.
@@ -83,18 +83,18 @@ impl<'r> QueryString<'r> {
     }
 
     /// Returns every value of the parameter.
-    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn all_values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.pairs.iter().filter(move |(n, _)| &**n == name.as_bytes()).map(|(_, value)| &**value)
     }
 
     /// Returns every value of a parameter that may be repeated. Invalid UTF-8 becomes the replacement character.
-    pub(crate) fn texts(&self, name: &str) -> impl Iterator<Item = String> {
-        self.all(name).map(|value| String::from_utf8_lossy(value).into_owned())
+    pub(crate) fn all_texts(&self, name: &str) -> impl Iterator<Item = String> {
+        self.all_values(name).map(|value| String::from_utf8_lossy(value).into_owned())
     }
 
     /// Returns the first value of the parameter as text, or an empty text if it is absent.
     pub(crate) fn text(&self, name: &str) -> String {
-        self.texts(name).next().unwrap_or_default()
+        self.all_texts(name).next().unwrap_or_default()
     }
 
     /// Returns whether the parameter is present.
@@ -105,7 +105,7 @@ impl<'r> QueryString<'r> {
     /// Returns the parameter as an unsigned number. If it is present but not a number, returns an error with Go's text.
     pub(crate) fn uint(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.first(name) else { return Ok(None) };
-        parse_uint(text).map(Some).map_err(ApiError::refused)
+        parse_uint(text).map(Some).map_err(ApiError::refused_500)
     }
 
     /// Fails if more than one of these parameters is present. The error text contains the whole query, sorted and encoded again.
@@ -130,7 +130,7 @@ impl<'r> QueryString<'r> {
     /// Returns the parameters for consistency and waiting, checked in Consul's order.
     pub(crate) fn read_options(&self, headers: &HeaderMap) -> Result<ReadOptions, ApiError> {
         let requested_mode = self.requested_mode()?;
-        let age_max = cache_control(headers)?.filter(|_| self.has("cached"));
+        let age_max = cache_control_age_max(headers)?.filter(|_| self.has("cached"));
         let wait = match self.non_empty("wait") {
             None => 0,
             Some(text) => parse_nanos(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
@@ -146,7 +146,7 @@ impl<'r> QueryString<'r> {
         if self.pairs.is_empty() {
             return Ok(RequestedConsistency::Unspecified);
         }
-        let named = self.named_consistency()?;
+        let named = self.parse_consistency_param()?;
         let stale_within = self.max_stale()?;
         let stale = self.has("stale") || stale_within.is_some() || named == Some(Consistency::Stale);
         let strong = self.has("consistent") || named == Some(Consistency::Strong);
@@ -166,7 +166,7 @@ impl<'r> QueryString<'r> {
     }
 
     /// Parses `?consistency=`, which only Konsul has.
-    fn named_consistency(&self) -> Result<Option<Consistency>, ApiError> {
+    fn parse_consistency_param(&self) -> Result<Option<Consistency>, ApiError> {
         Ok(Some(match self.first("consistency") {
             None => return Ok(None),
             Some(b"stale") => Consistency::Stale,
@@ -212,7 +212,7 @@ fn clamp_wait(nanos: i64) -> Duration {
 }
 
 /// Returns the greatest age that the header allows during an outage.
-fn cache_control(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+fn cache_control_age_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let Some(text) = headers.get(CACHE_CONTROL) else {
         return Ok(None);
     };
@@ -236,7 +236,11 @@ fn cache_control(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
 
 /// Checks the name of a datacenter in a request, which can only be the one that exists.
 pub(crate) fn check_datacenter(named: &[u8], ours: &str) -> Result<(), ApiError> {
-    if named.is_empty() || named == ours.as_bytes() { Ok(()) } else { Err(ApiError::refused("No path to datacenter")) }
+    if named.is_empty() || named == ours.as_bytes() {
+        Ok(())
+    } else {
+        Err(ApiError::refused_500("No path to datacenter"))
+    }
 }
 
 /// Parses a number like Go's `strconv.ParseUint(text, 10, 64)`, with its error text.
@@ -421,7 +425,7 @@ mod tests {
             }
             drop((parse_uint(bytes), quoted(bytes), parse_nanos(bytes)));
             if let Some(path) = path::unescape(bytes, false) {
-                drop((path::printable(&path), path::cleaned(&path), path::escape_path(&path)));
+                drop((path::is_printable(&path), path::clean_if_needed(&path), path::escape_path(&path)));
             }
         });
     }

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A body up to this size does not count in the memory for request bodies.
-const UNCOUNTED_BYTES: u64 = 4 << 10;
+const UNBUDGETED_BYTES_MAX: u64 = 4 << 10;
 /// A body is in memory twice: as received, and as parsed.
-const BODY_COPIES: u64 = 2;
+const BODY_COPIES_IN_MEMORY: u64 = 2;
 
 /// The largest rest of a body that is read after the request was handled, and the longest time for it.
 const DRAIN_BYTES_MAX: u64 = 64 << 10;
@@ -34,7 +34,7 @@ impl UnreadBody {
 
 /// Reads and discards the rest of a body, so that the connection can be used for another request. Returns `false` if the rest is too large
 /// or does not arrive in time.
-pub(crate) async fn discard(mut rest: Incoming) -> bool {
+pub(crate) async fn drain_body(mut rest: Incoming) -> bool {
     if rest.size_hint().lower() > DRAIN_BYTES_MAX {
         return false;
     }
@@ -54,17 +54,17 @@ pub(crate) async fn discard(mut rest: Incoming) -> bool {
 
 /// A limit on a request body.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct BodyLimit {
     pub(crate) bytes_max: u64,
     /// The advice that the error text gives after the sizes.
-    pub(crate) advice: &'static str,
+    pub(crate) error_advice: &'static str,
 }
 
-impl Limit {
-    pub(crate) fn refusal(&self, bytes: u64) -> ApiError {
+impl BodyLimit {
+    pub(crate) fn too_large_error(&self, bytes: u64) -> ApiError {
         ApiError::too_large(format!(
             "Request body({bytes} bytes) too large, max size: {} bytes. {}",
-            self.bytes_max, self.advice
+            self.bytes_max, self.error_advice
         ))
     }
 }
@@ -76,19 +76,19 @@ pub(crate) struct Upload {
     /// `None` if the request has no body.
     body: Option<Incoming>,
     /// A body that was read before.
-    buffered: Option<Bytes>,
+    buffered_body: Option<Bytes>,
     /// The memory budget in which the body is counted.
     limits: Option<LiveLimits>,
     timeout: Duration,
-    began: Instant,
-    bytes: u64,
+    started_at: Instant,
+    received_bytes: u64,
     /// Receives the part of the body that was not read.
-    unread: Option<UnreadBody>,
+    unread_body: Option<UnreadBody>,
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if let (Some(body), Some(rest)) = (self.body.take(), &self.unread)
+        if let (Some(body), Some(rest)) = (self.body.take(), &self.unread_body)
             && !body.is_end_stream()
         {
             *lock(&rest.0) = Some(body);
@@ -97,23 +97,31 @@ impl Drop for Upload {
 }
 
 impl Upload {
-    /// Creates an upload whose time begins now. `unread`: receives the part of the body that is not read.
-    pub(crate) fn new(body: Incoming, limits: &LiveLimits, unread: Option<UnreadBody>) -> Upload {
+    /// Creates an upload whose time begins now. `unread_body`: receives the part of the body that is not read.
+    pub(crate) fn new(body: Incoming, limits: &LiveLimits, unread_body: Option<UnreadBody>) -> Upload {
         let timeout = limits.current().transfer_timeout;
-        let (body, limits, began) = (Some(body), Some(limits.clone()), Instant::now());
-        Upload { body, buffered: None, limits, timeout, began, bytes: 0, unread }
+        let (body, limits, started_at) = (Some(body), Some(limits.clone()), Instant::now());
+        Upload { body, buffered_body: None, limits, timeout, started_at, received_bytes: 0, unread_body }
     }
 
     /// Creates the upload of a request without a body.
-    pub(crate) fn none() -> Upload {
-        let (timeout, began) = (Duration::ZERO, Instant::now());
-        Upload { body: None, buffered: None, limits: None, timeout, began, bytes: 0, unread: None }
+    pub(crate) fn empty() -> Upload {
+        let (timeout, started_at) = (Duration::ZERO, Instant::now());
+        Upload {
+            body: None,
+            buffered_body: None,
+            limits: None,
+            timeout,
+            started_at,
+            received_bytes: 0,
+            unread_body: None,
+        }
     }
 
     /// Creates the upload of a body that was read before.
     pub(crate) fn from_bytes(whole: Bytes) -> Upload {
-        let mut upload = Upload::none();
-        upload.buffered = Some(whole);
+        let mut upload = Upload::empty();
+        upload.buffered_body = Some(whole);
         upload
     }
 
@@ -121,7 +129,7 @@ impl Upload {
     pub(crate) fn into_body(mut self) -> Either<Full<Bytes>, Incoming> {
         match self.body.take() {
             Some(unread) => Either::Right(unread),
-            None => Either::Left(Full::new(self.buffered.take().unwrap_or_default())),
+            None => Either::Left(Full::new(self.buffered_body.take().unwrap_or_default())),
         }
     }
 
@@ -131,7 +139,7 @@ impl Upload {
     }
 
     /// Returns whether the client has announced a length within the limit.
-    pub(crate) fn is_short(&self, limit: Limit) -> bool {
+    pub(crate) fn is_known_to_fit(&self, limit: BodyLimit) -> bool {
         self.content_length().is_some_and(|bytes| bytes <= limit.bytes_max)
     }
 
@@ -140,31 +148,34 @@ impl Upload {
     }
 
     /// Refuses a body whose announced length exceeds the limit, before anything is read.
-    pub(crate) fn check(&self, limit: Limit) -> Result<(), ApiError> {
+    pub(crate) fn check_content_length(&self, limit: BodyLimit) -> Result<(), ApiError> {
         match self.content_length() {
-            Some(bytes) if bytes > limit.bytes_max => Err(limit.refusal(bytes)),
+            Some(bytes) if bytes > limit.bytes_max => Err(limit.too_large_error(bytes)),
             Some(_) | None => Ok(()),
         }
     }
 
     /// Returns the next piece of data. Trailers are skipped.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        if let Some(whole) = self.buffered.take() {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
+        if let Some(whole) = self.buffered_body.take() {
             return Ok(Some(whole));
         }
         loop {
-            let until = self.began + self.timeout + Duration::from_secs(self.bytes >> 10);
+            let until = self.started_at + self.timeout + Duration::from_secs(self.received_bytes >> 10);
             let Some(body) = &mut self.body else { return Ok(None) };
             // Needs no timer for data that is already there.
             let Ok(frame) = tokio::time::timeout_at(until, body.frame()).await else {
-                return Err(ApiError::SlowBody { bytes: self.bytes, waited_s: self.began.elapsed().as_secs() });
+                return Err(ApiError::SlowBody {
+                    received_bytes: self.received_bytes,
+                    waited_s: self.started_at.elapsed().as_secs(),
+                });
             };
             let Some(frame) = frame else {
                 self.body = None;
                 return Ok(None);
             };
-            if let Ok(data) = frame.map_err(|source| ApiError::Body { source })?.into_data() {
-                self.bytes += to_u64(data.len());
+            if let Ok(data) = frame.map_err(|source| ApiError::ReadBody { source })?.into_data() {
+                self.received_bytes += to_u64(data.len());
                 return Ok(Some(data));
             }
         }
@@ -174,22 +185,23 @@ impl Upload {
 /// Reserves memory for a body whose length may not be known yet.
 struct BodyMemory {
     limits: Option<LiveLimits>,
-    bytes: u64,
+    reserved_bytes: u64,
     reservation: Option<Reservation>,
 }
 
 impl BodyMemory {
     /// Reserves memory for this many bytes in total. At least doubles the reservation, so that a chunked body rarely needs another one.
     fn grow_to(&mut self, bytes: u64) -> Result<(), ApiError> {
-        let Some(limits) = self.limits.as_ref().filter(|_| bytes > self.bytes.max(UNCOUNTED_BYTES)) else {
+        let Some(limits) = self.limits.as_ref().filter(|_| bytes > self.reserved_bytes.max(UNBUDGETED_BYTES_MAX))
+        else {
             return Ok(());
         };
-        let wanted = bytes.max(self.bytes * 2);
+        let wanted = bytes.max(self.reserved_bytes * 2);
         // Released first, because the previous reservation is part of the new one.
         self.reservation = None;
-        let reserved = usize::try_from(wanted * BODY_COPIES).unwrap_or(usize::MAX);
+        let reserved = usize::try_from(wanted * BODY_COPIES_IN_MEMORY).unwrap_or(usize::MAX);
         self.reservation = Some(limits.reserve(reserved)?);
-        self.bytes = wanted;
+        self.reserved_bytes = wanted;
         Ok(())
     }
 
@@ -202,17 +214,17 @@ impl BodyMemory {
 }
 
 /// Reads the whole body. A body that arrives in one piece is not copied. A chunked body is counted while it arrives.
-pub(crate) async fn read(mut body: Upload, limit: Limit) -> Result<Bytes, ApiError> {
-    body.check(limit)?;
+pub(crate) async fn read(mut body: Upload, limit: BodyLimit) -> Result<Bytes, ApiError> {
+    body.check_content_length(limit)?;
     let announced = body.content_length().unwrap_or(0);
-    let mut memory = BodyMemory { limits: body.limits.take(), bytes: 0, reservation: None };
+    let mut memory = BodyMemory { limits: body.limits.take(), reserved_bytes: 0, reservation: None };
     memory.grow_to(announced)?;
-    let Some(first) = body.next().await? else {
+    let Some(first) = body.next_chunk().await? else {
         return Ok(Bytes::new());
     };
     let mut bytes = to_u64(first.len());
     if bytes > limit.bytes_max {
-        return Err(limit.refusal(bytes));
+        return Err(limit.too_large_error(bytes));
     }
     memory.grow_to(bytes)?;
     if body.is_end_stream() {
@@ -220,10 +232,10 @@ pub(crate) async fn read(mut body: Upload, limit: Limit) -> Result<Bytes, ApiErr
     }
     let mut whole = Vec::with_capacity(usize::try_from(announced).unwrap_or(0).max(first.len()));
     whole.extend_from_slice(&first);
-    while let Some(chunk) = body.next().await? {
+    while let Some(chunk) = body.next_chunk().await? {
         bytes += to_u64(chunk.len());
         if bytes > limit.bytes_max {
-            return Err(limit.refusal(bytes));
+            return Err(limit.too_large_error(bytes));
         }
         memory.grow_to(bytes)?;
         whole.extend_from_slice(&chunk);

@@ -14,14 +14,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 /// Requests of one client that are forwarded at the same time, except blocking queries.
-pub(crate) const FORWARDED_MAX: usize = 120;
+pub(crate) const IN_FLIGHT_PER_CLIENT_MAX: usize = 120;
 /// How long a further request waits for its turn.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 pub(crate) struct ClientQueues {
     hasher: RandomState,
-    queues: Mutex<HashMap<u64, Arc<Semaphore>>>,
+    slots_by_client_hash: Mutex<HashMap<u64, Arc<Semaphore>>>,
 }
 
 impl ClientQueues {
@@ -34,11 +34,12 @@ impl ClientQueues {
         // For example `kv` or `session`.
         let family = request.uri().path().split('/').nth(2);
         let client = self.hasher.hash_one((names.map(|name| request.headers().get(name)), request.method(), family));
-        let mut queues = lock(&self.queues);
+        let mut queues = lock(&self.slots_by_client_hash);
         if queues.len() == queues.capacity() {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }
-        let queue = Arc::clone(queues.entry(client).or_insert_with(|| Arc::new(Semaphore::new(FORWARDED_MAX))));
+        let queue =
+            Arc::clone(queues.entry(client).or_insert_with(|| Arc::new(Semaphore::new(IN_FLIGHT_PER_CLIENT_MAX))));
         async { timeout(QUEUE_TIMEOUT, queue.acquire_owned()).await.ok()?.ok() }
     }
 }
@@ -58,10 +59,10 @@ mod tests {
     async fn a_flood_delays_neither_other_applications_nor_session_renewals() {
         let queues = ClientQueues::default();
         let flood: Vec<_> = (0..500).map_while(|n| acquire(&queues, "flood", &format!("/v1/kv/{n}"))).collect();
-        assert_eq!(flood.len(), FORWARDED_MAX);
+        assert_eq!(flood.len(), IN_FLIGHT_PER_CLIENT_MAX);
         assert!(acquire(&queues, "flood", "/v1/session/renew/7").is_some());
         assert!((0..1_000).all(|program| acquire(&queues, &program.to_string(), "/v1/kv/a").is_some()));
-        assert!(lock(&queues.queues).len() < 20, "empty queues are removed");
+        assert!(lock(&queues.slots_by_client_hash).len() < 20, "empty queues are removed");
         assert!(acquire(&queues, "flood", "/v1/kv/a").is_none());
     }
 }

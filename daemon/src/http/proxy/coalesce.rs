@@ -8,7 +8,7 @@
 //! Clients that ask after that begin a new query, which waits again. If they also got a response at once, clients would ask all the time
 //! while nothing changes.
 
-use crate::http::proxy::forwarded_read::Digest;
+use crate::http::proxy::forwarded_read::ReadDigest;
 use konsul_api::sync::lock;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 #[derive(Clone)]
 pub(crate) struct Coalescer<A> {
     /// The clients that have joined each query.
-    groups: Arc<Mutex<HashMap<Digest, Arc<Group<A>>>>>,
+    groups_by_query: Arc<Mutex<HashMap<ReadDigest, Arc<GroupSender<A>>>>>,
     /// Owns the tasks that wait for the responses.
     tasks: TaskTracker,
     /// Cancelled when the host stops, which ends all blocking queries.
@@ -28,40 +28,40 @@ pub(crate) struct Coalescer<A> {
 }
 
 /// Sends the response to the clients of a group, which are its receivers.
-type Group<A> = watch::Sender<Option<A>>;
+type GroupSender<A> = watch::Sender<Option<A>>;
 
 /// Where a client gets its response.
-pub(crate) enum Subscription<F, A> {
+pub(crate) enum ResponseReceiver<F, A> {
     /// The client is the first one. If the host stops, there is no response.
-    First(oneshot::Receiver<F>),
+    FirstClient(oneshot::Receiver<F>),
     InGroup(watch::Receiver<Option<A>>),
 }
 
 /// A query that waits at a server.
 struct InFlightQuery<F, A> {
-    digest: Digest,
+    digest: ReadDigest,
     first_client: oneshot::Sender<F>,
-    group: Arc<Group<A>>,
+    group: Arc<GroupSender<A>>,
 }
 
 impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
     pub(crate) fn new(tasks: TaskTracker, stop: CancellationToken) -> Coalescer<A> {
-        Coalescer { groups: Arc::default(), tasks, stop }
+        Coalescer { groups_by_query: Arc::default(), tasks, stop }
     }
 
     /// Joins the query of another client, or begins a new one. `waiting`: sends the query and returns its response. `at_once`: does the
     /// same for the group, without waiting for a change.
     pub(crate) fn subscribe<F: Send + 'static>(
         &self,
-        digest: Digest,
+        digest: ReadDigest,
         waiting: impl Future<Output = F> + Send + 'static,
         at_once: impl Future<Output = A> + Send + 'static,
-    ) -> Subscription<F, A> {
-        let mut groups = lock(&self.groups);
+    ) -> ResponseReceiver<F, A> {
+        let mut groups = lock(&self.groups_by_query);
         if let Some(group) = groups.get(&digest) {
-            return Subscription::InGroup(group.subscribe());
+            return ResponseReceiver::InGroup(group.subscribe());
         }
-        let group = Arc::new(Group::new(None));
+        let group = Arc::new(GroupSender::new(None));
         groups.insert(digest, Arc::clone(&group));
         let (first_client, response) = oneshot::channel();
         // On the heap, because the task would hold the space of each twice.
@@ -70,7 +70,7 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
             Box::pin(waiting),
             Box::pin(at_once),
         ));
-        Subscription::First(response)
+        ResponseReceiver::FirstClient(response)
     }
 
     /// Returns when all clients have their responses, or have disconnected.
@@ -87,7 +87,7 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
         };
         let InFlightQuery { digest, first_client, group } = query;
         // Before the next request is sent, so that no client joins the group after it.
-        lock(&self.groups).remove(&digest);
+        lock(&self.groups_by_query).remove(&digest);
         match response {
             Some(response) => drop(first_client.send(response)),
             None => drop(first_client),
@@ -105,7 +105,7 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
         query.first_client.closed().await;
         loop {
             query.group.closed().await;
-            let mut groups = lock(&self.groups);
+            let mut groups = lock(&self.groups_by_query);
             // Another client may have joined in the meantime.
             if query.group.receiver_count() == 0 {
                 groups.remove(&query.digest);
@@ -121,7 +121,7 @@ mod tests {
     use std::future::pending;
     use tokio::task::yield_now;
 
-    const QUERY: Digest = [7; 32];
+    const QUERY_DIGEST: ReadDigest = [7; 32];
 
     fn new_coalescer() -> Coalescer<u32> {
         Coalescer::new(TaskTracker::new(), CancellationToken::new())
@@ -129,16 +129,16 @@ mod tests {
 
     /// Asks a query. Its first response is the one of `waiting`, and that of its group is 2.
     fn subscribe_first(coalescer: &Coalescer<u32>, waiting: oneshot::Receiver<u32>) -> oneshot::Receiver<u32> {
-        match coalescer.subscribe(QUERY, async move { waiting.await.unwrap() }, async { 2 }) {
-            Subscription::First(response) => response,
-            Subscription::InGroup(_) => panic!("an equal question is open"),
+        match coalescer.subscribe(QUERY_DIGEST, async move { waiting.await.unwrap() }, async { 2 }) {
+            ResponseReceiver::FirstClient(response) => response,
+            ResponseReceiver::InGroup(_) => panic!("an equal question is open"),
         }
     }
 
     fn join_group(coalescer: &Coalescer<u32>) -> watch::Receiver<Option<u32>> {
-        match coalescer.subscribe(QUERY, pending::<u32>(), pending()) {
-            Subscription::InGroup(response) => response,
-            Subscription::First(_) => panic!("no equal question is open"),
+        match coalescer.subscribe(QUERY_DIGEST, pending::<u32>(), pending()) {
+            ResponseReceiver::InGroup(response) => response,
+            ResponseReceiver::FirstClient(_) => panic!("no equal question is open"),
         }
     }
 
@@ -175,7 +175,7 @@ mod tests {
             drop(client);
         }
         response.closed().await;
-        assert!(lock(&coalescer.groups).is_empty());
+        assert!(lock(&coalescer.groups_by_query).is_empty());
     }
 
     #[tokio::test]

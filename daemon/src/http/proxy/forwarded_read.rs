@@ -17,7 +17,7 @@ const VARY_HEADERS: [HeaderName; 4] = [HOST, ACCEPT_ENCODING, AUTHORIZATION, Hea
 const REFRESH_WAIT: &str = "60s";
 
 /// Identifies a read. It is a hash, because a read contains the token of its client and may be long.
-pub(crate) type Digest = [u8; 32];
+pub(crate) type ReadDigest = [u8; 32];
 
 /// A read with everything on which its response depends, and nothing else. So equal reads may have the same response.
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ pub(crate) struct ForwardedRead {
 }
 
 impl ForwardedRead {
-    pub(crate) fn of(uri: &Uri, headers: &HeaderMap) -> ForwardedRead {
+    pub(crate) fn from_request(uri: &Uri, headers: &HeaderMap) -> ForwardedRead {
         let values = |name: HeaderName| headers.get_all(&name).iter().map(move |value| (name.clone(), value.clone()));
         let target = uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
         ForwardedRead { target, headers: VARY_HEADERS.into_iter().flat_map(values).collect() }
@@ -44,12 +44,12 @@ impl ForwardedRead {
     }
 
     /// Returns the read that waits for the response after the one with this index. `self` must not wait. `None`: it would be too long.
-    pub(crate) fn after_index(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
+    pub(crate) fn blocking_after_index(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
         self.with_params(&format!("index={seen}&wait={REFRESH_WAIT}"))
     }
 
     /// Returns the same read for a server without a leader. `None`: it would be too long.
-    pub(crate) fn stale(&self) -> Option<ForwardedRead> {
+    pub(crate) fn with_stale_param(&self) -> Option<ForwardedRead> {
         self.with_params("stale")
     }
 
@@ -59,7 +59,7 @@ impl ForwardedRead {
         Some(ForwardedRead { target: target.parse().ok()?, headers: self.headers.clone() })
     }
 
-    pub(crate) fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> ReadDigest {
         let mut hasher = Sha256::new();
         let mut add = |part: &[u8]| {
             hasher.update(to_u64(part.len()).to_le_bytes());
@@ -105,7 +105,7 @@ mod tests {
 
     fn read(uri: &str, lines: HeaderPairs<'_>) -> ForwardedRead {
         let headers = lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        ForwardedRead::of(&uri.parse().unwrap(), &headers)
+        ForwardedRead::from_request(&uri.parse().unwrap(), &headers)
     }
 
     #[test]
@@ -149,11 +149,13 @@ mod tests {
             ("/v1/kv/a?index=7", "/v1/kv/a?index=9&wait=60s"),
             ("/v1/kv/a?stale&index=7&raw", "/v1/kv/a?stale&raw&index=9&wait=60s"),
         ] {
-            let next =
-                read(uri, &[("x-consul-token", "a")]).non_blocking().after_index(NonZeroU64::new(9).unwrap()).unwrap();
+            let next = read(uri, &[("x-consul-token", "a")])
+                .non_blocking()
+                .blocking_after_index(NonZeroU64::new(9).unwrap())
+                .unwrap();
             assert_eq!((next.target.to_string().as_str(), next.headers.len()), (expected, 1));
         }
         let longest = format!("/v1/kv/{}", "a".repeat(65_520));
-        assert!(read(&longest, &[]).after_index(NonZeroU64::MAX).is_none());
+        assert!(read(&longest, &[]).blocking_after_index(NonZeroU64::MAX).is_none());
     }
 }

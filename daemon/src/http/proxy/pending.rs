@@ -5,7 +5,7 @@
 //! not grow while programs repeat their requests.
 
 use crate::durable::{self, DurableError};
-use crate::http::change::Change;
+use crate::http::change::RequestedChange;
 use crate::http::protocol::error::ApiError;
 use crate::telemetry::chain;
 use hyper::Uri;
@@ -20,19 +20,19 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 /// The file in the data directory.
-const FILE: &str = "pending.json";
+const FILE_NAME: &str = "pending.json";
 /// The name of a file that could not be read.
 const DAMAGED_FILE: &str = "pending.json.damaged";
 /// The most changes that wait, and the largest size of the file. One client may use half of both.
-const COUNT_MAX: usize = 2_000;
-const BYTES_MAX: usize = 1 << 20;
+const PENDING_CHANGES_MAX: usize = 2_000;
+const FILE_BYTES_MAX: usize = 1 << 20;
 /// The most changes that are made at the same time. They share entries in the log of the cluster.
 const CONCURRENT_CHANGES_MAX: usize = 32;
 
 /// A change that waits. It has no `Debug`, because logs must not contain the token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingChange {
-    pub(crate) change: Change,
+    pub(crate) change: RequestedChange,
     /// The secret of the client's token.
     pub(crate) token: Option<String>,
     /// Whether the client is an administrator of this host.
@@ -44,14 +44,14 @@ pub(crate) struct PendingChange {
 /// An entry of the file. Version 0.2.0 wrote the requests of the clients.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Stored {
+enum FileEntry {
     Change(Box<PendingChange>),
     Request { path: String, body: String, token: Option<String>, is_local: bool },
 }
 
 /// A service or a check of this host.
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Subject {
+enum ChangeSubject {
     Service(String),
     Check(String),
 }
@@ -59,21 +59,21 @@ enum Subject {
 /// The reason why a change was not stored.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EnqueueError {
-    #[error("{} changes of this client wait for a server already, or {} of all", COUNT_MAX / 2, COUNT_MAX)]
-    TooMany,
-    #[error("the changes of one client that wait for a server may have {} KiB together", BYTES_MAX >> 11)]
+    #[error("{} changes of this client wait for a server already, or {} of all", PENDING_CHANGES_MAX / 2, PENDING_CHANGES_MAX)]
+    QueueFull,
+    #[error("the changes of one client that wait for a server may have {} KiB together", FILE_BYTES_MAX >> 11)]
     TooLarge,
     #[error("this host stops, or was removed from its cluster")]
     HostRemoved,
     #[error("this host cannot store the change; its log names the reason")]
-    File(#[from] DurableError),
+    WriteFile(#[from] DurableError),
 }
 
 /// The changes that wait, in the order in which they are made. Cheap to clone.
 #[derive(Clone)]
-pub struct PendingChanges(Arc<Shared>);
+pub struct PendingChanges(Arc<PersistentQueue>);
 
-struct Shared {
+struct PersistentQueue {
     path: PathBuf,
     changes: watch::Sender<Vec<PendingChange>>,
     /// The changes that waited before this process started.
@@ -89,82 +89,89 @@ enum FileState {
     Deleted,
 }
 
-impl Stored {
-    fn changes(self) -> Result<Vec<PendingChange>, ApiError> {
+impl FileEntry {
+    fn into_changes(self) -> Result<Vec<PendingChange>, ApiError> {
         let (path, body, token, is_local) = match self {
-            Stored::Change(change) => return Ok(vec![*change]),
-            Stored::Request { path, body, token, is_local } => (path, body, token, is_local),
+            FileEntry::Change(change) => return Ok(vec![*change]),
+            FileEntry::Request { path, body, token, is_local } => (path, body, token, is_local),
         };
         let uri: Uri = path.parse().map_err(|_invalid| ApiError::BadPath)?;
-        let changes = Change::from_request(&uri, body.as_bytes())?.into_iter();
+        let changes = RequestedChange::from_request(&uri, body.as_bytes())?.into_iter();
         Ok(changes.map(|change| PendingChange { change, token: token.clone(), is_local, is_judged: false }).collect())
     }
 }
 
-fn service(id: &str) -> Subject {
-    Subject::Service(id.to_ascii_lowercase())
+fn service_subject(id: &str) -> ChangeSubject {
+    ChangeSubject::Service(id.to_ascii_lowercase())
 }
 
-fn check(id: &str) -> Subject {
-    Subject::Check(id.to_ascii_lowercase())
+fn check_subject(id: &str) -> ChangeSubject {
+    ChangeSubject::Check(id.to_ascii_lowercase())
 }
 
-impl Change {
+impl RequestedChange {
     /// Returns what the change is about. Each client has one change of a kind for it.
-    fn subject(&self) -> Subject {
+    fn subject(&self) -> ChangeSubject {
         match self {
-            Change::RegisterService { service: definition, .. } => service(&definition.id),
-            Change::DeregisterService(id) => service(id),
-            Change::RegisterCheck(definition) => check(&definition.id),
-            Change::DeregisterCheck(id) | Change::Report { check_id: id, .. } => check(id),
+            RequestedChange::RegisterService { service: definition, .. } => service_subject(&definition.id),
+            RequestedChange::DeregisterService(id) => service_subject(id),
+            RequestedChange::RegisterCheck(definition) => check_subject(&definition.id),
+            RequestedChange::DeregisterCheck(id) | RequestedChange::Report { check_id: id, .. } => check_subject(id),
         }
     }
 
     /// Returns everything that the change needs or writes.
-    fn touched_subjects(&self) -> Vec<Subject> {
+    fn touched_subjects(&self) -> Vec<ChangeSubject> {
         let mut touched = vec![self.subject()];
         match self {
-            Change::RegisterService { service, .. } => touched.extend(service.checks.iter().map(|own| check(&own.id))),
-            Change::RegisterCheck(check) if !check.service_id.is_empty() => touched.push(service(&check.service_id)),
-            Change::RegisterCheck(_)
-            | Change::DeregisterService(_)
-            | Change::DeregisterCheck(_)
-            | Change::Report { .. } => {}
+            RequestedChange::RegisterService { service, .. } => {
+                touched.extend(service.checks.iter().map(|own| check_subject(&own.id)))
+            }
+            RequestedChange::RegisterCheck(check) if !check.service_id.is_empty() => {
+                touched.push(service_subject(&check.service_id))
+            }
+            RequestedChange::RegisterCheck(_)
+            | RequestedChange::DeregisterService(_)
+            | RequestedChange::DeregisterCheck(_)
+            | RequestedChange::Report { .. } => {}
         }
         touched
     }
 
-    fn is_report(&self) -> bool {
-        matches!(self, Change::Report { .. })
+    fn is_check_update(&self) -> bool {
+        matches!(self, RequestedChange::Report { .. })
     }
 
     /// Returns whether this removes what an earlier change has registered.
-    fn undoes(&self, earlier: &Change) -> bool {
+    fn undoes(&self, earlier: &RequestedChange) -> bool {
         let subject = self.subject();
-        let is_check_of_it = matches!(earlier, Change::RegisterCheck(check) if service(&check.service_id) == subject);
+        let is_check_of_it =
+            matches!(earlier, RequestedChange::RegisterCheck(check) if service_subject(&check.service_id) == subject);
         earlier.subject() == subject || is_check_of_it
     }
 
     /// Returns whether the result is the same if this change is made before a later one instead of after it.
-    fn may_precede(&self, later: &Change) -> bool {
+    fn may_precede(&self, later: &RequestedChange) -> bool {
         let needs_this = match later {
-            Change::Report { .. } => !self.is_report(),
-            Change::RegisterCheck(_) => matches!(self, Change::RegisterService { .. }),
-            Change::RegisterService { .. } | Change::DeregisterService(_) | Change::DeregisterCheck(_) => false,
+            RequestedChange::Report { .. } => !self.is_check_update(),
+            RequestedChange::RegisterCheck(_) => matches!(self, RequestedChange::RegisterService { .. }),
+            RequestedChange::RegisterService { .. }
+            | RequestedChange::DeregisterService(_)
+            | RequestedChange::DeregisterCheck(_) => false,
         };
         let touched = self.touched_subjects();
         needs_this || !later.touched_subjects().iter().any(|subject| touched.contains(subject))
     }
 
     /// Adds what remains of an earlier registration of the same service or check. Registering it again keeps its checks and their status.
-    fn merge_earlier(&mut self, before: Change) {
+    fn merge_earlier(&mut self, before: RequestedChange) {
         match (self, before) {
             (
-                Change::RegisterService { service, replaces_checks },
-                Change::RegisterService { service: before, replaces_checks: has_replaced },
+                RequestedChange::RegisterService { service, replaces_checks },
+                RequestedChange::RegisterService { service: before, replaces_checks: has_replaced },
             ) => {
                 for old in before.checks {
-                    match service.checks.iter_mut().find(|new| check(&new.id) == check(&old.id)) {
+                    match service.checks.iter_mut().find(|new| check_subject(&new.id) == check_subject(&old.id)) {
                         Some(new) => new.status = old.status,
                         None if *replaces_checks => {}
                         None => service.checks.push(old),
@@ -172,7 +179,9 @@ impl Change {
                 }
                 *replaces_checks |= has_replaced;
             }
-            (Change::RegisterCheck(new), Change::RegisterCheck(before)) => new.status = new.status.or(before.status),
+            (RequestedChange::RegisterCheck(new), RequestedChange::RegisterCheck(before)) => {
+                new.status = new.status.or(before.status)
+            }
             _other => {}
         }
     }
@@ -190,23 +199,23 @@ impl PendingChange {
 }
 
 /// Adds a change, and removes those of the same client that have no effect any more.
-fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
+fn add_replacing_superseded(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
     let subject = new.change.subject();
-    if let Change::DeregisterService(_) | Change::DeregisterCheck(_) = new.change {
+    if let RequestedChange::DeregisterService(_) | RequestedChange::DeregisterCheck(_) = new.change {
         let is_undone = |known: &PendingChange| known.has_same_client(&new) && new.change.undoes(&known.change);
         let undone = changes.iter().filter(|known| is_undone(known));
-        let gone: HashSet<Subject> = undone.flat_map(|known| known.change.touched_subjects()).collect();
+        let gone: HashSet<ChangeSubject> = undone.flat_map(|known| known.change.touched_subjects()).collect();
         let is_about_gone = |known: &PendingChange| {
-            known.has_same_client(&new) && known.change.is_report() && gone.contains(&known.change.subject())
+            known.has_same_client(&new) && known.change.is_check_update() && gone.contains(&known.change.subject())
         };
         changes.retain(|known| !is_undone(known) && !is_about_gone(known));
         return changes.push(new);
     }
-    if let Change::RegisterCheck(definition) = &new.change
+    if let RequestedChange::RegisterCheck(definition) = &new.change
         && definition.status.is_some()
     {
         changes.retain(|known| {
-            !(known.has_same_client(&new) && known.change.is_report() && known.change.subject() == subject)
+            !(known.has_same_client(&new) && known.change.is_check_update() && known.change.subject() == subject)
         });
     }
     let is_same = |known: &PendingChange| {
@@ -215,9 +224,9 @@ fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
     };
     let Some(at) = changes.iter().position(is_same) else { return changes.push(new) };
     let later = &changes[at + 1..];
-    let is_removed_since = later
-        .iter()
-        .any(|later| matches!(later.change, Change::DeregisterService(_)) && later.change.subject() == subject);
+    let is_removed_since = later.iter().any(|later| {
+        matches!(later.change, RequestedChange::DeregisterService(_)) && later.change.subject() == subject
+    });
     let stays = later.iter().all(|later| new.change.may_precede(&later.change));
     let before = changes.remove(at);
     if !is_removed_since {
@@ -227,7 +236,7 @@ fn put(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
 }
 
 /// Returns the first changes whose order does not matter; at least one.
-fn independent_prefix(changes: &[PendingChange]) -> &[PendingChange] {
+fn first_independent_changes(changes: &[PendingChange]) -> &[PendingChange] {
     let mut touched = HashSet::new();
     let is_apart =
         |pending: &&PendingChange| pending.change.touched_subjects().into_iter().all(|subject| touched.insert(subject));
@@ -238,8 +247,8 @@ fn independent_prefix(changes: &[PendingChange]) -> &[PendingChange] {
 impl PendingChanges {
     /// Reads the changes that waited before the start. If the file cannot be read, it is moved aside, and its changes are lost.
     pub fn load(data_dir: &Path) -> PendingChanges {
-        let path = data_dir.join(FILE);
-        let read: io::Result<Vec<Stored>> = match std::fs::read(&path) {
+        let path = data_dir.join(FILE_NAME);
+        let read: io::Result<Vec<FileEntry>> = match std::fs::read(&path) {
             // The text of the error could contain a token.
             Ok(text) => serde_json::from_slice(&text).map_err(|_damaged| ErrorKind::InvalidData.into()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -257,12 +266,12 @@ impl PendingChanges {
         });
         let mut changes = Vec::new();
         for stored in stored {
-            match stored.changes() {
-                Ok(stored) => stored.into_iter().for_each(|change| put(&mut changes, change)),
+            match stored.into_changes() {
+                Ok(stored) => stored.into_iter().for_each(|change| add_replacing_superseded(&mut changes, change)),
                 Err(error) => tracing::warn!(error = chain(&error), "a change that waited for a server was dropped"),
             }
         }
-        PendingChanges(Arc::new(Shared {
+        PendingChanges(Arc::new(PersistentQueue {
             path,
             loaded_at_start: changes.clone(),
             changes: watch::Sender::new(changes),
@@ -271,7 +280,7 @@ impl PendingChanges {
     }
 
     /// Deletes the changes of a host that was removed from its cluster. No others are stored after them.
-    pub fn delete(&self) -> Result<(), DurableError> {
+    pub fn delete_and_close(&self) -> Result<(), DurableError> {
         let mut file = lock(&self.0.file);
         *file = FileState::Deleted;
         self.0.changes.send_replace(Vec::new());
@@ -280,15 +289,15 @@ impl PendingChanges {
     }
 
     /// Deletes the changes that this host has copied from another one. Those that programs have requested here since are for this host.
-    pub fn discard_cloned(&self) -> Result<(), DurableError> {
-        self.0.finish(&self.0.loaded_at_start)
+    pub fn discard_from_original_host(&self) -> Result<(), DurableError> {
+        self.0.remove_applied(&self.0.loaded_at_start)
     }
 
     /// Deletes the reports that waited before the start. After a reboot, they do not describe the applications any more.
-    pub fn discard_reports(&self) {
+    pub fn discard_old_check_updates(&self) {
         let reports: Vec<_> =
-            self.0.loaded_at_start.iter().filter(|pending| pending.change.is_report()).cloned().collect();
-        if let Err(error) = self.0.finish(&reports) {
+            self.0.loaded_at_start.iter().filter(|pending| pending.change.is_check_update()).cloned().collect();
+        if let Err(error) = self.0.remove_applied(&reports) {
             tracing::warn!(error = chain(&error), "the reports from before the reboot were not deleted from the file");
         }
     }
@@ -317,13 +326,13 @@ impl PendingChanges {
     pub(crate) async fn next_batch(&self) -> Vec<PendingChange> {
         let mut changes = self.0.changes.subscribe();
         let found = changes.wait_for(|changes| !changes.is_empty()).await.expect("the sender is in `self`");
-        independent_prefix(&found).to_vec()
+        first_independent_changes(&found).to_vec()
     }
 
     /// Removes the changes that were made, unless the client has asked for another one in the meantime.
-    pub(crate) async fn finish(&self, made: Vec<PendingChange>) {
+    pub(crate) async fn remove_applied(&self, made: Vec<PendingChange>) {
         let shared = Arc::clone(&self.0);
-        let written = spawn_blocking(move || shared.finish(&made)).await.unwrap_or(Ok(()));
+        let written = spawn_blocking(move || shared.remove_applied(&made)).await.unwrap_or(Ok(()));
         if let Err(error) = written {
             // A restart would repeat the changes, which has no effect.
             tracing::warn!(error = chain(&error), "the list of changes that wait for a server was not written");
@@ -331,7 +340,7 @@ impl PendingChanges {
     }
 }
 
-impl Shared {
+impl PersistentQueue {
     fn add(&self, new: Vec<PendingChange>) -> Result<(), EnqueueError> {
         let file = lock(&self.file);
         if *file == FileState::Deleted {
@@ -340,17 +349,17 @@ impl Shared {
         let before = self.changes.borrow().clone();
         let Some(client) = new.first().cloned() else { return Ok(()) };
         let mut changes = before.clone();
-        new.into_iter().for_each(|new| put(&mut changes, new));
+        new.into_iter().for_each(|new| add_replacing_superseded(&mut changes, new));
         // Programs repeat their reports again and again.
         if changes == before {
             return Ok(());
         }
         let own: Vec<&PendingChange> = changes.iter().filter(|known| known.has_same_quota(&client)).collect();
-        if changes.len() > COUNT_MAX || own.len() > COUNT_MAX / 2 {
-            return Err(EnqueueError::TooMany);
+        if changes.len() > PENDING_CHANGES_MAX || own.len() > PENDING_CHANGES_MAX / 2 {
+            return Err(EnqueueError::QueueFull);
         }
-        let text = encoded(&changes);
-        if text.len() > BYTES_MAX || encoded(&own).len() > BYTES_MAX / 2 {
+        let text = encode_json(&changes);
+        if text.len() > FILE_BYTES_MAX || encode_json(&own).len() > FILE_BYTES_MAX / 2 {
             return Err(EnqueueError::TooLarge);
         }
         durable::write(&self.path, &text)?;
@@ -361,7 +370,7 @@ impl Shared {
         Ok(())
     }
 
-    fn finish(&self, made: &[PendingChange]) -> Result<(), DurableError> {
+    fn remove_applied(&self, made: &[PendingChange]) -> Result<(), DurableError> {
         let _writing = lock(&self.file);
         let mut changes = self.changes.borrow().clone();
         let count = changes.len();
@@ -372,7 +381,7 @@ impl Shared {
         let written = if changes.is_empty() {
             durable::remove(&self.path).map(drop)
         } else {
-            durable::write(&self.path, &encoded(&changes))
+            durable::write(&self.path, &encode_json(&changes))
         };
         if changes.is_empty() {
             tracing::info!("no change of the services and checks of this host waits for a server any more");
@@ -382,7 +391,7 @@ impl Shared {
     }
 }
 
-fn encoded(changes: &impl Serialize) -> Vec<u8> {
+fn encode_json(changes: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(changes).expect("changes have string keys only and no failing serializer")
 }
 

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// The pause after a report of the permissions that clients lacked.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last permissions of each client, and those that clients lacked.
 #[derive(Default)]
 pub(crate) struct PermissionCache {
     by_client: Mutex<LastResponses<Principal, CacheEntry>>,
     /// Kept until a server knows of them.
-    pub(crate) refusals: Refusals,
+    pub(crate) unreported_refusals: Refusals,
 }
 
 struct CacheEntry {
@@ -36,7 +36,7 @@ impl PermissionCache {
         let mut known = lock(&self.by_client);
         let is_valid = |permissions: &AgentPermissions| permissions.expires_ms == 0 || now_ms < permissions.expires_ms;
         let holds = |known: &CacheEntry| is_valid(&known.permissions) && known.revocation_index >= revoked;
-        let CacheEntry { permissions, fetched_at, .. } = known.find(&who, Instant::now(), holds)?;
+        let CacheEntry { permissions, fetched_at, .. } = known.get_if_permitted(&who, Instant::now(), holds)?;
         Some((Arc::clone(permissions), fetched_at.elapsed()))
     }
 
@@ -55,17 +55,17 @@ impl PermissionCache {
 /// Sends the permissions that clients lacked on this host to a server, which lists them for operators.
 pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, clock: Clock) {
     loop {
-        refusals.until_added().await;
+        refusals.wait_for_new().await;
         let taken = refusals.take();
         if taken.is_empty() {
             continue;
         }
         let list = serde_json::to_vec(&taken).expect("a refusal is JSON");
-        let Ok(request) = upstream::request(Method::POST, "/v1/internal/agent/refusals", list) else { continue };
-        if upstream.call(request).await.is_err() {
+        let Ok(request) = upstream::build_request(Method::POST, "/v1/internal/agent/refusals", list) else { continue };
+        if upstream.send_internal(request).await.is_err() {
             refusals.merge(&taken, None, clock.wall().as_millis());
         }
-        sleep(REPORT_INTERVAL).await;
+        sleep(REFUSAL_REPORT_INTERVAL).await;
     }
 }
 

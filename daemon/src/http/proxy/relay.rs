@@ -3,11 +3,11 @@
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
-use crate::http::proxy::client_queues::{ClientQueues, FORWARDED_MAX};
-use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
+use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
+use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
-use crate::http::validity::Validity;
-use crate::upstream::{self, Upstream, UpstreamError, copied};
+use crate::http::validity::CacheValidity;
+use crate::upstream::{self, Upstream, UpstreamError, clone_if_buffered};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 
 /// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
 /// window to other responses.
-const TRANSFERS_MAX: usize = 2_048;
+const STREAMED_RESPONSES_MAX: usize = 2_048;
 /// How long the query may take that keeps a response current. Servers answer it after a minute at the latest, but a proxy may have dropped
 /// it without closing the connection.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
@@ -47,8 +47,8 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 15] = [
     TRANSFER_ENCODING,
     UPGRADE,
     name::STATE_INDEX,
-    name::UNPROCESSED,
-    name::VALID_FOR,
+    name::REQUEST_UNPROCESSED,
+    name::TOKEN_VALID_FOR_MS,
 ];
 /// How many servers may pass on a request that they did not begin, because they are stopping.
 const SERVER_ATTEMPTS_MAX: usize = 3;
@@ -59,7 +59,7 @@ pub(crate) struct Relay {
     upstream: Upstream,
     limits: LiveLimits,
     queues: Arc<ClientQueues>,
-    transfers: Arc<Semaphore>,
+    streaming_slots: Arc<Semaphore>,
     /// Owns the tasks that send long responses, and those that keep responses current.
     pub(crate) tasks: TaskTracker,
     /// The last responses to reads that may be stale.
@@ -70,66 +70,68 @@ pub(crate) struct Relay {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoResponse {
     /// This many requests of the same kind wait for a response.
-    Full(usize),
+    TooManyInFlight(usize),
     /// No server has processed the request.
     NoServer,
     /// The connection was lost, so a server may have processed the request.
-    Lost,
+    ConnectionLost,
 }
 
 impl Relay {
     pub(crate) fn new(upstream: Upstream, limits: LiveLimits, tasks: TaskTracker) -> Relay {
-        let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
-        Relay { upstream, limits, queues: Arc::default(), transfers, tasks, cache: ResponseCache::default() }
+        let streaming_slots = Arc::new(Semaphore::new(STREAMED_RESPONSES_MAX));
+        Relay { upstream, limits, queues: Arc::default(), streaming_slots, tasks, cache: ResponseCache::default() }
     }
 
     /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
     /// read is sent without waiting. `cache_key`: identifies the read whose response is cached.
-    pub(crate) async fn watch(
+    pub(crate) async fn run_blocking_query(
         self,
         read: ForwardedRead,
-        cache_key: Option<Digest>,
+        cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, NoResponse> {
         match self.send_blocking(read.request(), cache_key).await {
-            None | Some(Err(NoResponse::Lost)) => self.read_current(&read, cache_key).await,
+            None | Some(Err(NoResponse::ConnectionLost)) => self.read_without_blocking(&read, cache_key).await,
             // An older server has a low limit. The queries beyond it poll.
-            Some(Err(NoResponse::Full(_))) if self.upstream.lacks_http2() => self.read_current(&read, cache_key).await,
+            Some(Err(NoResponse::TooManyInFlight(_))) if self.upstream.lacks_http2() => {
+                self.read_without_blocking(&read, cache_key).await
+            }
             Some(response) => response,
         }
     }
 
     /// Ends a blocking query with the current data. All of them may end at once, so they keep their own limit, and wait in no queue.
-    pub(crate) async fn read_current(
+    pub(crate) async fn read_without_blocking(
         &self,
         read: &ForwardedRead,
-        cache_key: Option<Digest>,
+        cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, NoResponse> {
-        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.for_blocking() };
+        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.for_blocking_queries() };
         // On the heap, so that a query stays small while it waits.
         Box::pin(relay.exchange(read.non_blocking().request(), RESPONSE_BYTES_MAX, cache_key)).await
     }
 
-    fn for_blocking(&self) -> Relay {
-        Relay { upstream: self.upstream.watching(), ..self.clone() }
+    fn for_blocking_queries(&self) -> Relay {
+        Relay { upstream: self.upstream.for_blocking_queries(), ..self.clone() }
     }
 
     /// Sends a read that waits for a change. Returns `None` if this host uses another server before the response arrives.
     async fn send_blocking(
         &self,
         waiting: Request<upstream::Body>,
-        cache_key: Option<Digest>,
+        cache_key: Option<ReadDigest>,
     ) -> Option<Result<Response<Body>, NoResponse>> {
-        let watching = self.for_blocking();
+        let watching = self.for_blocking_queries();
         let exchanged = Box::pin(watching.exchange(waiting, RESPONSE_BYTES_MAX, cache_key));
-        self.upstream.switched().run_until_cancelled(exchanged).await
+        self.upstream.server_switch_token().run_until_cancelled(exchanged).await
     }
 
     /// Keeps the response to a read current as long as clients repeat it.
-    pub(crate) async fn refresh(self, read: ForwardedRead, mut refresher: Refresher) {
-        while let Some(waiting) = read.after_index(refresher.seen_index) {
+    pub(crate) async fn keep_response_current(self, read: ForwardedRead, mut refresher: Refresher) {
+        while let Some(waiting) = read.blocking_after_index(refresher.seen_index) {
             let response = tokio::select! {
                 response = timeout(REFRESH_TIMEOUT, self.send_blocking(waiting.request(), None)) => response.ok().flatten(),
-                _ = &mut refresher.removed => break,
+                _ = &mut refresher.entry_removed => break,
             };
             let Some(Ok(response)) = response else { break };
             let Some(next) = refresher.update(&response, Instant::now()) else { break };
@@ -143,9 +145,9 @@ impl Relay {
         &self,
         request: Request<upstream::Body>,
         whole_max: usize,
-        cache_key: Option<Digest>,
+        cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, NoResponse> {
-        let _turn = self.queues.acquire(&request).await.ok_or(NoResponse::Full(FORWARDED_MAX))?;
+        let _turn = self.queues.acquire(&request).await.ok_or(NoResponse::TooManyInFlight(IN_FLIGHT_PER_CLIENT_MAX))?;
         Box::pin(self.exchange(request, whole_max, cache_key)).await
     }
 
@@ -153,51 +155,51 @@ impl Relay {
         &self,
         mut request: Request<upstream::Body>,
         whole_max: usize,
-        cache_key: Option<Digest>,
+        cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, NoResponse> {
         let received = std::mem::take(request.headers_mut());
-        *request.headers_mut() = end_to_end(received);
+        *request.headers_mut() = strip_hop_by_hop(received);
         let is_read = request.method() == Method::GET;
         let (head, mut body) = self.send_with_failover(request).await?.into_parts();
         // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
         // read without a leader, and not say so.
         if has_leader(&head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success())
         {
-            self.upstream.confirm();
+            self.upstream.record_leader_contact();
         } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
-            self.upstream.record_contact();
+            self.upstream.record_leaderless_contact();
         }
         let mut whole = Vec::new();
-        let mut is_whole = receive(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
+        let mut is_whole = receive_body_up_to(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
         // Without memory for it, a long response is not held back.
         if !is_whole
             && whole_max > BUFFERED_BYTES_MAX
             && let Ok(_room) = self.limits.reserve(whole_max)
         {
-            is_whole = receive(&mut body, &mut whole, whole_max).await?;
+            is_whole = receive_body_up_to(&mut body, &mut whole, whole_max).await?;
         }
         let body = if is_whole {
             // Such a response may be cached for long.
             whole.shrink_to_fit();
             Body::from(whole)
         } else {
-            let counted = Arc::clone(&self.transfers).try_acquire_owned().ok();
+            let counted = Arc::clone(&self.streaming_slots).try_acquire_owned().ok();
             // A write was already made, and its client needs the result.
             if counted.is_none() && is_read {
-                return Err(NoResponse::Full(TRANSFERS_MAX));
+                return Err(NoResponse::TooManyInFlight(STREAMED_RESPONSES_MAX));
             }
             let (sender, receiver) = mpsc::channel(1);
-            self.tasks.spawn(transfer(Bytes::from(whole), body, sender, counted));
+            self.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
             Body::Stream(receiver)
         };
-        let validity = Validity::from_headers(&head.headers);
+        let validity = CacheValidity::from_headers(&head.headers);
         let mut response = headers::response(head.status, body);
-        *response.headers_mut() = end_to_end(head.headers);
+        *response.headers_mut() = strip_hop_by_hop(head.headers);
         if let Some(validity) = validity {
             response.extensions_mut().insert(validity);
         }
         Ok(match cache_key {
-            Some(read) => self.cache.store_newest(read, response, self.upstream.revoked(), Instant::now()),
+            Some(read) => self.cache.store_newest(read, response, self.upstream.revocation_index(), Instant::now()),
             None => response,
         })
     }
@@ -205,10 +207,10 @@ impl Relay {
     /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.
     async fn send_with_failover(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
         for _ in 1..SERVER_ATTEMPTS_MAX {
-            let copy = copied(&request);
-            let server = self.upstream.server();
+            let copy = clone_if_buffered(&request);
+            let server = self.upstream.current_server();
             let response = self.upstream.send(request).await?;
-            match copy.filter(|_| response.headers().contains_key(name::UNPROCESSED)) {
+            match copy.filter(|_| response.headers().contains_key(name::REQUEST_UNPROCESSED)) {
                 Some(again) => request = again,
                 None => return Ok(response),
             }
@@ -224,8 +226,8 @@ impl Relay {
 impl From<UpstreamError> for NoResponse {
     fn from(error: UpstreamError) -> NoResponse {
         match error {
-            UpstreamError::Full { max } => NoResponse::Full(max),
-            UpstreamError::Lost => NoResponse::Lost,
+            UpstreamError::TooManyRequests { max } => NoResponse::TooManyInFlight(max),
+            UpstreamError::LostAfterSend => NoResponse::ConnectionLost,
             UpstreamError::NoServer { .. } => NoResponse::NoServer,
         }
     }
@@ -239,10 +241,10 @@ pub(crate) fn has_leader(response: &Parts) -> bool {
 }
 
 /// Receives a body until it is longer than `bytes_max`. Returns whether it is complete.
-async fn receive(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, NoResponse> {
+async fn receive_body_up_to(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, NoResponse> {
     while received.len() <= bytes_max {
         match next_chunk(body).await {
-            Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| NoResponse::Lost)?),
+            Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| NoResponse::ConnectionLost)?),
             None => return Ok(true),
         }
     }
@@ -250,7 +252,7 @@ async fn receive(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) 
 }
 
 /// Returns the headers that are not about the connection on which they were received.
-fn end_to_end(mut headers: HeaderMap) -> HeaderMap {
+fn strip_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
     let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = named.flat_map(|value| value.split(',')).filter_map(|name| name.trim().parse::<HeaderName>().ok());
     let named: Vec<HeaderName> = named.collect();
@@ -270,7 +272,7 @@ async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
 }
 
 /// Sends the rest of a long response. `first`: the part that was already received.
-async fn transfer(
+async fn stream_remaining_body(
     first: Bytes,
     mut body: Incoming,
     sender: mpsc::Sender<io::Result<Bytes>>,
@@ -313,6 +315,6 @@ mod tests {
             ("accept-encoding", "gzip"),
         ]);
         let kept = headers(&[("host", "localhost:8500"), ("x-consul-token", "secret"), ("accept-encoding", "gzip")]);
-        assert_eq!(end_to_end(received), kept);
+        assert_eq!(strip_hop_by_hop(received), kept);
     }
 }

@@ -13,9 +13,9 @@
 //! This module does not depend on requests or headers.
 
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::{Cost, SharedView};
+use crate::http::read::large::{QueryThrottle, SharedView};
 use crate::http::read::query::{CallerQuery, QueryResponse, ReadResult};
-use crate::http::read::reader::{FinishedRead, Reader};
+use crate::http::read::reader::{FinishedRead, LargeReader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::{LastChange, Watch};
@@ -33,10 +33,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// A random time of up to this fraction of the wait is added, so that waiting clients do not all return at once.
-const JITTER_FRACTION: u32 = 16;
+const JITTER_DIVISOR: u32 = 16;
 
 /// After a wake-up, the clients of a group must begin to read a large response within this time. Then its view is released.
-const PICKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const LARGE_READ_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of clients that are answered at the same time after a change. Thousands may wait for the same key, and requests that do not
 /// wait would be queued behind all of them.
@@ -51,11 +51,11 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct BlockingQueries {
     reader: GroupReader,
     metrics: HttpMetrics,
-    waiting: AtomicUsize,
+    waiting_clients: AtomicUsize,
     response_permits: Semaphore,
-    groups: Mutex<HashMap<CallerQuery, Arc<Group>>>,
+    groups: Mutex<HashMap<CallerQuery, Arc<EqualQueryGroup>>>,
     /// Notified while this node has had no leader, or has been outpaced, for too long.
-    leaderless: Arc<Notify>,
+    leaderless_signal: Arc<Notify>,
     /// Owns the tasks of the groups.
     tasks: TaskTracker,
     /// Cancelled when the node stops. Then every query returns the current data.
@@ -65,25 +65,25 @@ pub(crate) struct BlockingQueries {
 /// Reads the state on behalf of a group. Cheap to clone.
 #[derive(Clone)]
 struct GroupReader {
-    reader: Reader,
+    reader: LargeReader,
     /// The cost of large responses by query, as long as one is written or the query is throttled.
-    costs: Arc<Mutex<Costs>>,
+    throttles: Arc<Mutex<ThrottleByQuery>>,
 }
 
-type Costs = HashMap<CallerQuery, Arc<Cost>>;
+type ThrottleByQuery = HashMap<CallerQuery, Arc<QueryThrottle>>;
 
 /// All clients with equal queries.
-struct Group {
+struct EqualQueryGroup {
     query: CallerQuery,
     /// Only changed while the lock of `groups` is held.
     client_count: AtomicUsize,
     last_change: LastChange,
-    latest: LatestResult,
-    task: OnceLock<AbortHandle>,
+    latest_result: LatestResult,
+    refresh_task: OnceLock<AbortHandle>,
     /// The last response was large, so the next one is not tried on the threads that serve requests.
-    is_large: AtomicBool,
+    was_response_large: AtomicBool,
     /// The last large response. Locked while one is opened, so that each is opened only once.
-    last_large: tokio::sync::Mutex<Option<LastLargeResponse>>,
+    last_large_response: tokio::sync::Mutex<Option<LastLargeResponse>>,
 }
 
 /// The newest result that a group knows.
@@ -108,33 +108,42 @@ struct LastLargeResponse {
 }
 
 /// The slot of one waiting client, until it is dropped.
-struct Slot<'b>(&'b BlockingQueries);
+struct WaitingSlot<'b>(&'b BlockingQueries);
 
 /// One client of a group. The group ends when its last member is dropped.
 struct GroupClient<'b> {
-    slot: Slot<'b>,
-    group: Arc<Group>,
+    slot: WaitingSlot<'b>,
+    group: Arc<EqualQueryGroup>,
 }
 
 impl BlockingQueries {
     pub(crate) fn new(
-        reader: Reader,
+        reader: LargeReader,
         metrics: HttpMetrics,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> BlockingQueries {
-        let looker = GroupReader { reader, costs: Arc::default() };
+        let looker = GroupReader { reader, throttles: Arc::default() };
         let response_permits = Semaphore::new(CONCURRENT_RESPONSES_MAX);
-        let leaderless = Arc::<Notify>::default();
-        let looking = monitor_leader(looker.consensus().clone(), leaderless.clone());
+        let leaderless_signal = Arc::<Notify>::default();
+        let looking = monitor_leader(looker.consensus().clone(), leaderless_signal.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(looking));
-        let (waiting, groups) = (AtomicUsize::new(0), Mutex::default());
-        BlockingQueries { reader: looker, metrics, waiting, response_permits, groups, leaderless, tasks, stop }
+        let (waiting_clients, groups) = (AtomicUsize::new(0), Mutex::default());
+        BlockingQueries {
+            reader: looker,
+            metrics,
+            waiting_clients,
+            response_permits,
+            groups,
+            leaderless_signal,
+            tasks,
+            stop,
+        }
     }
 
     /// Returns the error for a client that waits, as soon as this node has had no leader, or has been outpaced, for too long.
     pub(crate) async fn until_leaderless(&self) -> ApiError {
-        self.leaderless.notified().await;
+        self.leaderless_signal.notified().await;
         if raft::is_outpaced(&self.reader.reader.consensus) {
             return ReadError::Outpaced.into();
         }
@@ -153,7 +162,7 @@ impl BlockingQueries {
     ) -> Result<FinishedRead, ApiError> {
         let over = sleep_until(Instant::now() + wait);
         tokio::pin!(over);
-        let member = self.join(query)?;
+        let member = self.admit_to_group(query)?;
         if let Some(rested) = self.reader.throttled_until(&member.group.query) {
             tokio::select! {
                 () = sleep_until(rested) => {}
@@ -164,11 +173,13 @@ impl BlockingQueries {
         let mut newest = member.first_read(permit, seen).await?;
         let floor = newest.state_index;
         loop {
-            let renewed = member.group.latest.updated.notified();
+            let renewed = member.group.latest_result.updated.notified();
             tokio::pin!(renewed);
             // Registered before the latest result is read, so that a later change is not missed.
             renewed.as_mut().enable();
-            if let Some(latest) = member.group.latest.get().filter(|latest| latest.state_index > newest.state_index) {
+            if let Some(latest) =
+                member.group.latest_result.get().filter(|latest| latest.state_index > newest.state_index)
+            {
                 newest = latest;
             }
             if newest.result.index.get() > seen {
@@ -179,7 +190,7 @@ impl BlockingQueries {
                 () = &mut over => break,
                 () = self.stop.cancelled() => break,
             };
-            if member.group.latest.get().is_none_or(|latest| latest.state_index < floor) {
+            if member.group.latest_result.get().is_none_or(|latest| latest.state_index < floor) {
                 // The task of the group could not read the state. This client reads it itself, and gets the error.
                 newest = self.reader.read(&member.group, permit, seen, newest.state_index).await?;
             }
@@ -209,7 +220,7 @@ impl BlockingQueries {
         wait: Duration,
     ) -> Result<(), ApiError> {
         let over = Instant::now() + wait;
-        let _slot = self.admit()?;
+        let _slot = self.acquire_slot()?;
         let consensus = self.reader.consensus();
         let mut changes = consensus.watches().subscribe_cluster();
         while consensus.view(permit)?.acl_index()?.get() <= seen {
@@ -223,40 +234,40 @@ impl BlockingQueries {
     }
 
     /// Counts one more waiting client, or refuses it if all clients together have reached the limit.
-    fn admit(&self) -> Result<Slot<'_>, ApiError> {
-        let waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
+    fn acquire_slot(&self) -> Result<WaitingSlot<'_>, ApiError> {
+        let waiting = self.waiting_clients.fetch_add(1, Ordering::Relaxed);
         let max = self.reader.reader.limits.current().watches_max;
         if waiting >= max {
-            self.waiting.fetch_sub(1, Ordering::Relaxed);
-            return Err(ApiError::TooManyWaiters { waiting, max });
+            self.waiting_clients.fetch_sub(1, Ordering::Relaxed);
+            return Err(ApiError::TooManyBlockingQueries { waiting, max });
         }
         self.metrics.blocking_queries.inc();
-        Ok(Slot(self))
+        Ok(WaitingSlot(self))
     }
 
-    fn join(&self, query: CallerQuery) -> Result<GroupClient<'_>, ApiError> {
-        let slot = self.admit()?;
-        Ok(GroupClient { slot, group: self.group(query) })
+    fn admit_to_group(&self, query: CallerQuery) -> Result<GroupClient<'_>, ApiError> {
+        let slot = self.acquire_slot()?;
+        Ok(GroupClient { slot, group: self.join_or_start_group(query) })
     }
 
-    fn group(&self, query: CallerQuery) -> Arc<Group> {
+    fn join_or_start_group(&self, query: CallerQuery) -> Arc<EqualQueryGroup> {
         let mut groups = lock(&self.groups);
         if let Some(group) = groups.get(&query) {
             group.client_count.fetch_add(1, Ordering::Relaxed);
             return group.clone();
         }
         let watch = self.reader.consensus().watches().subscribe(query.query.topics());
-        let group = Arc::new(Group {
+        let group = Arc::new(EqualQueryGroup {
             query: query.clone(),
             client_count: AtomicUsize::new(1),
             last_change: watch.last_change(),
-            latest: LatestResult::default(),
-            task: OnceLock::new(),
-            is_large: AtomicBool::new(false),
-            last_large: tokio::sync::Mutex::default(),
+            latest_result: LatestResult::default(),
+            refresh_task: OnceLock::new(),
+            was_response_large: AtomicBool::new(false),
+            last_large_response: tokio::sync::Mutex::default(),
         });
-        let task = self.tasks.spawn(group.clone().refresh(watch, self.reader.clone())).abort_handle();
-        group.task.get_or_init(|| task);
+        let task = self.tasks.spawn(group.clone().reread_on_changes(watch, self.reader.clone())).abort_handle();
+        group.refresh_task.get_or_init(|| task);
         groups.insert(query, group.clone());
         group
     }
@@ -271,21 +282,21 @@ impl GroupReader {
     /// state at `since` or later.
     async fn read(
         &self,
-        group: &Group,
+        group: &EqualQueryGroup,
         permit: &ReadPermit,
         seen: u64,
         since: Index,
     ) -> Result<IndexedResult, ApiError> {
-        if !group.is_large.load(Ordering::Relaxed) {
+        if !group.was_response_large.load(Ordering::Relaxed) {
             let view = self.consensus().view(permit)?;
             let state_index = view.applied_index()?;
-            let guard = group.query.guard(&view)?;
+            let guard = group.query.acl_guard(&view)?;
             if let Some(result) = group.query.read_inline(&view, &guard, seen, &self.reader.limits)? {
                 return Ok(IndexedResult { state_index, result });
             }
         }
         // On the heap, so that the future of a small response stays small.
-        let FinishedRead { state_index, index, response } = Box::pin(self.open_large(group, since)).await?;
+        let FinishedRead { state_index, index, response } = Box::pin(self.open_large_response(group, since)).await?;
         Ok(IndexedResult {
             state_index,
             result: ReadResult { index, response: (index.get() > seen).then_some(response) },
@@ -293,8 +304,8 @@ impl GroupReader {
     }
 
     /// Returns a large response for the state at `since` or later: the last one of the group, or a new one.
-    async fn open_large(&self, group: &Group, since: Index) -> Result<FinishedRead, ApiError> {
-        let mut last = group.last_large.lock().await;
+    async fn open_large_response(&self, group: &EqualQueryGroup, since: Index) -> Result<FinishedRead, ApiError> {
+        let mut last = group.last_large_response.lock().await;
         if let Some(LastLargeResponse { state_index, index, view }) = last.as_ref()
             && group.is_unchanged(*state_index, since)
             && let Some(view) = view.upgrade()
@@ -303,12 +314,12 @@ impl GroupReader {
         }
         // Each member has a permit, and the current state of this node is newer than all of them.
         let permit = self.consensus().permit(Consistency::Stale).await?;
-        let opened = self.reader.open(group.query.clone(), permit, self.cost(&group.query)).await?;
+        let opened = self.reader.read_in_steps(group.query.clone(), permit, self.throttle_for(&group.query)).await?;
         let QueryResponse::Large(view) = &opened.response else {
-            group.is_large.store(false, Ordering::Relaxed);
+            group.was_response_large.store(false, Ordering::Relaxed);
             return Ok(opened);
         };
-        group.is_large.store(true, Ordering::Relaxed);
+        group.was_response_large.store(true, Ordering::Relaxed);
         *last = Some(LastLargeResponse {
             state_index: opened.state_index,
             index: opened.index,
@@ -318,8 +329,8 @@ impl GroupReader {
     }
 
     /// Returns the total cost of responses to this query.
-    fn cost(&self, query: &CallerQuery) -> Arc<Cost> {
-        let mut costs = lock(&self.costs);
+    fn throttle_for(&self, query: &CallerQuery) -> Arc<QueryThrottle> {
+        let mut costs = lock(&self.throttles);
         // Keeps the cost of queries that rest, and of those whose response is still being written.
         costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.throttled_until() > std::time::Instant::now());
         costs.entry(query.clone()).or_default().clone()
@@ -327,19 +338,19 @@ impl GroupReader {
 
     /// Returns the time until which a query is throttled, if its last response was expensive.
     fn throttled_until(&self, query: &CallerQuery) -> Option<Instant> {
-        let rested = Instant::from_std(lock(&self.costs).get(query)?.throttled_until());
+        let rested = Instant::from_std(lock(&self.throttles).get(query)?.throttled_until());
         (rested > Instant::now()).then_some(rested)
     }
 }
 
-impl Group {
+impl EqualQueryGroup {
     /// The task of the group: reads the state once after each change, and wakes the clients. It is aborted with the last member.
-    async fn refresh(self: Arc<Group>, mut watch: Watch, group_reader: GroupReader) {
+    async fn reread_on_changes(self: Arc<EqualQueryGroup>, mut watch: Watch, group_reader: GroupReader) {
         loop {
             watch.changed().await;
             let changed = self.last_change.index();
             // When a client loses permissions, every group is woken. Most responses are unchanged then, and need not be encoded.
-            let before = self.latest.get().map_or(0, |latest| latest.result.index.get());
+            let before = self.latest_result.get().map_or(0, |latest| latest.result.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
             let outcome = match group_reader.consensus().permit(Consistency::Stale).await {
                 Ok(permit) => group_reader.read(&self, &permit, before, changed).await,
@@ -349,9 +360,9 @@ impl Group {
             let mut outcome = outcome.ok();
             let large =
                 outcome.as_mut().and_then(|outcome| outcome.result.response.take_if(|response| response.is_large()));
-            self.latest.replace(outcome);
+            self.latest_result.replace(outcome);
             if large.is_some() {
-                sleep(PICKUP_TIMEOUT).await;
+                sleep(LARGE_READ_START_TIMEOUT).await;
                 drop(large);
             }
             if let Some(rested) = group_reader.throttled_until(&self.query) {
@@ -378,7 +389,7 @@ impl LatestResult {
 
     /// Shares a result that is not new to its client, so that other clients need not read the state again. An encoded response is not
     /// shared: most groups have one client, and would keep the response in memory for nothing.
-    fn offer(&self, outcome: &IndexedResult) {
+    fn share_with_group(&self, outcome: &IndexedResult) {
         if outcome.result.response.is_some() {
             return;
         }
@@ -412,12 +423,12 @@ impl GroupClient<'_> {
         // The permit covers at least this index.
         let since = group_reader.consensus().watches().applied_index();
         if let Some(latest) =
-            self.group.latest.get().filter(|latest| self.group.is_unchanged(latest.state_index, since))
+            self.group.latest_result.get().filter(|latest| self.group.is_unchanged(latest.state_index, since))
         {
             return Ok(IndexedResult { state_index: latest.state_index.max(since), ..latest });
         }
         let outcome = group_reader.read(&self.group, permit, seen, since).await?;
-        self.group.latest.offer(&outcome);
+        self.group.latest_result.share_with_group(&outcome);
         Ok(outcome)
     }
 }
@@ -427,16 +438,16 @@ impl Drop for GroupClient<'_> {
         let mut groups = lock(&self.slot.0.groups);
         if self.group.client_count.fetch_sub(1, Ordering::Relaxed) == 1 {
             groups.remove(&self.group.query);
-            if let Some(task) = self.group.task.get() {
+            if let Some(task) = self.group.refresh_task.get() {
                 task.abort();
             }
         }
     }
 }
 
-impl Drop for Slot<'_> {
+impl Drop for WaitingSlot<'_> {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.0.waiting_clients.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.blocking_queries.dec();
     }
 }
@@ -456,7 +467,7 @@ async fn monitor_leader(consensus: Consensus, leaderless: Arc<Notify>) {
 /// Returns the wait of a client plus a random time of up to a sixteenth of it. Consul adds the same, and clients choose their timeouts
 /// accordingly.
 pub(crate) fn with_jitter(wait: Duration) -> Duration {
-    let most = wait / JITTER_FRACTION;
+    let most = wait / JITTER_DIVISOR;
     if most.is_zero() { wait } else { wait + rand::random_range(Duration::ZERO..=most) }
 }
 
@@ -472,10 +483,10 @@ mod tests {
             result: ReadResult { index: Index::new(index), response: None },
         };
         let latest = LatestResult::default();
-        latest.offer(&seen(5, 5));
+        latest.share_with_group(&seen(5, 5));
         for (at, index, wakes) in [(6, 5, false), (7, 7, true)] {
             let waiting = latest.updated.notified();
-            latest.offer(&seen(at, index));
+            latest.share_with_group(&seen(at, index));
             latest.replace(Some(seen(at, index)));
             assert_eq!(waiting.now_or_never().is_some(), wakes);
         }

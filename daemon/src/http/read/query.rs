@@ -2,11 +2,11 @@
 //!
 //! The thread that serves the request encodes a small response itself. [`super::reader`] reads and encodes a large one.
 
-use crate::acl::{Access, AccessError, Caller, Guard};
+use crate::acl::{AccessError, AclResolver, Caller, Guard};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
-use crate::http::read::large::{Document, SharedView};
+use crate::http::read::large::{ListDocument, SharedView};
 use crate::watch::Topic;
 use bytes::Bytes;
 use konsul_state::{Index, ListIndexScan, View};
@@ -22,13 +22,13 @@ use std::sync::Arc;
 pub(crate) struct CallerQuery {
     pub(crate) query: Arc<dyn Query>,
     pub(crate) caller: Caller,
-    pub(crate) access: Access,
+    pub(crate) acl: AclResolver,
 }
 
 impl CallerQuery {
     /// Returns the current permissions of the client.
-    pub(crate) fn guard(&self, view: &View) -> Result<Guard, AccessError> {
-        self.access.guard(self.query.effective_caller(self.caller, view), view)
+    pub(crate) fn acl_guard(&self, view: &View) -> Result<Guard, AccessError> {
+        self.acl.guard_for(self.query.effective_caller(self.caller, view), view)
     }
 
     /// Calls [`Query::read_inline`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
@@ -61,7 +61,7 @@ impl Hash for CallerQuery {
 
 /// A read of replicated state that can wait for a change. Clients with equal queries share one response, so the query contains everything
 /// that the response depends on, except the permissions of the client ([`CallerQuery`]).
-pub(crate) trait Query: DynKey + fmt::Debug + Send + Sync {
+pub(crate) trait Query: DynEqHash + fmt::Debug + Send + Sync {
     /// Returns the topics that the query depends on. Other changes wake no client.
     fn topics(&self) -> Vec<Topic>;
 
@@ -98,12 +98,12 @@ pub(crate) trait Query: DynKey + fmt::Debug + Send + Sync {
 }
 
 /// Equality and hash for queries of different types. Implemented for every type with `Eq` and `Hash`.
-pub(crate) trait DynKey: Any {
+pub(crate) trait DynEqHash: Any {
     fn dyn_eq(&self, other: &dyn Any) -> bool;
     fn hash_into(&self, hasher: &mut dyn Hasher);
 }
 
-impl<Q: Any + Eq + Hash> DynKey for Q {
+impl<Q: Any + Eq + Hash> DynEqHash for Q {
     fn dyn_eq(&self, other: &dyn Any) -> bool {
         other.downcast_ref::<Q>() == Some(self)
     }
@@ -137,17 +137,17 @@ pub(crate) enum QueryResponse {
     /// A raw value.
     Raw(Bytes),
     /// Consul's error text for an invalid query. It has an index, like every response.
-    Refused(Box<str>),
+    InvalidQuery(Box<str>),
     /// JSON that is written while it is sent.
     Large(Arc<SharedView>),
     /// A small response from which elements are missing because the client lacks the permissions for them. It is not cached.
-    Filtered(Box<QueryResponse>),
+    FilteredByAcls(Box<QueryResponse>),
 }
 
 impl QueryResponse {
     /// Returns JSON, indented if the client asked for that, after counting it in the memory for responses.
     pub(crate) fn json(compact: Vec<u8>, pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
-        let json = if pretty { json::pretty(&compact) } else { compact };
+        let json = if pretty { json::pretty_print(&compact) } else { compact };
         Ok(QueryResponse::Json(limits.reserve_response(json.into())?))
     }
 
@@ -176,7 +176,7 @@ pub(crate) struct ReadResult {
 }
 
 impl ReadResult {
-    pub(crate) fn of(
+    pub(crate) fn encode_if_newer(
         index: Index,
         seen: u64,
         encode: impl FnOnce() -> Result<QueryResponse, ApiError>,
@@ -189,10 +189,10 @@ impl ReadResult {
 
     /// Marks the response if the guard has hidden elements.
     pub(crate) fn mark_filtered(self, guard: &Guard) -> ReadResult {
-        if !guard.has_hidden() {
+        if !guard.has_filtered_results() {
             return self;
         }
-        ReadResult { response: self.response.map(|response| QueryResponse::Filtered(Box::new(response))), ..self }
+        ReadResult { response: self.response.map(|response| QueryResponse::FilteredByAcls(Box::new(response))), ..self }
     }
 
     /// Returns the response of a read with `seen` = 0.
@@ -204,15 +204,15 @@ impl ReadResult {
 /// How a large response is read.
 pub(crate) enum LargeRead {
     /// The response has been read completely.
-    Whole(ReadResult),
+    Complete(ReadResult),
     /// A list whose entries are all visited first, in steps, because the index of the list is that of its newest entry.
     List {
         index: ListIndexScan,
-        document: Document,
+        document: ListDocument,
         /// Whether an empty list is a 404.
         is_absent_if_empty: bool,
         /// Whether the client may see none of the entries.
-        is_hidden: bool,
+        is_hidden_by_acls: bool,
     },
 }
 
@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn nothing_is_encoded_for_a_client_that_has_seen_it() {
-        let look = |index, seen| ReadResult::of(Index::new(index), seen, || Ok(QueryResponse::Absent)).unwrap();
+        let look =
+            |index, seen| ReadResult::encode_if_newer(Index::new(index), seen, || Ok(QueryResponse::Absent)).unwrap();
         assert!(look(5, 5).response.is_none());
         assert!(look(5, 4).response.is_some());
         assert_eq!(look(0, 0).index, Index::new(1));
@@ -240,7 +241,7 @@ mod tests {
             }
 
             fn read_inline(&self, _: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-                ReadResult::of(Index::new(1), seen, || Ok(QueryResponse::Absent)).map(Some)
+                ReadResult::encode_if_newer(Index::new(1), seen, || Ok(QueryResponse::Absent)).map(Some)
             }
         })+};
     }

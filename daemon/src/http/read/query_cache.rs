@@ -11,7 +11,7 @@ use std::sync::Mutex;
 /// The maximum size of all cached responses together. When it is exceeded, all are dropped; frequent ones are soon cached again.
 const BYTES_MAX: usize = 32 << 20;
 /// The cache also uses at most this fraction (1/n) of the memory for bodies and responses, in which cached responses count.
-const MEMORY_DIVISOR: usize = 8;
+const BUDGET_SHARE_DIVISOR: usize = 8;
 /// The memory that a cached response uses in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
@@ -21,7 +21,7 @@ pub(crate) struct CacheVersion {
     /// The index of the response.
     pub(crate) index: Index,
     /// The index of the client's permissions.
-    pub(crate) permissions: Index,
+    pub(crate) permissions_index: Index,
 }
 
 /// The cached responses by query, each with its stamp.
@@ -33,7 +33,7 @@ pub(crate) struct QueryCache {
 #[derive(Default)]
 struct CacheEntries {
     responses: HashMap<CallerQuery, (CacheVersion, Bytes)>,
-    bytes: usize,
+    used_bytes: usize,
 }
 
 impl QueryCache {
@@ -50,17 +50,17 @@ impl QueryCache {
     /// Caches a response. `memory_max` is the memory for bodies and responses.
     pub(crate) fn insert(&self, query: CallerQuery, stamp: CacheVersion, response: Bytes, memory_max: usize) {
         let size = response.len() + ENTRY_OVERHEAD_BYTES;
-        let bytes_max = BYTES_MAX.min(memory_max / MEMORY_DIVISOR);
+        let bytes_max = BYTES_MAX.min(memory_max / BUDGET_SHARE_DIVISOR);
         if size > bytes_max / 2 {
             return;
         }
         let mut entries = lock(&self.entries);
-        if entries.bytes + size > bytes_max {
+        if entries.used_bytes + size > bytes_max {
             *entries = CacheEntries::default();
         }
-        entries.bytes += size;
+        entries.used_bytes += size;
         if let Some((_, before)) = entries.responses.insert(query, (stamp, response)) {
-            entries.bytes -= before.len() + ENTRY_OVERHEAD_BYTES;
+            entries.used_bytes -= before.len() + ENTRY_OVERHEAD_BYTES;
         }
     }
 }
@@ -68,7 +68,7 @@ impl QueryCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::{Access, Caller, Guard, Principal};
+    use crate::acl::{AclResolver, Caller, Guard, Principal};
     use crate::clock::Clock;
     use crate::http::limits::LiveLimits;
     use crate::http::protocol::error::ApiError;
@@ -91,29 +91,29 @@ mod tests {
     }
 
     fn caller_query(n: usize, who: Principal) -> CallerQuery {
-        let access = Access::new("dc1", Clock::start());
-        CallerQuery { query: Arc::new(StubQuery(n)), caller: Caller::of(who), access }
+        let acl = AclResolver::new("dc1", Clock::start());
+        CallerQuery { query: Arc::new(StubQuery(n)), caller: Caller::without_address(who), acl }
     }
 
-    fn stamp(index: u64, permissions: u64) -> CacheVersion {
-        CacheVersion { index: Index::new(index), permissions: Index::new(permissions) }
+    fn cache_version(index: u64, permissions: u64) -> CacheVersion {
+        CacheVersion { index: Index::new(index), permissions_index: Index::new(permissions) }
     }
 
     #[test]
     fn a_response_is_cached_per_client_until_data_or_permissions_change() {
         let (recent, one) = (QueryCache::default(), || caller_query(1, Principal::Anonymous));
-        recent.insert(one(), stamp(7, 3), Bytes::from_static(b"a"), usize::MAX);
-        assert_eq!(recent.get(&one(), stamp(7, 3)), Some(Bytes::from_static(b"a")));
-        assert_eq!((recent.get(&one(), stamp(8, 3)), recent.get(&one(), stamp(7, 4))), (None, None));
+        recent.insert(one(), cache_version(7, 3), Bytes::from_static(b"a"), usize::MAX);
+        assert_eq!(recent.get(&one(), cache_version(7, 3)), Some(Bytes::from_static(b"a")));
+        assert_eq!((recent.get(&one(), cache_version(8, 3)), recent.get(&one(), cache_version(7, 4))), (None, None));
         for other in [
             caller_query(2, Principal::Anonymous),
             caller_query(1, Principal::Bearer([1; 32])),
             caller_query(1, Principal::Administrator),
         ] {
-            assert_eq!(recent.get(&other, stamp(7, 3)), None);
+            assert_eq!(recent.get(&other, cache_version(7, 3)), None);
         }
-        recent.insert(one(), stamp(8, 3), Bytes::from_static(b"b"), usize::MAX);
-        assert_eq!(recent.get(&one(), stamp(8, 3)), Some(Bytes::from_static(b"b")));
+        recent.insert(one(), cache_version(8, 3), Bytes::from_static(b"b"), usize::MAX);
+        assert_eq!(recent.get(&one(), cache_version(8, 3)), Some(Bytes::from_static(b"b")));
     }
 
     #[test]
@@ -123,14 +123,18 @@ mod tests {
             for n in 0..100 {
                 recent.insert(
                     caller_query(n, Principal::Anonymous),
-                    stamp(1, 0),
+                    cache_version(1, 0),
                     Bytes::from(vec![0; 400 << 10]),
                     memory_max,
                 );
                 let entries = recent.entries.lock().unwrap();
                 let bytes: usize =
                     entries.responses.values().map(|(_, response)| response.len() + ENTRY_OVERHEAD_BYTES).sum();
-                assert!(bytes == entries.bytes && bytes > 0 && bytes <= bytes_max, "{bytes} {}", entries.bytes);
+                assert!(
+                    bytes == entries.used_bytes && bytes > 0 && bytes <= bytes_max,
+                    "{bytes} {}",
+                    entries.used_bytes
+                );
             }
         }
     }

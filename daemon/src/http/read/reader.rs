@@ -3,7 +3,7 @@
 use crate::acl::Guard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::{Cost, Document, LargeResponses, SharedView};
+use crate::http::read::large::{LargeResponseSender, ListDocument, QueryThrottle, SharedView};
 use crate::http::read::query::{CallerQuery, LargeRead, QueryResponse};
 use crate::http::read::query_cache::{CacheVersion, QueryCache};
 use crate::raft::{Consensus, ReadPermit};
@@ -11,14 +11,14 @@ use konsul_state::{Index, ListIndexScan, View};
 use std::sync::Arc;
 
 /// The number of records that one step reads.
-const STEP_RECORDS: usize = 4_096;
+const RECORDS_PER_STEP: usize = 4_096;
 
 /// Reads on the threads for large responses. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Reader {
+pub(crate) struct LargeReader {
     pub(crate) consensus: Consensus,
     pub(crate) limits: LiveLimits,
-    pub(crate) large_responses: LargeResponses,
+    pub(crate) large_responses: LargeResponseSender,
     pub(crate) cached: Arc<QueryCache>,
 }
 
@@ -41,49 +41,50 @@ pub(crate) struct FinishedRead {
 
 /// A read that is performed in steps.
 struct IncrementalRead {
-    reader: Reader,
+    reader: LargeReader,
     permit: ReadPermit,
     query: CallerQuery,
-    cost: Arc<Cost>,
+    throttle: Arc<QueryThrottle>,
     /// The list that the previous step has begun.
-    list: Option<Box<List>>,
+    list_in_progress: Option<Box<ListInProgress>>,
 }
 
-struct List {
+struct ListInProgress {
     view: View,
     state_index: Index,
     index: ListIndexScan,
-    document: Document,
+    document: ListDocument,
     is_absent_if_empty: bool,
-    is_hidden: bool,
+    is_hidden_by_acls: bool,
 }
 
-impl Reader {
+impl LargeReader {
     /// Returns the cached response if it is valid for this view.
     pub(crate) fn cached(&self, query: &CallerQuery, view: &View, guard: &Guard) -> Result<CacheLookup, ApiError> {
-        let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions: guard.index() });
+        let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions_index: guard.index() });
         let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
         Ok(recent.map_or(CacheLookup::Miss(known), |(index, response)| {
             CacheLookup::Hit(index, QueryResponse::Json(response))
         }))
     }
 
-    /// Caches a response for equal queries. `known` is the stamp that [`Reader::cached`] returned.
-    pub(crate) fn cache(&self, query: &CallerQuery, known: Option<CacheVersion>, response: &QueryResponse) {
+    /// Caches a response for equal queries. `known` is the stamp that [`LargeReader::cached`] returned.
+    pub(crate) fn store_in_cache(&self, query: &CallerQuery, known: Option<CacheVersion>, response: &QueryResponse) {
         if let (Some(known), QueryResponse::Json(bytes)) = (known, response) {
-            self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_max());
+            self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_bytes_max());
         }
     }
 
     /// Returns the response for a state that is newer than the permit. The time that the read takes is added to `cost`.
-    pub(crate) async fn open(
+    pub(crate) async fn read_in_steps(
         &self,
         query: CallerQuery,
         permit: ReadPermit,
-        cost: Arc<Cost>,
+        cost: Arc<QueryThrottle>,
     ) -> Result<FinishedRead, ApiError> {
         let mut turn = self.large_responses.workers.begin_job();
-        let mut opening = IncrementalRead { reader: self.clone(), permit, query, cost: cost.clone(), list: None };
+        let mut opening =
+            IncrementalRead { reader: self.clone(), permit, query, throttle: cost.clone(), list_in_progress: None };
         loop {
             let was_short = !turn.is_long();
             let step = move || {
@@ -91,15 +92,15 @@ impl Reader {
                 (opening, opened)
             };
             let (back, opened) =
-                self.large_responses.workers.run(&mut turn, step).await.ok_or_else(ApiError::stopping)?;
+                self.large_responses.workers.run_step(&mut turn, step).await.ok_or_else(ApiError::stopping)?;
             opening = back;
             if let Some(opened) = opened? {
-                cost.add(turn.time_used);
+                cost.record_time_spent(turn.time_used);
                 return Ok(opened);
             }
             if was_short && turn.is_long() {
                 // From now on, other jobs may go first for a long time, so the view is released meanwhile.
-                opening.list = None;
+                opening.list_in_progress = None;
             }
         }
     }
@@ -108,57 +109,64 @@ impl Reader {
 impl IncrementalRead {
     /// Performs one step. Returns `None` if there are more.
     fn step(&mut self) -> Result<Option<FinishedRead>, ApiError> {
-        let mut list = match self.list.take() {
+        let mut list = match self.list_in_progress.take() {
             Some(list) => list,
             None => match self.begin()? {
-                FirstStep::Finished(opened) => return Ok(Some(opened)),
-                FirstStep::List(list) => list,
+                FirstStepOutcome::Finished(opened) => return Ok(Some(opened)),
+                FirstStepOutcome::ListStarted(list) => list,
             },
         };
-        if list.is_hidden && list.is_absent_if_empty {
+        if list.is_hidden_by_acls && list.is_absent_if_empty {
             // Uses the index of a prefix without keys.
             let index = list.view.kv_get(b"")?.1;
-            let response = QueryResponse::Filtered(Box::new(QueryResponse::Absent));
+            let response = QueryResponse::FilteredByAcls(Box::new(QueryResponse::Absent));
             return Ok(Some(FinishedRead { state_index: list.state_index, index, response }));
         }
-        let Some(index) = list.index.step(&list.view, STEP_RECORDS)? else {
-            self.list = Some(list);
+        let Some(index) = list.index.step(&list.view, RECORDS_PER_STEP)? else {
+            self.list_in_progress = Some(list);
             return Ok(None);
         };
         let response = if list.index.is_empty() && list.is_absent_if_empty {
             QueryResponse::Absent
         } else {
-            QueryResponse::Large(Arc::new(SharedView::new(list.view, list.document, self.cost.clone())))
+            QueryResponse::Large(Arc::new(SharedView::new(list.view, list.document, self.throttle.clone())))
         };
         Ok(Some(FinishedRead { state_index: list.state_index, index, response }))
     }
 
-    fn begin(&self) -> Result<FirstStep, ApiError> {
-        let Reader { consensus, limits, .. } = &self.reader;
+    fn begin(&self) -> Result<FirstStepOutcome, ApiError> {
+        let LargeReader { consensus, limits, .. } = &self.reader;
         let view = consensus.view(&self.permit)?;
         let state_index = view.applied_index()?;
-        let guard = self.query.guard(&view)?;
+        let guard = self.query.acl_guard(&view)?;
         // If many clients wait for the same list, only the first one writes it, and the others find it here.
         let known = match self.reader.cached(&self.query, &view, &guard)? {
             CacheLookup::Hit(index, response) => {
-                return Ok(FirstStep::Finished(FinishedRead { state_index, index, response }));
+                return Ok(FirstStepOutcome::Finished(FinishedRead { state_index, index, response }));
             }
             CacheLookup::Miss(known) => known,
         };
         Ok(match self.query.query.read_large(&view, &guard, limits)? {
-            LargeRead::Whole(look) => {
+            LargeRead::Complete(look) => {
                 let (index, response) = look.mark_filtered(&guard).into_response();
-                self.reader.cache(&self.query, known, &response);
-                FirstStep::Finished(FinishedRead { state_index, index, response })
+                self.reader.store_in_cache(&self.query, known, &response);
+                FirstStepOutcome::Finished(FinishedRead { state_index, index, response })
             }
-            LargeRead::List { index, document, is_absent_if_empty, is_hidden } => {
-                FirstStep::List(Box::new(List { view, state_index, index, document, is_absent_if_empty, is_hidden }))
+            LargeRead::List { index, document, is_absent_if_empty, is_hidden_by_acls } => {
+                FirstStepOutcome::ListStarted(Box::new(ListInProgress {
+                    view,
+                    state_index,
+                    index,
+                    document,
+                    is_absent_if_empty,
+                    is_hidden_by_acls,
+                }))
             }
         })
     }
 }
 
-enum FirstStep {
+enum FirstStepOutcome {
     Finished(FinishedRead),
-    List(Box<List>),
+    ListStarted(Box<ListInProgress>),
 }

@@ -1,7 +1,7 @@
 //! The functions that handle requests.
 
 use crate::http::config::WaitingNode;
-use crate::http::context::{ApiRequest, Context, NodeState};
+use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::read::Query;
@@ -17,7 +17,7 @@ pub(crate) fn ready_future<'a>(response: ApiResult) -> HandlerFuture<'a> {
     Box::pin(std::future::ready(response))
 }
 
-type MemberHandler = for<'a> fn(&'a Context, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
+type MemberHandler = for<'a> fn(&'a MemberContext, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
 type WaitingNodeHandler = for<'a> fn(&'a WaitingNode, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
 pub(crate) type AgentHandler = for<'a> fn(AgentContext<'a>, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
 type ProcessHandler = fn(NodeState<'_>, &ApiRequest<'_>) -> ApiResult;
@@ -27,16 +27,16 @@ type ProcessHandler = fn(NodeState<'_>, &ApiRequest<'_>) -> ApiResult;
 pub(crate) enum Handler {
     /// Returns the query that the request makes to the replicated state. The pipeline reads the response, and waits for a change
     /// if the request asks for that.
-    Query(fn(&ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError>),
+    StateQuery(fn(&ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError>),
     /// Handles requests on a member of a cluster.
-    Member(MemberHandler),
+    OnMember(MemberHandler),
     /// Handles requests about a host that belongs to a cluster. Cannot access the log, except through the catalog of the agent.
-    Agent(AgentHandler),
-    /// Makes the [`Change`](crate::http::change::Change) that the request describes. An agent stores it while no server can
+    AboutHost(AgentHandler),
+    /// Makes the [`QueueableChange`](crate::http::change::Change) that the request describes. An agent stores it while no server can
     /// take it.
-    Change,
+    QueueableChange,
     /// Handles requests about this process on any host, at once.
-    Process(ProcessHandler),
+    AboutProcess(ProcessHandler),
     /// Handles requests on every node, even while it is in no cluster.
-    Node { member: MemberHandler, waiting: WaitingNodeHandler },
+    OnAnyNode { on_member: MemberHandler, before_join: WaitingNodeHandler },
 }

@@ -15,23 +15,23 @@ pub struct Route {
     /// The HTTP method.
     pub method: Method,
     /// The paths that it handles.
-    pub pattern: Pattern,
+    pub pattern: PathPattern,
     pub(crate) handler: Handler,
     /// Whether it changes replicated state. Such a request may be sent to the leader.
-    pub writes: Writes,
+    pub writes_state: WritesState,
     /// The parameters for consistency and waiting that it supports.
-    pub reads: ReadParams,
+    pub read_params: ReadParams,
     /// Whether responses name the consistency that they were read with. Consul only does so for the catalog.
     pub(crate) reports_consistency: bool,
     /// The permission that the client's token needs if access control is on.
-    pub acl: Acl,
+    pub permission: RequiredPermission,
     /// Whether errors are text, as in Consul, or JSON.
     pub error_format: ErrorFormat,
     /// The body of its requests, for the OpenAPI document.
     pub body: RequestBody,
     /// A one-line description.
     pub summary: &'static str,
-    /// Its own parameters, including the variable part of the path. Those of `reads` and `writes` are implied.
+    /// Its own parameters, including the variable part of the path. Those of `read_params` and `writes_state` are implied.
     pub params: &'static [Param],
 }
 
@@ -48,7 +48,7 @@ pub enum Method {
 /// The paths that a route handles: one path or, with a variable at the end (`/v1/kv/{key}`), every path that starts with the part
 /// before the variable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pattern {
+pub struct PathPattern {
     template: &'static str,
     /// The length of the part before the variable.
     fixed: usize,
@@ -56,13 +56,13 @@ pub struct Pattern {
 
 /// Whether a route changes replicated state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Writes {
+pub enum WritesState {
     /// Never.
     No,
     /// Always.
     Yes,
     /// Depends on the operations in the body.
-    BodyDecides,
+    DependsOnBody,
 }
 
 /// How a route handles `?stale`, `?consistent`, `?leader`, `?consistency=`, `?max_stale=`, `?index=` and `?wait=`.
@@ -77,16 +77,16 @@ pub enum ReadParams {
     /// Reads with the requested consistency, and can wait for a change.
     Blocking,
     /// Waits until this node has applied an index.
-    Index,
+    WaitForIndex,
 }
 
 /// The permission that a client needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Acl {
+pub enum RequiredPermission {
     /// Every client may use the route.
     Public,
     /// The connection of an agent. Other clients cannot use the route.
-    AgentHost,
+    AgentConnection,
     /// The admin socket. An agent forwards such a request only for its own administrators.
     Administrator,
     /// The client's own token.
@@ -142,13 +142,13 @@ impl RouteBuilder {
     pub(crate) const fn new(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
         RouteBuilder(Route {
             method,
-            pattern: Pattern::new(template),
+            pattern: PathPattern::new(template),
             // Never called: `RouteBuilder::handler` replaces it, and nothing else returns the route.
-            handler: Handler::Process(|_, _| Err(ApiError::UnknownPath)),
-            writes: Writes::No,
-            reads: ReadParams::Ignored,
+            handler: Handler::AboutProcess(|_, _| Err(ApiError::UnknownPath)),
+            writes_state: WritesState::No,
+            read_params: ReadParams::Ignored,
             reports_consistency: false,
-            acl: Acl::Public,
+            permission: RequiredPermission::Public,
             error_format: ErrorFormat::Text,
             body: RequestBody::None,
             summary,
@@ -162,39 +162,41 @@ impl RouteBuilder {
 
     /// Begins a route that changes replicated state, with Consul's error format.
     pub(crate) const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-        RouteBuilder::new(method, template, summary).writes(Writes::Yes)
+        RouteBuilder::new(method, template, summary).writes_state(WritesState::Yes)
     }
 
     /// Begins one of Konsul's own routes about the cluster: for operators, with errors in JSON.
     pub(crate) const fn cluster(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
         let acl = match method {
-            Method::Get => Acl::Read(Resource::Operator),
-            Method::Put | Method::Post | Method::Delete => Acl::Write(Resource::Operator),
+            Method::Get => RequiredPermission::Read(Resource::Operator),
+            Method::Put | Method::Post | Method::Delete => RequiredPermission::Write(Resource::Operator),
         };
-        RouteBuilder::new(method, template, summary).acl(acl).params(&[PRETTY]).with_json_errors()
+        RouteBuilder::new(method, template, summary).permission(acl).params(&[PRETTY]).with_json_errors()
     }
 
     /// Begins such a route that changes replicated state.
     pub(crate) const fn cluster_write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-        RouteBuilder::cluster(method, template, summary).writes(Writes::Yes)
+        RouteBuilder::cluster(method, template, summary).writes_state(WritesState::Yes)
     }
 
     /// Begins a read of the catalog, whose responses name their consistency.
-    pub(crate) const fn catalog(template: &'static str, summary: &'static str) -> RouteBuilder {
-        let route = RouteBuilder::get(template, summary).reads(ReadParams::Blocking).acl(Acl::CatalogRead);
+    pub(crate) const fn catalog_read(template: &'static str, summary: &'static str) -> RouteBuilder {
+        let route = RouteBuilder::get(template, summary)
+            .read_params(ReadParams::Blocking)
+            .permission(RequiredPermission::CatalogRead);
         RouteBuilder(Route { reports_consistency: true, ..route.0 })
     }
 
-    pub(crate) const fn writes(self, writes: Writes) -> RouteBuilder {
-        RouteBuilder(Route { writes, ..self.0 })
+    pub(crate) const fn writes_state(self, writes: WritesState) -> RouteBuilder {
+        RouteBuilder(Route { writes_state: writes, ..self.0 })
     }
 
-    pub(crate) const fn reads(self, reads: ReadParams) -> RouteBuilder {
-        RouteBuilder(Route { reads, ..self.0 })
+    pub(crate) const fn read_params(self, reads: ReadParams) -> RouteBuilder {
+        RouteBuilder(Route { read_params: reads, ..self.0 })
     }
 
-    pub(crate) const fn acl(self, acl: Acl) -> RouteBuilder {
-        RouteBuilder(Route { acl, ..self.0 })
+    pub(crate) const fn permission(self, acl: RequiredPermission) -> RouteBuilder {
+        RouteBuilder(Route { permission: acl, ..self.0 })
     }
 
     pub(crate) const fn with_json_errors(self) -> RouteBuilder {
@@ -240,16 +242,16 @@ impl Method {
 }
 
 /// Routes about the cluster are also available without the version in their path.
-const CLUSTER: &[u8] = b"/cluster/";
+const UNVERSIONED_PATH_PREFIX: &[u8] = b"/cluster/";
 
-impl Pattern {
-    pub(crate) const fn new(template: &'static str) -> Pattern {
+impl PathPattern {
+    pub(crate) const fn new(template: &'static str) -> PathPattern {
         let bytes = template.as_bytes();
         let mut fixed = 0;
         while fixed < bytes.len() && bytes[fixed] != b'{' {
             fixed += 1;
         }
-        Pattern { template, fixed }
+        PathPattern { template, fixed }
     }
 
     /// Returns the part before the variable, or the whole path.
@@ -258,14 +260,14 @@ impl Pattern {
     }
 
     /// Returns the name of the variable, if there is one.
-    pub(crate) fn variable(&self) -> Option<&'static str> {
+    pub(crate) fn variable_name(&self) -> Option<&'static str> {
         self.template[self.fixed..].strip_prefix('{')?.strip_suffix('}')
     }
 
     /// Returns the value of the variable if `path` matches; empty if the pattern has no variable.
     pub(crate) fn match_suffix<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
         let fixed = self.fixed().as_bytes();
-        let short = || fixed.strip_prefix(b"/v1").filter(|short| short.starts_with(CLUSTER));
+        let short = || fixed.strip_prefix(b"/v1").filter(|short| short.starts_with(UNVERSIONED_PATH_PREFIX));
         let rest = path.strip_prefix(fixed).or_else(|| path.strip_prefix(short()?))?;
         (rest.is_empty() || self.fixed < self.template.len()).then_some(rest)
     }
@@ -290,10 +292,10 @@ mod tests {
             ("/v1/cluster/status", "/cluster/status", Some("")),
         ];
         for (template, path, expected) in table {
-            let rest = Pattern::new(template).match_suffix(path.as_bytes());
+            let rest = PathPattern::new(template).match_suffix(path.as_bytes());
             assert_eq!(rest, expected.map(str::as_bytes), "{template} {path}");
         }
-        assert_eq!(Pattern::new("/v1/kv/{key}").variable(), Some("key"));
-        assert_eq!(Pattern::new("/v1/txn").variable(), None);
+        assert_eq!(PathPattern::new("/v1/kv/{key}").variable_name(), Some("key"));
+        assert_eq!(PathPattern::new("/v1/txn").variable_name(), None);
     }
 }

@@ -6,7 +6,7 @@ mod openapi;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{Acl, ErrorFormat, Handler, Method, ReadParams, Route, RouteBuilder};
+use crate::http::route::{ErrorFormat, Handler, Method, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
     overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
@@ -15,7 +15,7 @@ use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
 
 /// One line for each family of routes, the most frequently used first.
-const FAMILIES: &[&[Route]] = &[
+const ROUTE_TABLES: &[&[Route]] = &[
     kv::ROUTES,
     txn::ROUTES,
     kv::batch::ROUTES,
@@ -61,24 +61,24 @@ pub static ROUTES: [Route; ROUTE_COUNT] = concat_routes();
 
 const OPENAPI_ROUTES: &[Route] = &[RouteBuilder::get("/v1/openapi.json", "Read this document")
     .with_json_errors()
-    .handler(Handler::Process(|_, request| Ok(request.respond_json(&openapi::document()))))];
+    .handler(Handler::AboutProcess(|_, request| Ok(request.respond_json(&openapi::build_document()))))];
 
 const ROUTE_COUNT: usize = {
     let (mut count, mut family) = (0, 0);
-    while family < FAMILIES.len() {
-        count += FAMILIES[family].len();
+    while family < ROUTE_TABLES.len() {
+        count += ROUTE_TABLES[family].len();
         family += 1;
     }
     count
 };
 
 const fn concat_routes() -> [Route; ROUTE_COUNT] {
-    let mut routes = [FAMILIES[0][0]; ROUTE_COUNT];
+    let mut routes = [ROUTE_TABLES[0][0]; ROUTE_COUNT];
     let (mut next, mut family) = (0, 0);
-    while family < FAMILIES.len() {
+    while family < ROUTE_TABLES.len() {
         let mut at = 0;
-        while at < FAMILIES[family].len() {
-            routes[next] = FAMILIES[family][at];
+        while at < ROUTE_TABLES[family].len() {
+            routes[next] = ROUTE_TABLES[family][at];
             next += 1;
             at += 1;
         }
@@ -97,20 +97,20 @@ pub(crate) enum RouteMatch<'p> {
     },
     /// An `OPTIONS` request, which is answered with the methods of the path.
     Options {
-        allow: String,
+        allowed_methods: String,
     },
-    /// The path exists, but not with this method. `errors` is the error format of its routes.
+    /// The path exists, but not with this method. `error_format` is the error format of its routes.
     WrongMethod {
-        allow: String,
-        errors: ErrorFormat,
+        allowed_methods: String,
+        error_format: ErrorFormat,
     },
     /// The path lacks its final slash.
-    MissingSlash,
-    Unknown,
+    MissingTrailingSlash,
+    UnknownPath,
 }
 
 /// Returns the names of the methods that the route answers. `HEAD` works wherever `GET` does, except below `/v1/`, where Consul refuses it.
-fn methods(route: &Route) -> &'static str {
+fn allowed_method_names(route: &Route) -> &'static str {
     match route.method {
         Method::Get if !route.template().starts_with("/v1/") => "GET,HEAD",
         method => method.name(),
@@ -125,23 +125,25 @@ pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> RouteMatch<'p> {
         if others.first().is_some_and(|first| first.template() != route.template()) {
             continue;
         }
-        if methods(route).split(',').any(|name| name == method.as_str()) {
+        if allowed_method_names(route).split(',').any(|name| name == method.as_str()) {
             return RouteMatch::Matched { index, suffix };
         }
         others.push(route);
     }
     let Some(first) = others.first() else {
         let slash = ROUTES.iter().any(|route| {
-            route.pattern.variable().is_some() && route.pattern.fixed().as_bytes().strip_suffix(b"/") == Some(path)
+            route.pattern.variable_name().is_some() && route.pattern.fixed().as_bytes().strip_suffix(b"/") == Some(path)
         });
-        return if slash { RouteMatch::MissingSlash } else { RouteMatch::Unknown };
+        return if slash { RouteMatch::MissingTrailingSlash } else { RouteMatch::UnknownPath };
     };
-    let errors = first.error_format;
-    let allow = others.iter().fold("OPTIONS".to_owned(), |allow, route| allow + "," + methods(route));
+    let error_format = first.error_format;
+    let allowed_methods = others
+        .iter()
+        .fold("OPTIONS".to_owned(), |allowed_methods, route| allowed_methods + "," + allowed_method_names(route));
     if method == HttpMethod::OPTIONS {
-        RouteMatch::Options { allow }
+        RouteMatch::Options { allowed_methods }
     } else {
-        RouteMatch::WrongMethod { allow, errors }
+        RouteMatch::WrongMethod { allowed_methods, error_format }
     }
 }
 
@@ -152,7 +154,7 @@ pub(crate) enum PathParamKind {
     None,
     Keys,
     /// Ids and names.
-    Others,
+    IdOrName,
 }
 
 /// Returns the kind of name in this path, which is decoded but may not be clean.
@@ -161,16 +163,17 @@ pub(crate) fn path_param_kind(path: &[u8]) -> PathParamKind {
     match named.next() {
         None => PathParamKind::None,
         Some(route) if route.params.iter().any(|param| param.name == LITERAL_KEY_PARAMETER) => PathParamKind::Keys,
-        Some(_) => PathParamKind::Others,
+        Some(_) => PathParamKind::IdOrName,
     }
 }
 
 /// Returns whether a `GET` request for this path can wait for a change, as the heartbeats of agents do. The path is not decoded and includes
 /// the query.
-pub(crate) fn may_wait(path: &str) -> bool {
+pub(crate) fn supports_blocking_query(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default().as_bytes();
     let waits = |route: &Route| {
-        (route.reads == ReadParams::Blocking || route.acl == Acl::AgentHost) && route.method == Method::Get
+        (route.read_params == ReadParams::Blocking || route.permission == RequiredPermission::AgentConnection)
+            && route.method == Method::Get
     };
     ROUTES.iter().any(|route| waits(route) && route.pattern.match_suffix(path).is_some())
 }

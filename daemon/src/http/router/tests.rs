@@ -1,7 +1,7 @@
 //! Tests of the route table.
 
 use super::*;
-use crate::http::route::Writes;
+use crate::http::route::WritesState;
 
 fn find_route(method: &str, path: &'static str) -> RouteMatch<'static> {
     find(&HttpMethod::from_bytes(method.as_bytes()).unwrap(), path.as_bytes())
@@ -52,9 +52,9 @@ fn every_route_except_get_declares_whether_it_writes() {
                 .iter()
                 .any(|family| route.template().starts_with(family));
         match route.method {
-            Method::Get => assert_eq!(route.writes, Writes::No, "{name}"),
+            Method::Get => assert_eq!(route.writes_state, WritesState::No, "{name}"),
             Method::Put | Method::Post | Method::Delete => {
-                assert_eq!(route.writes == Writes::No, acts_here, "{name}");
+                assert_eq!(route.writes_state == WritesState::No, acts_here, "{name}");
             }
         }
     }
@@ -63,7 +63,7 @@ fn every_route_except_get_declares_whether_it_writes() {
 #[test]
 fn agent_routes_have_no_member_handlers() {
     for route in ROUTES.iter().filter(|route| route.template().starts_with("/v1/agent/")) {
-        assert!(matches!(route.handler, Handler::Agent(_) | Handler::Change), "{}", route.template());
+        assert!(matches!(route.handler, Handler::AboutHost(_) | Handler::QueueableChange), "{}", route.template());
     }
 }
 
@@ -71,15 +71,17 @@ fn agent_routes_have_no_member_handlers() {
 fn keys_are_whatever_follows_the_prefix() {
     assert_eq!(find_route("GET", "/v1/kv/a/b"), RouteMatch::Matched { index: 0, suffix: b"a/b" });
     assert_eq!(find_route("GET", "/v1/kv/"), RouteMatch::Matched { index: 0, suffix: b"" });
-    assert_eq!(find_route("PUT", "/v1/kv"), RouteMatch::MissingSlash);
-    assert_eq!(find_route("GET", "/v1/nothing/list"), RouteMatch::Unknown);
-    assert_eq!(find_route("GET", "/v1/txn/"), RouteMatch::Unknown);
+    assert_eq!(find_route("PUT", "/v1/kv"), RouteMatch::MissingTrailingSlash);
+    assert_eq!(find_route("GET", "/v1/nothing/list"), RouteMatch::UnknownPath);
+    assert_eq!(find_route("GET", "/v1/txn/"), RouteMatch::UnknownPath);
 }
 
 #[test]
 fn a_fixed_path_takes_precedence_over_a_variable() {
-    let allow =
-        |methods: &str| RouteMatch::WrongMethod { allow: format!("OPTIONS,{methods}"), errors: ErrorFormat::Text };
+    let allow = |methods: &str| RouteMatch::WrongMethod {
+        allowed_methods: format!("OPTIONS,{methods}"),
+        error_format: ErrorFormat::Text,
+    };
     assert_eq!(find_route("GET", "/v1/agent/service/register"), allow("PUT"));
     assert_eq!(find_route("PUT", "/v1/agent/service/web"), allow("GET"));
     assert!(matches!(find_route("GET", "/v1/agent/service/web"), RouteMatch::Matched { suffix: b"web", .. }));
@@ -91,11 +93,11 @@ fn a_wrong_method_gets_the_allowed_ones_in_order() {
     for method in ["POST", "PATCH", "HEAD"] {
         assert_eq!(
             find_route(method, "/v1/kv/a"),
-            RouteMatch::WrongMethod { allow: allow(), errors: ErrorFormat::Text }
+            RouteMatch::WrongMethod { allowed_methods: allow(), error_format: ErrorFormat::Text }
         );
     }
-    assert_eq!(find_route("OPTIONS", "/v1/kv/a"), RouteMatch::Options { allow: allow() });
-    let txn = RouteMatch::WrongMethod { allow: "OPTIONS,PUT".to_owned(), errors: ErrorFormat::Text };
+    assert_eq!(find_route("OPTIONS", "/v1/kv/a"), RouteMatch::Options { allowed_methods: allow() });
+    let txn = RouteMatch::WrongMethod { allowed_methods: "OPTIONS,PUT".to_owned(), error_format: ErrorFormat::Text };
     assert_eq!(find_route("POST", "/v1/txn"), txn);
 }
 
@@ -104,7 +106,7 @@ fn head_works_wherever_get_does_outside_of_the_api() {
     for path in ["/", "/ui/", "/ui/0123456789abcdef/app.js", "/health/ready", "/metrics"] {
         assert!(matches!(find_route("GET", path), RouteMatch::Matched { .. }), "{path}");
         assert_eq!(find_route("HEAD", path), find_route("GET", path));
-        assert_eq!(find_route("OPTIONS", path), RouteMatch::Options { allow: "OPTIONS,GET,HEAD".to_owned() });
+        assert_eq!(find_route("OPTIONS", path), RouteMatch::Options { allowed_methods: "OPTIONS,GET,HEAD".to_owned() });
     }
 }
 
@@ -120,13 +122,13 @@ fn cluster_routes_match_with_and_without_the_version_prefix() {
         };
         assert_eq!(ROUTES[index].template(), "/v1/cluster/join-token/{id}");
     }
-    assert_eq!(find_route("GET", "/txn"), RouteMatch::Unknown);
+    assert_eq!(find_route("GET", "/txn"), RouteMatch::UnknownPath);
 }
 
 #[test]
 fn the_variable_of_a_path_is_the_first_parameter() {
     for route in &ROUTES {
-        if let Some(variable) = route.pattern.variable() {
+        if let Some(variable) = route.pattern.variable_name() {
             assert_eq!(route.params.first().map(|param| param.name), Some(variable), "{}", route.template());
         }
     }
@@ -141,6 +143,6 @@ fn only_reads_of_replicated_state_may_wait_for_a_change() {
         ("/v1/kv", false),
         ("/v1/cluster/digest", false),
     ] {
-        assert_eq!(may_wait(path), expected, "{path}");
+        assert_eq!(supports_blocking_query(path), expected, "{path}");
     }
 }

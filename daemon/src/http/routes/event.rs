@@ -5,12 +5,14 @@
 
 use crate::acl::Guard;
 use crate::go_format::regexp::{Compiler, RegexpError};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
 use crate::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, WatchKind};
 use regex::Regex;
@@ -20,28 +22,28 @@ use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::write(Method::Put, "/v1/event/fire/{name}", "Fire an event")
-        .acl(Acl::Write(Resource::Event))
-        .params(&[NAME_IN_PATH, NODE, SERVICE, TAG, DC, PRETTY])
+        .permission(RequiredPermission::Write(Resource::Event))
+        .params(&[NAME_IN_PATH, NODE_FILTER, SERVICE_FILTER, TAG_FILTER, DC, PRETTY])
         .body(RequestBody::Bytes { description: "The payload, up to 4096 bytes." })
-        .handler(Handler::Member(|context, request, body| Box::pin(fire(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(fire(context, request, body)))),
     RouteBuilder::get("/v1/event/list", "List the newest 256 events")
-        .acl(Acl::Read(Resource::Event))
-        .reads(ReadParams::Blocking)
-        .params(&[NAME, DC, PRETTY])
-        .handler(Handler::Query(|request| Ok(Arc::new(EventList::of(request))))),
+        .permission(RequiredPermission::Read(Resource::Event))
+        .read_params(ReadParams::Blocking)
+        .params(&[NAME_FILTER, DC, PRETTY])
+        .handler(Handler::StateQuery(|request| Ok(Arc::new(EventListQuery::from_request(request))))),
 ];
 
 const NAME_IN_PATH: Param = Param::new("name", "Name of the event.");
-const NAME: Param = Param::new("name", "Only events with this name.");
-const NODE: Param = Param::new("node", "Only for hosts whose names match this regular expression.");
-const SERVICE: Param = Param::new("service", "Only for hosts with a service whose name matches.");
-const TAG: Param = Param::new("tag", "Only for hosts where such a service has a matching tag.");
+const NAME_FILTER: Param = Param::new("name", "Only events with this name.");
+const NODE_FILTER: Param = Param::new("node", "Only for hosts whose names match this regular expression.");
+const SERVICE_FILTER: Param = Param::new("service", "Only for hosts with a service whose name matches.");
+const TAG_FILTER: Param = Param::new("tag", "Only for hosts where such a service has a matching tag.");
 
 /// Events carry short messages, not data.
-const PAYLOAD_LIMIT: Limit =
-    Limit { bytes_max: 4096, advice: "Write larger data to a key, and send the name of the key." };
+const PAYLOAD_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 4096, error_advice: "Write larger data to a key, and send the name of the key." };
 
-async fn fire(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn fire(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let name = request.name_in_path("Missing name")?;
     let [node, service, tag] = ["node", "service", "tag"].map(|name| request.query.text(name));
     check_filters(&node, &service, &tag)?;
@@ -67,44 +69,48 @@ fn random_bytes() -> [u8; 8] {
 
 fn check_filters(node: &str, service: &str, tag: &str) -> Result<(), ApiError> {
     if !tag.is_empty() && service.is_empty() {
-        return Err(ApiError::refused("Cannot provide tag filter without service filter"));
+        return Err(ApiError::refused_500("Cannot provide tag filter without service filter"));
     }
     for (what, filter) in [("node", node), ("service", service), ("tag", tag)] {
-        if let Err(error) = expression(filter) {
-            return Err(ApiError::refused(format!("Invalid {what} filter: {error}")));
+        if let Err(error) = compile_filter(filter) {
+            return Err(ApiError::refused_500(format!("Invalid {what} filter: {error}")));
         }
     }
     Ok(())
 }
 
 /// The size limit of a compiled expression.
-const EXPRESSION_BYTES_MAX: usize = 256 << 10;
+const COMPILED_REGEX_BYTES_MAX: usize = 256 << 10;
 
 /// The newest events that are addressed to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct EventList {
+struct EventListQuery {
     /// Only events with this name.
     name: Option<String>,
     host: String,
     pretty: bool,
 }
 
-impl EventList {
-    fn of(request: &ApiRequest<'_>) -> EventList {
+impl EventListQuery {
+    fn from_request(request: &ApiRequest<'_>) -> EventListQuery {
         let name = request.query.non_empty("name").map(String::from_utf8_lossy);
-        EventList { name: name.map(Cow::into_owned), host: request.node_name.to_owned(), pretty: request.pretty() }
+        EventListQuery {
+            name: name.map(Cow::into_owned),
+            host: request.node_name.to_owned(),
+            pretty: request.wants_pretty(),
+        }
     }
 
     /// The index is that of the newest event in the list.
     fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
         let (mut newest, mut events) = (Index::new(1), Vec::new());
         for row in view.events()? {
-            if guard.shows_event(row.value.name) && self.includes(&row.value, view)? {
+            if guard.may_see_event(row.value.name) && self.includes(&row.value, view)? {
                 newest = row.create_index;
                 events.push(to_api(&row.value, row.create_index));
             }
         }
-        ReadResult::of(newest, seen, || QueryResponse::serialized(&events, self.pretty, limits))
+        ReadResult::encode_if_newer(newest, seen, || QueryResponse::serialized(&events, self.pretty, limits))
     }
 
     fn includes(&self, event: &Event<'_>, view: &View) -> Result<bool, StateError> {
@@ -115,7 +121,7 @@ impl EventList {
             return Ok(true);
         }
         // Compiled once per event, because a host may have many services.
-        let (Ok(name), Ok(tag)) = (expression(event.service_filter), expression(event.tag_filter)) else {
+        let (Ok(name), Ok(tag)) = (compile_filter(event.service_filter), compile_filter(event.tag_filter)) else {
             return Ok(false);
         };
         let has_tag = |tags: Option<Vec<&str>>| {
@@ -126,7 +132,7 @@ impl EventList {
     }
 }
 
-impl Query for EventList {
+impl Query for EventListQuery {
     fn topics(&self) -> Vec<Topic> {
         vec![match &self.name {
             Some(name) => Topic::key(WatchKind::Events, name.to_ascii_lowercase().as_bytes()),
@@ -154,7 +160,7 @@ impl Query for EventList {
     }
 
     fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
-        self.read(view, guard, 0, limits).map(LargeRead::Whole)
+        self.read(view, guard, 0, limits).map(LargeRead::Complete)
     }
 }
 
@@ -174,11 +180,11 @@ fn to_api(event: &Event<'_>, index: Index) -> konsul_api::event::Event {
 /// Returns whether the text matches. An empty filter matches everything. An invalid filter matches nothing; it was checked before the event
 /// was fired.
 fn matches(filter: &str, text: &str) -> bool {
-    filter.is_empty() || expression(filter).is_ok_and(|expression| expression.is_match(text))
+    filter.is_empty() || compile_filter(filter).is_ok_and(|expression| expression.is_match(text))
 }
 
-fn expression(filter: &str) -> Result<Regex, RegexpError> {
-    Compiler::new(EXPRESSION_BYTES_MAX).compile(filter)
+fn compile_filter(filter: &str) -> Result<Regex, RegexpError> {
+    Compiler::new(COMPILED_REGEX_BYTES_MAX).compile(filter)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `/v1/health/*`: checks, and services with their checks.
 
 use crate::http::context::ApiRequest;
-use crate::http::filter::{CHECK, CHECKED_INSTANCE};
+use crate::http::filter::{CHECK_FIELDS, SERVICE_HEALTH_FIELDS};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::parse_bool;
 use crate::http::read::Query;
@@ -13,18 +13,18 @@ use konsul_state::CheckStatus;
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::catalog("/v1/health/service/{service}", "List the instances of a service with their checks")
+    RouteBuilder::catalog_read("/v1/health/service/{service}", "List the instances of a service with their checks")
         .params(&[SERVICE, PASSING, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
-        .handler(Handler::Query(service)),
-    RouteBuilder::catalog("/v1/health/checks/{service}", "List the checks of a service")
+        .handler(Handler::StateQuery(service_health_query)),
+    RouteBuilder::catalog_read("/v1/health/checks/{service}", "List the checks of a service")
         .params(&[SERVICE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::Query(service_checks)),
-    RouteBuilder::catalog("/v1/health/node/{node}", "List the checks of a host")
+        .handler(Handler::StateQuery(service_checks)),
+    RouteBuilder::catalog_read("/v1/health/node/{node}", "List the checks of a host")
         .params(&[NODE, FILTER, DC, PRETTY])
-        .handler(Handler::Query(node_checks)),
-    RouteBuilder::catalog("/v1/health/state/{state}", "List the checks with a status")
+        .handler(Handler::StateQuery(node_checks)),
+    RouteBuilder::catalog_read("/v1/health/state/{state}", "List the checks with a status")
         .params(&[STATE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::Query(checks_in_state)),
+        .handler(Handler::StateQuery(checks_in_state)),
 ];
 
 const SERVICE: Param = Param::new("service", "Name of the service.");
@@ -33,27 +33,35 @@ const STATE: Param = Param::new("state", "any, passing, warning or critical.");
 pub(crate) const PASSING: Param =
     Param::new("passing", "Only instances whose checks all pass, including those of their hosts.");
 
-fn service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn service_health_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let name = request.name_in_path("Missing service name")?;
-    catalog_query(request, LookupKind::ServiceHealth { name, passing: is_passing(request)? }, CHECKED_INSTANCE)
+    catalog_query(
+        request,
+        LookupKind::ServiceHealth { name, only_passing: wants_only_passing(request)? },
+        SERVICE_HEALTH_FIELDS,
+    )
 }
 
 fn service_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::ChecksOfService { name: request.name_in_path("Missing service name")? }, CHECK)
+    catalog_query(
+        request,
+        LookupKind::ChecksOfService { name: request.name_in_path("Missing service name")? },
+        CHECK_FIELDS,
+    )
 }
 
 fn node_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK)
+    catalog_query(request, LookupKind::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK_FIELDS)
 }
 
 fn checks_in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?;
     let status = CheckStatus::from_api_name(&state);
-    catalog_query(request, LookupKind::ChecksInState { status, is_any: state == "any" }, CHECK)
+    catalog_query(request, LookupKind::ChecksInState { status, is_any_status: state == "any" }, CHECK_FIELDS)
 }
 
 /// Returns the value of `passing`. Without a value the parameter means true, but unlike other parameters it can also be false.
-pub(crate) fn is_passing(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
+pub(crate) fn wants_only_passing(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
     match request.query.first("passing") {
         None => Ok(false),
         Some(b"") => Ok(true),

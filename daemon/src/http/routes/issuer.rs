@@ -3,15 +3,15 @@
 //!
 //! The addresses in these responses come from the tenant's record, never from the request. Errors follow RFC 6749.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::query::QueryString;
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, Route, RouteBuilder};
-use crate::issuer::{Grant, GrantError, Issued, Tenant};
+use crate::issuer::{GrantError, IssuedToken, Tenant, TokenRequest};
 use crate::metrics::IssuerMetric;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -28,26 +28,26 @@ pub(crate) const ROUTES: &[Route] = &[
         "/t/{path}",
         "Read the metadata and keys of a tenant: TENANT/.well-known/openid-configuration, TENANT/jwks.json",
     )
-    .params(&[PATH])
+    .params(&[DOCUMENT_PATH])
     .with_json_errors()
-    .handler(Handler::Member(|context, request, _| Box::pin(async { document(context, request) }))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(async { serve_public_document(context, request) }))),
     RouteBuilder::new(Method::Post, "/t/{path}", "Issue a signed token to a client of a tenant: TENANT/token")
-        .params(&[PATH])
+        .params(&[DOCUMENT_PATH])
         .body(RequestBody::Form { fields: &FORM_FIELDS })
         .with_json_errors()
-        .handler(Handler::Member(|context, request, body| Box::pin(token(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(issue_token(context, request, body)))),
     RouteBuilder::get(
         "/.well-known/oauth-authorization-server/t/{tenant}",
         "Read the metadata of a tenant, at the path of RFC 8414",
     )
     .params(&[TENANT])
     .with_json_errors()
-    .handler(Handler::Member(|context, request, _| {
-        Box::pin(async { metadata(context, request, request.path_suffix) })
+    .handler(Handler::OnMember(|context, request, _| {
+        Box::pin(async { serve_metadata(context, request, request.path_suffix) })
     })),
 ];
 
-const PATH: Param = Param::new("path", "The name of the tenant, and the document.");
+const DOCUMENT_PATH: Param = Param::new("path", "The name of the tenant, and the document.");
 const TENANT: Param = Param::new("tenant", "The name of the tenant.");
 
 /// The fields of the form. [`grant`] reads them.
@@ -60,10 +60,10 @@ const FORM_FIELDS: [Param; 5] = [
 ];
 
 const CLIENT_CREDENTIALS: &str = "client_credentials";
-const FORM: &[u8] = b"application/x-www-form-urlencoded";
+const FORM_CONTENT_TYPE: &[u8] = b"application/x-www-form-urlencoded";
 /// How long verifiers may cache the documents.
 const CACHE_POLICY: HeaderValue = HeaderValue::from_static("max-age=300");
-const BODY_LIMIT: Limit = Limit { bytes_max: 16 << 10, advice: "A request for a token is short." };
+const BODY_LIMIT: BodyLimit = BodyLimit { bytes_max: 16 << 10, error_advice: "A request for a token is short." };
 /// How long one wrong secret counts towards the limit. Clients that exceed it get this time as `Retry-After`.
 const RETRY_AFTER_S: u32 = 6;
 
@@ -80,37 +80,37 @@ struct IssuerMetadata<'t> {
     id_token_signing_alg_values_supported: [&'static str; 1],
 }
 
-fn tenant(context: &Context, name: &[u8]) -> Result<Tenant, ApiError> {
+fn find_tenant(context: &MemberContext, name: &[u8]) -> Result<Tenant, ApiError> {
     let tenants = context.cluster.issuer.records().tenants()?;
-    let tenant = std::str::from_utf8(name).ok().and_then(|name| tenants.named(name));
-    tenant.cloned().ok_or_else(no_tenant)
+    let tenant = std::str::from_utf8(name).ok().and_then(|name| tenants.find_by_name(name));
+    tenant.cloned().ok_or_else(unknown_tenant_error)
 }
 
-fn no_tenant() -> ApiError {
+fn unknown_tenant_error() -> ApiError {
     ApiError::not_found("no tenant has this address")
 }
 
-fn document(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let split = request.path_suffix.iter().position(|byte| *byte == b'/').ok_or_else(no_tenant)?;
+fn serve_public_document(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let split = request.path_suffix.iter().position(|byte| *byte == b'/').ok_or_else(unknown_tenant_error)?;
     let (name, document) = request.path_suffix.split_at(split);
     match document {
         b"/jwks.json" => {
-            let name = tenant(context, name)?.name;
-            Ok(public_response(request, context.cluster.issuer.records().keys(&name)?.published().into_bytes()))
+            let name = find_tenant(context, name)?.name;
+            Ok(public_response(request, context.cluster.issuer.records().keys(&name)?.to_jwks().into_bytes()))
         }
         b"/.well-known/openid-configuration" | b"/.well-known/oauth-authorization-server" => {
-            metadata(context, request, name)
+            serve_metadata(context, request, name)
         }
         _ => Err(ApiError::not_found("a tenant has no such document")),
     }
 }
 
-fn metadata(context: &Context, request: &ApiRequest<'_>, name: &[u8]) -> ApiResult {
-    let Tenant { issuer, .. } = tenant(context, name)?;
+fn serve_metadata(context: &MemberContext, request: &ApiRequest<'_>, name: &[u8]) -> ApiResult {
+    let Tenant { issuer_url, .. } = find_tenant(context, name)?;
     let description = IssuerMetadata {
-        jwks_uri: format!("{issuer}/jwks.json"),
-        token_endpoint: format!("{issuer}/token"),
-        issuer: &issuer,
+        jwks_uri: format!("{issuer_url}/jwks.json"),
+        token_endpoint: format!("{issuer_url}/token"),
+        issuer: &issuer_url,
         grant_types_supported: [CLIENT_CREDENTIALS],
         token_endpoint_auth_methods_supported: ["client_secret_basic", "client_secret_post"],
         response_types_supported: ["token"],
@@ -127,7 +127,7 @@ fn public_response(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
     let is_known = known.split(',').any(|known| known.trim().trim_start_matches("W/") == tag);
     let mut response = match is_known {
         true => headers::response(StatusCode::NOT_MODIFIED, Body::EMPTY),
-        false => headers::ok(value::JSON, Body::from(text)),
+        false => headers::ok_response(value::MIME_JSON, Body::from(text)),
     };
     response.headers_mut().insert(CACHE_CONTROL, CACHE_POLICY);
     response.headers_mut().insert(ETAG, headers::text_value(&tag));
@@ -138,68 +138,74 @@ fn public_response(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
 #[derive(Debug, PartialEq, Eq)]
 struct OauthError {
     status: StatusCode,
-    error: &'static str,
-    text: String,
+    code: &'static str,
+    description: String,
 }
 
 impl OauthError {
     fn invalid_request(text: &str) -> OauthError {
-        OauthError { status: StatusCode::BAD_REQUEST, error: "invalid_request", text: text.to_owned() }
+        OauthError { status: StatusCode::BAD_REQUEST, code: "invalid_request", description: text.to_owned() }
     }
 }
 
 impl From<GrantError> for OauthError {
     fn from(why: GrantError) -> OauthError {
-        let (status, error) = match &why {
-            GrantError::Client => (StatusCode::UNAUTHORIZED, "invalid_client"),
-            GrantError::Scope(_) => (StatusCode::BAD_REQUEST, "invalid_scope"),
+        let (status, code) = match &why {
+            GrantError::InvalidClient => (StatusCode::UNAUTHORIZED, "invalid_client"),
+            GrantError::ScopeNotAllowed(_) => (StatusCode::BAD_REQUEST, "invalid_scope"),
             // Defined in RFC 8707.
-            GrantError::Audience(_) => (StatusCode::BAD_REQUEST, "invalid_target"),
-            GrantError::TooMany | GrantError::Busy => (StatusCode::TOO_MANY_REQUESTS, "temporarily_unavailable"),
+            GrantError::AudienceNotAllowed(_) => (StatusCode::BAD_REQUEST, "invalid_target"),
+            GrantError::TooManyWrongSecrets | GrantError::SignerBusy => {
+                (StatusCode::TOO_MANY_REQUESTS, "temporarily_unavailable")
+            }
             GrantError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable"),
         };
-        OauthError { status, error, text: why.to_string() }
+        OauthError { status, code, description: why.to_string() }
     }
 }
 
-async fn token(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let name = request.path_suffix.strip_suffix(b"/token").map(|name| tenant(context, name));
-    let name = match name.unwrap_or_else(|| Err(no_tenant())) {
+async fn issue_token(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let name = request.path_suffix.strip_suffix(b"/token").map(|name| find_tenant(context, name));
+    let name = match name.unwrap_or_else(|| Err(unknown_tenant_error())) {
         Ok(tenant) => tenant.name,
-        Err(ApiError::Text { status: status @ StatusCode::NOT_FOUND, text }) => {
-            return Ok(refuse(&OauthError { status, error: "invalid_request", text: text.into_owned() }));
+        Err(ApiError::StatusAndText { status: status @ StatusCode::NOT_FOUND, text }) => {
+            return Ok(oauth_error_response(&OauthError {
+                status,
+                code: "invalid_request",
+                description: text.into_owned(),
+            }));
         }
         Err(error) => return Err(error),
     };
     let body = upload::read(body, BODY_LIMIT).await?;
-    let grant = match grant(request, name, &body) {
+    let grant = match parse_token_request(request, name, &body) {
         Ok(grant) => grant,
         Err(refused) => {
             context.host.metrics.issuer.token_requests(IssuerMetric::Request);
-            return Ok(refuse(&refused));
+            return Ok(oauth_error_response(&refused));
         }
     };
     let from = request.client.address();
     Ok(match context.cluster.issuer.issue(from, &grant).await {
-        Ok(Issued { token, lifetime, scopes }) => {
+        Ok(IssuedToken { token, lifetime, scopes }) => {
             let mut reply = json!({ "access_token": token, "token_type": "Bearer", "expires_in": lifetime.as_secs() });
             if !scopes.is_empty() {
                 reply["scope"] = scopes.join(" ").into();
             }
             let mut response = request.respond_json(&reply);
-            headers::no_store(response.headers_mut());
+            headers::forbid_caching(response.headers_mut());
             response
         }
-        Err(why) => refuse(&why.into()),
+        Err(why) => oauth_error_response(&why.into()),
     })
 }
 
-fn refuse(OauthError { status, error, text }: &OauthError) -> Response<Body> {
-    let body = json!({ "error": error, "error_description": text }).to_string();
+fn oauth_error_response(OauthError { status, code, description }: &OauthError) -> Response<Body> {
+    let body = json!({ "error": code, "error_description": description }).to_string();
     let mut response = headers::response(*status, Body::from(body.into_bytes()));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, value::JSON);
-    headers::no_store(headers);
+    headers.insert(CONTENT_TYPE, value::MIME_JSON);
+    headers::forbid_caching(headers);
     match *status {
         StatusCode::UNAUTHORIZED => {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"token\""));
@@ -223,11 +229,11 @@ pub(crate) fn receives_secret(route: &Route) -> bool {
 
 /// Returns the response to a client that sends a secret in clear text. An agent does not forward such a request.
 pub(crate) fn refuse_clear_text() -> Response<Body> {
-    refuse(&clear_text_error())
+    oauth_error_response(&clear_text_error())
 }
 
 /// Parses the token request, including the client's secret.
-fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Grant, OauthError> {
+fn parse_token_request(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<TokenRequest, OauthError> {
     if api_request.client.sends_clear_text() {
         return Err(clear_text_error());
     }
@@ -237,14 +243,14 @@ fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Gr
         ));
     }
     let kind = api_request.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    if !kind.get(..FORM.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(FORM)) {
+    if !kind.get(..FORM_CONTENT_TYPE.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(FORM_CONTENT_TYPE)) {
         return Err(OauthError::invalid_request("the body is a form: application/x-www-form-urlencoded"));
     }
     let unreadable = |_| OauthError::invalid_request("the form cannot be read");
-    let text = std::str::from_utf8(body).map_err(|_| OauthError::invalid_request("the form cannot be read"))?;
-    let form = QueryString::parse(Some(text)).map_err(unreadable)?;
+    let description = std::str::from_utf8(body).map_err(|_| OauthError::invalid_request("the form cannot be read"))?;
+    let form = QueryString::parse(Some(description)).map_err(unreadable)?;
     let one = |name: &str| {
-        let mut values = form.texts(name).filter(|value| !value.is_empty());
+        let mut values = form.all_texts(name).filter(|value| !value.is_empty());
         let first = values.next();
         if values.next().is_some() {
             Err(OauthError::invalid_request(&format!("{name} appears twice")))
@@ -256,12 +262,12 @@ fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Gr
         Some(CLIENT_CREDENTIALS) => {}
         None => return Err(OauthError::invalid_request("grant_type is missing; it is client_credentials")),
         Some(_) => {
-            let text = "the only grant_type is client_credentials".to_owned();
-            return Err(OauthError { status: StatusCode::BAD_REQUEST, error: "unsupported_grant_type", text });
+            let description = "the only grant_type is client_credentials".to_owned();
+            return Err(OauthError { status: StatusCode::BAD_REQUEST, code: "unsupported_grant_type", description });
         }
     }
     let in_form = (one("client_id")?, one("client_secret")?);
-    let (client, secret) = match (basic_auth(api_request)?, in_form) {
+    let (client, secret_hash) = match (parse_basic_auth(api_request)?, in_form) {
         (Some(_), (_, Some(_))) => {
             return Err(OauthError::invalid_request(
                 "the request contains the secret twice; send it only in the header or in the body",
@@ -271,18 +277,22 @@ fn grant(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]) -> Result<Gr
             return Err(OauthError::invalid_request("client_id differs from the client in the header Authorization"));
         }
         (Some(shown), _) => shown,
-        (None, (Some(client), Some(secret))) => (client, secret),
-        (None, _) => return Err(GrantError::Client.into()),
+        (None, (Some(client), Some(secret_hash))) => (client, secret_hash),
+        (None, _) => return Err(GrantError::InvalidClient.into()),
     };
     let scopes = one("scope")?.map(|scope| scope.split_ascii_whitespace().map(str::to_owned).collect());
-    let audiences = form.texts("audience").chain(form.texts("resource")).filter(|text| !text.is_empty()).collect();
+    let audiences = form
+        .all_texts("audience")
+        .chain(form.all_texts("resource"))
+        .filter(|description| !description.is_empty())
+        .collect();
     // Programs read the secret from files, which end with a line break.
-    let secret = permissions::hash(secret.trim().as_bytes());
-    Ok(Grant { tenant, client, secret, scopes, audiences })
+    let secret_hash = permissions::hash_secret(secret_hash.trim().as_bytes());
+    Ok(TokenRequest { tenant, client, secret_hash, scopes, audiences })
 }
 
 /// Parses client and secret from the header `Authorization`. Each is form-encoded (RFC 6749, section 2.3.1).
-fn basic_auth(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, OauthError> {
+fn parse_basic_auth(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, OauthError> {
     let Some(header) = api_request.headers.get(AUTHORIZATION) else { return Ok(None) };
     let unreadable =
         || OauthError::invalid_request("the header Authorization has to be `Basic` with client and secret");
@@ -296,7 +306,7 @@ fn basic_auth(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, 
     let decoded = |text: &str| {
         let form = format!("v={text}");
         let form = QueryString::parse(Some(&form)).map_err(|_| unreadable())?;
-        let value = form.texts("v").next();
+        let value = form.all_texts("v").next();
         value.ok_or_else(unreadable)
     };
     Ok(Some((decoded(client)?, decoded(secret)?)))

@@ -3,17 +3,17 @@
 //! The hosts coordinate the move from Consul through internal records: one with its state, and one report for each host. `konsulctl`
 //! defines their content. They are not keys, because the move replaces all keys, and because clients must not be able to change them.
 
-use crate::backup::{self, Chunker, KeyEntry, Origin};
+use crate::backup::{self, ArchiveOrigin, Chunker, KeyEntry};
 use crate::checks::{ChecksError, Job};
 use crate::cluster::audit::event;
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, Param, ReadParams, RequestBody, Route, RouteBuilder};
-use crate::http::routes::snapshot::consul::receive;
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{Handler, Method, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::routes::snapshot::consul::spool_upload;
 use crate::http::routes::{acl, agent, prepared_query, session};
 use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
@@ -30,27 +30,27 @@ use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/migration/state", "Read the state of the move from Consul")
-        .reads(ReadParams::Blocking)
-        .handler(Handler::Member(|context, request, _| Box::pin(state(context, request)))),
+        .read_params(ReadParams::Blocking)
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_state(context, request)))),
     route(Method::Put, "/v1/internal/migration/state", "Replace the state of the move")
         .params(&[CAS])
-        .body(JSON)
-        .handler(Handler::Member(|context, request, body| Box::pin(set_state(context, request, body)))),
+        .body(JSON_BODY)
+        .handler(Handler::OnMember(|context, request, body| Box::pin(set_state(context, request, body)))),
     route(Method::Put, "/v1/internal/migration/report", "Replace the report of this host")
-        .body(JSON)
-        .handler(Handler::Member(|context, request, body| Box::pin(report(context, request, body)))),
+        .body(JSON_BODY)
+        .handler(Handler::OnMember(|context, request, body| Box::pin(store_report(context, request, body)))),
     route(Method::Get, "/v1/internal/migration/reports", "Read the reports of all hosts")
-        .handler(Handler::Member(|context, request, _| Box::pin(reports(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(list_reports(context, request)))),
     route(Method::Get, "/v1/internal/migration/token", "Read the token for the services of this host in Consul")
-        .handler(Handler::Member(|context, request, _| Box::pin(token(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_rollback_token(context, request)))),
     route(Method::Put, "/v1/internal/migration/keys", "Replace all keys by those of Consul")
-        .params(&[COUNT, BEYOND])
+        .params(&[ENTRY_COUNT, BEYOND_INDEX])
         .body(RequestBody::Bytes { description: "One entry of `/v1/kv` in each line." })
-        .handler(Handler::Member(|context, request, body| Box::pin(keys(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(replace_keys(context, request, body)))),
     route(Method::Put, "/v1/internal/migration/session/{id}", "Create a session with the id that it has in Consul")
         .params(&[ID])
-        .body(JSON)
-        .handler(Handler::Member(|context, request, body| {
+        .body(JSON_BODY)
+        .handler(Handler::OnMember(|context, request, body| {
             Box::pin(async move { session::create(context, request, body, id(context, request)?).await })
         })),
     route(
@@ -59,8 +59,8 @@ pub(crate) const ROUTES: &[Route] = &[
         "Create a prepared query with the id that it has in Consul",
     )
     .params(&[ID])
-    .body(JSON)
-    .handler(Handler::Member(|context, request, body| {
+    .body(JSON_BODY)
+    .handler(Handler::OnMember(|context, request, body| {
         Box::pin(async move { prepared_query::create(context, request, body, id(context, request)?).await })
     })),
     route(
@@ -68,55 +68,56 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/internal/migration/definitions",
         "Read the definitions of the services and checks of this host",
     )
-    .handler(Handler::Agent(|context, request, _| Box::pin(definitions(context, request)))),
+    .handler(Handler::AboutHost(|context, request, _| Box::pin(list_definitions(context, request)))),
 ];
 
 const CAS: Param = Param::new("cas", "The index of the state that is replaced; 0: there is none.");
-const COUNT: Param = Param::new("count", "The number of entries in the body.");
-const BEYOND: Param = Param::new("beyond", "The log continues beyond this index, and so do the indexes of all keys.");
+const ENTRY_COUNT: Param = Param::new("count", "The number of entries in the body.");
+const BEYOND_INDEX: Param =
+    Param::new("beyond", "The log continues beyond this index, and so do the indexes of all keys.");
 const ID: Param = Param::new("id", "A UUID.");
-const JSON: RequestBody = RequestBody::Bytes { description: "An object in JSON." };
+const JSON_BODY: RequestBody = RequestBody::Bytes { description: "An object in JSON." };
 
-const STATE: &[u8] = b"migration/state";
-const REPORTS: &str = "migration/report/";
-const RECORD_LIMIT: Limit = Limit { bytes_max: 128 << 10, advice: "Shorten its lists." };
+const STATE_KEY: &[u8] = b"migration/state";
+const REPORT_KEY_PREFIX: &str = "migration/report/";
+const RECORD_LIMIT: BodyLimit = BodyLimit { bytes_max: 128 << 10, error_advice: "Shorten its lists." };
 
 const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::new(method, template, summary).acl(Acl::Administrator)
+    RouteBuilder::new(method, template, summary).permission(RequiredPermission::Administrator)
 }
 
 /// Refuses the administrator of an agent, whose permissions end at that host.
-fn require_server(context: &Context, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+fn require_server(context: &MemberContext, request: &ApiRequest<'_>) -> Result<(), ApiError> {
     match request.client {
-        Client::Local(_) => Ok(()),
-        Client::Agent(_) | Client::Remote(_) | Client::Encrypted(..) => {
-            Err(context.only_for_administrators(request, "do this", ""))
+        Client::AdminSocket(_) => Ok(()),
+        Client::Agent(_) | Client::PlainTcp(_) | Client::Tls(..) => {
+            Err(context.admin_only_error(request, "do this", ""))
         }
     }
 }
 
-fn id(context: &Context, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
+fn id(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
     require_server(context, request)?;
     Uuid::try_parse_ascii(request.path_suffix).map_err(|_| ApiError::bad_request("the id is not a UUID"))
 }
 
 /// Returns a record and its index, including every acknowledged change.
-async fn record(context: &Context, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
+async fn read_record(context: &MemberContext, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
     let view = context.view(Consistency::Leader).await?;
     Ok(view
         .cluster_record(key)?
         .map_or_else(|| (b"null".to_vec(), Index::ZERO), |(value, index)| (value.to_vec(), index)))
 }
 
-async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let mut changes = context.cluster.consensus.watches().subscribe_cluster();
     let end = Instant::now() + request.options.wait;
     loop {
         changes.mark_unchanged();
-        let (state, index) = record(context, STATE).await?;
+        let (state, index) = read_record(context, STATE_KEY).await?;
         let is_known = request.options.seen_index == Some(index.get());
         if !is_known || Instant::now() >= end || context.stop.is_cancelled() {
-            let mut response = request.json(state);
+            let mut response = request.respond_encoded_json(state);
             headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
             return Ok(response);
         }
@@ -128,61 +129,66 @@ async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 /// Writes a record if it has this index. Responds with whether it had.
-async fn write(context: &Context, request: &ApiRequest<'_>, (key, index): (&[u8], u64), body: Upload) -> ApiResult {
+async fn cas_record(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    (key, index): (&[u8], u64),
+    body: Upload,
+) -> ApiResult {
     let value = upload::read(body, RECORD_LIMIT).await?;
     serde_json::from_slice::<Map<String, Value>>(&value).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let written = context.cluster.consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
     Ok(request.respond_json(&written.outcome))
 }
 
-async fn set_state(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn set_state(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     require_server(context, request)?;
-    write(context, request, (STATE, request.query.uint(CAS.name)?.unwrap_or(0)), body).await
+    cas_record(context, request, (STATE_KEY, request.query.uint(CAS.name)?.unwrap_or(0)), body).await
 }
 
-async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let key = format!("{REPORTS}{}", request.node_name).into_bytes();
-    let (_, index) = record(context, &key).await?;
-    write(context, request, (&key, index.get()), body).await
+async fn store_report(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let key = format!("{REPORT_KEY_PREFIX}{}", request.node_name).into_bytes();
+    let (_, index) = read_record(context, &key).await?;
+    cas_record(context, request, (&key, index.get()), body).await
 }
 
-async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn list_reports(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     require_server(context, request)?;
     let view = context.view(Consistency::Leader).await?;
     let mut reports = Map::new();
-    for record in view.cluster_records_under(REPORTS.as_bytes())? {
+    for record in view.cluster_records_under(REPORT_KEY_PREFIX.as_bytes())? {
         let (key, report, _) = record?;
         let report =
             serde_json::from_slice(report).map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
-        reports.insert(String::from_utf8_lossy(&key[REPORTS.len()..]).into_owned(), report);
+        reports.insert(String::from_utf8_lossy(&key[REPORT_KEY_PREFIX.len()..]).into_owned(), report);
     }
     Ok(request.respond_json(&reports))
 }
 
-async fn token(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_rollback_token(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request
         .respond_json(&acl::token::find_by_description(context, &rollback_token_description(request.node_name)).await?))
 }
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.
-async fn keys(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     require_server(context, request)?;
-    let count = request.query.uint(COUNT.name)?.ok_or_else(|| ApiError::bad_request("Missing count"))?;
-    let origin = Origin { cluster_id: None, index: request.query.uint(BEYOND.name)?.unwrap_or(0) };
+    let count = request.query.uint(ENTRY_COUNT.name)?.ok_or_else(|| ApiError::bad_request("Missing count"))?;
+    let origin = ArchiveOrigin { cluster_id: None, index: request.query.uint(BEYOND_INDEX.name)?.unwrap_or(0) };
     let limits = context.host.limits.current_owned();
-    let lines = receive(body, &context.host.work_dir, limits.restore_bytes_max).await?;
+    let lines = spool_upload(body, &context.host.work_dir, limits.restore_bytes_max).await?;
     let (mut chunker, chunks) = Chunker::channel();
     // The task ends when its entries are no longer received.
     drop(context.tasks.spawn_blocking(move || {
         let read = read_entries(lines, limits.value_bytes_max, &mut chunker);
-        chunker.end(read);
+        chunker.finish(read);
     }));
-    let attempt = Attempt::begin(context, request, event::KV_RESTORE, format!("{count} keys of Consul"));
+    let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, format!("{count} keys of Consul"));
     let consensus = context.cluster.consensus.clone();
     // Runs in its own task, so that a client that disconnects leaves no staged entries behind.
     let replacing = context.tasks.spawn(async move {
-        let replaced = backup::replace(&consensus, origin, count, chunks).await.map_err(ApiError::from);
-        attempt.end(&replaced);
+        let replaced = backup::replace_all_keys(&consensus, origin, count, chunks).await.map_err(ApiError::from);
+        attempt.record_result(&replaced);
         replaced
     });
     Ok(request.respond_json(&replacing.await??.index.get()))
@@ -203,8 +209,8 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
 }
 
 /// Lists what is needed to register the services and checks of this agent of Consul. It may contain secrets.
-async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let own = context.agent.own_rows().await?;
+async fn list_definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let own = context.host_checks.agent_rows().await?;
     let list = move || {
         let is_in_file = |origin| origin == konsul_state::Origin::ConfigFile;
         let services = own.services()?;
@@ -221,10 +227,10 @@ async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> Api
                 status: it.status.api_name().to_owned(),
                 output: it.output.to_owned(),
             },
-            job: Job::decode(it.agent_run_spec).map(|job| job.definition()),
+            job: Job::decode(it.agent_run_spec).map(|job| job.to_consul_json()),
             is_in_file: is_in_file(it.origin),
         });
         Ok::<_, ChecksError>(HostDefinitions { services: services.collect(), checks: checks.collect() })
     };
-    request.large_json(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
+    request.respond_large_json(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
 }

@@ -3,10 +3,10 @@
 use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
-use crate::http::route::{Acl, Handler, Method, ReadParams, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
-use crate::leader::heard_at;
+use crate::leader::last_heard_in_output;
 use crate::watch::Topic;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
 use konsul_state::{
@@ -16,27 +16,27 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/services", "List all services with the health of their instances")
-        .acl(Acl::CatalogRead)
-        .reads(ReadParams::Blocking)
-        .handler(Handler::Query(|request| Ok(overview(Overview::Services, request)))),
+        .permission(RequiredPermission::CatalogRead)
+        .read_params(ReadParams::Blocking)
+        .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Services, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/nodes", "List all hosts of the catalog with their health")
-        .acl(Acl::CatalogRead)
-        .reads(ReadParams::Blocking)
-        .handler(Handler::Query(|request| Ok(overview(Overview::Nodes, request)))),
+        .permission(RequiredPermission::CatalogRead)
+        .read_params(ReadParams::Blocking)
+        .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Nodes, request)))),
 ];
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-enum Overview {
+enum OverviewLookup {
     Services,
     Nodes,
 }
 
-fn overview(lookup: Overview, request: &ApiRequest<'_>) -> Arc<dyn Query> {
-    Arc::new(LookupQuery { lookup, pretty: request.pretty() })
+fn overview_query(lookup: OverviewLookup, request: &ApiRequest<'_>) -> Arc<dyn Query> {
+    Arc::new(LookupQuery { lookup, pretty: request.wants_pretty() })
 }
 
-impl Lookup for Overview {
-    fn topics(&self) -> Vec<Topic> {
+impl Lookup for OverviewLookup {
+    fn watch_topics(&self) -> Vec<Topic> {
         all_topics()
     }
 
@@ -48,18 +48,18 @@ impl Lookup for Overview {
         page.check_row_count(view.node_count()? + view.total_instance_count()? + view.check_count()?)?;
         let summary = view.catalog_summary()?;
         let sees_all = guard.allows(Resource::Operator, b"", Level::Read);
-        page.text("[");
+        page.write_literal("[");
         match self {
-            Overview::Services => {
-                let mut shown = summary.services.into_iter().filter(|one| sees_all || guard.shows_service(one.name));
-                shown.try_for_each(|service| page.serialized(&service_overview(service)))?;
+            OverviewLookup::Services => {
+                let mut shown = summary.services.into_iter().filter(|one| sees_all || guard.may_see_service(one.name));
+                shown.try_for_each(|service| page.serialize_element(&service_overview(service)))?;
             }
-            Overview::Nodes => {
-                let mut shown = summary.nodes.iter().filter(|node| sees_all || guard.shows_node(node.name));
-                shown.try_for_each(|node| page.serialized(&node_overview(view, node)?))?;
+            OverviewLookup::Nodes => {
+                let mut shown = summary.nodes.iter().filter(|node| sees_all || guard.may_see_node(node.name));
+                shown.try_for_each(|node| page.serialize_element(&node_overview(view, node)?))?;
             }
         }
-        page.text("]");
+        page.write_literal("]");
         Ok(())
     }
 }
@@ -90,6 +90,6 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         kind: Some(kind),
         silent: silent.is_some(),
         version: meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()),
-        heard: silent.and_then(|check| heard_at(check.output).map(str::to_owned)),
+        heard: silent.and_then(|check| last_heard_in_output(check.output).map(str::to_owned)),
     })
 }

@@ -3,19 +3,19 @@
 use crate::acl::Guard;
 use crate::backup::LastReports;
 use crate::cluster::datacenter;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::read::blocking::with_jitter;
 use crate::http::read::query::{self, CallerQuery, Query, ReadResult};
-use crate::http::route::{Acl, Handler, Method, Param, ReadParams, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
-use crate::http::routes::cluster::describe;
+use crate::http::routes::cluster::describe_cluster;
 use crate::http::routes::kv::changes;
-use crate::http::validity::Validity;
+use crate::http::validity::CacheValidity;
 use crate::leader::Report;
-use crate::problems::{Certificates, Facts, PROBLEMS_MAX, reasons, visible_problems};
+use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problem_reasons, visible_problems};
 use crate::raft::Consensus;
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
@@ -30,12 +30,12 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     "/v1/cluster/problems",
     "List everything that fails now, and describe the condition of the cluster",
 )
-.acl(Acl::CatalogRead)
-.reads(ReadParams::Blocking)
-.params(&[ALL])
-.handler(Handler::Member(|context, request, _| Box::pin(problems(context, request))))];
+.permission(RequiredPermission::CatalogRead)
+.read_params(ReadParams::Blocking)
+.params(&[LIST_ALL])
+.handler(Handler::OnMember(|context, request, _| Box::pin(list_problems(context, request))))];
 
-const ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
+const LIST_ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
 
 /// Limits the work that scrapes cause, which need no token.
 const COUNT_INTERVAL: Duration = Duration::from_secs(3);
@@ -44,46 +44,46 @@ struct VisibleProblems {
     index: Index,
     problems: Problems,
     is_filtered: bool,
-    validity: Validity,
+    cache_validity: CacheValidity,
 }
 
-async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
-    let (caller, access) = (request.caller, context.cluster.access.clone());
+    let (caller, access) = (request.caller, context.cluster.acl.clone());
     if let Some(seen) = request.options.seen_index {
-        let question = CallerQuery { query: Arc::new(CatalogChange), caller, access: access.clone() };
+        let question = CallerQuery { query: Arc::new(CatalogChangeQuery), caller, acl: access.clone() };
         let wait = with_jitter(request.options.wait);
-        Box::pin(context.blocking.wait_for_change(question, &permit, seen, wait)).await?;
+        Box::pin(context.blocking_queries.wait_for_change(question, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
-    let facts = facts(context, request.datacenter, problems_max).await;
+    let facts = collect_facts(context, request.datacenter, problems_max).await;
     let consensus = context.cluster.consensus.clone();
-    let workers = &context.reader.large_responses.workers;
+    let workers = &context.large_reader.large_responses.workers;
     let read = move || {
         let view = consensus.view(&permit)?;
-        let guard = access.guard(caller, &view)?;
-        Ok::<_, ApiError>(find(&view, &guard, &facts)?)
+        let guard = access.guard_for(caller, &view)?;
+        Ok::<_, ApiError>(find_visible_problems(&view, &guard, &facts)?)
     };
-    let found = workers.run(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
+    let found = workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
     let mut response = request.respond_json(&found.problems);
     headers::add_query_meta(response.headers_mut(), found.index, context.leader_contact());
     if request.client.agent().is_some() {
-        found.validity.write_headers(response.headers_mut());
+        found.cache_validity.write_headers(response.headers_mut());
     }
     Ok(if found.is_filtered { headers::mark_filtered(response) } else { response })
 }
 
-async fn facts(context: &Context, datacenter: &str, problems_max: usize) -> Facts {
+async fn collect_facts(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
     let member_disks = context.cluster.consensus.member_disks();
     let datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
-    let (status, disks, datacenters) =
-        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.faults_by_member()), datacenters);
-    Facts {
-        learners: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
+    let (status, disk_faults_by_member, datacenters) =
+        tokio::join!(Box::pin(describe_cluster(context)), Box::pin(member_disks.faults_by_member()), datacenters);
+    ProblemInputs {
+        permanent_learner_ids: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
-        disks,
-        full_state: member_disks.state_full_message(),
-        certificates: Certificates::of(&context.cluster.certificates),
+        disk_faults_by_member,
+        state_full_message: member_disks.state_full_message(),
+        cert_expiries: CertificateExpiries::from_status(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),
         datacenters,
         now_ms: context.host.clock.wall().as_millis(),
@@ -92,11 +92,11 @@ async fn facts(context: &Context, datacenter: &str, problems_max: usize) -> Fact
 }
 
 /// Keeps `konsul_problems` current while the metrics of this node are read. Never returns.
-pub(crate) async fn count_problems(context: &Context) {
+pub(crate) async fn run_problem_counter(context: &MemberContext) {
     let metrics = &context.host.metrics.cluster.problems;
     loop {
-        metrics.scraped().await;
-        match reasons_on_leader(context).await {
+        metrics.wait_for_scrape().await;
+        match problem_reasons_if_leader(context).await {
             Ok(found) => metrics.publish(&found),
             Err(error) => {
                 tracing::debug!(?error, "the problems cannot be counted");
@@ -107,15 +107,15 @@ pub(crate) async fn count_problems(context: &Context) {
     }
 }
 
-async fn reasons_on_leader(context: &Context) -> Result<Vec<Reason>, ApiError> {
+async fn problem_reasons_if_leader(context: &MemberContext) -> Result<Vec<Reason>, ApiError> {
     let consensus = context.cluster.consensus.clone();
     if consensus.leading_term().is_none() {
         return Ok(Vec::new());
     }
-    let facts = facts(context, &context.host.datacenter.name(), usize::MAX).await;
-    let workers = &context.reader.large_responses.workers;
-    let read = move || consensus.state().view().and_then(|view| reasons(&view, &facts));
-    Ok(workers.run(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
+    let facts = collect_facts(context, &context.host.datacenter.name(), usize::MAX).await;
+    let workers = &context.large_reader.large_responses.workers;
+    let read = move || consensus.state().view().and_then(|view| problem_reasons(&view, &facts));
+    Ok(workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
 }
 
 /// Returns the ids of the silent members that are meant to stay learners, as the leader reports them.
@@ -133,23 +133,29 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
     ids
 }
 
-fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<VisibleProblems, StateError> {
-    let mut problems = visible_problems(view, guard, facts, &LastReports::of(view)?)?;
-    problems.changes = changes::newest(view, guard)?;
-    let validity = Validity { state_index: view.applied_index()?, token_ttl: guard.valid_for(facts.now_ms) };
-    Ok(VisibleProblems { index: newest_index(view)?, problems, is_filtered: guard.has_hidden(), validity })
+fn find_visible_problems(view: &View, guard: &Guard, facts: &ProblemInputs) -> Result<VisibleProblems, StateError> {
+    let mut problems = visible_problems(view, guard, facts, &LastReports::read(view)?)?;
+    problems.changes = changes::newest_visible_changes(view, guard)?;
+    let cache_validity =
+        CacheValidity { state_index: view.applied_index()?, token_ttl: guard.remaining_validity(facts.now_ms) };
+    Ok(VisibleProblems {
+        index: newest_index(view)?,
+        problems,
+        is_filtered: guard.has_filtered_results(),
+        cache_validity,
+    })
 }
 
 /// Waits for a change of the catalog, which also contains the health of the members.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct CatalogChange;
+struct CatalogChangeQuery;
 
-impl Query for CatalogChange {
+impl Query for CatalogChangeQuery {
     fn topics(&self) -> Vec<Topic> {
         all_topics()
     }
 
     fn read_inline(&self, view: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        ReadResult::of(newest_index(view)?, seen, || Ok(query::QueryResponse::Absent)).map(Some)
+        ReadResult::encode_if_newer(newest_index(view)?, seen, || Ok(query::QueryResponse::Absent)).map(Some)
     }
 }

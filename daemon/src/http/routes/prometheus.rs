@@ -4,14 +4,14 @@
 use crate::acl::{Guard, Visibility};
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
-use crate::http::protocol::json::string;
+use crate::http::protocol::json::write_string;
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, PRETTY, Param, ReadParams, Route, RouteBuilder};
-use crate::http::routes::catalog::checks::{aggregated_status, each_with_checks};
+use crate::http::route::{DC, Handler, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{newest_index, service_topics};
 use crate::http::routes::catalog::selection::{NODE_META, Selection, TAG};
-use crate::http::routes::health::{PASSING, is_passing};
+use crate::http::routes::health::{PASSING, wants_only_passing};
 use crate::watch::Topic;
 use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
 use std::collections::BTreeSet;
@@ -22,34 +22,34 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::get(
     "/v1/prometheus/targets",
     "List the instances of services for Prometheus' HTTP service discovery (http_sd_configs)",
 )
-.acl(Acl::CatalogRead)
-.reads(ReadParams::Blocking)
+.permission(RequiredPermission::CatalogRead)
+.read_params(ReadParams::Blocking)
 .params(&[SERVICE, TAG, NODE_META, PASSING, DC, PRETTY])
-.handler(Handler::Query(targets))];
+.handler(Handler::StateQuery(targets_query))];
 
 const SERVICE: Param = Param::new("service", "Only this service; may be repeated. Default: all.");
 
-fn targets(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let lookup = Targets {
-        services: request.query.texts("service").filter(|name| !name.is_empty()).collect(),
-        selection: Selection::of(request),
-        passing: is_passing(request)?,
+fn targets_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let lookup = TargetsLookup {
+        services: request.query.all_texts("service").filter(|name| !name.is_empty()).collect(),
+        selection: Selection::from_request(request),
+        only_passing: wants_only_passing(request)?,
         datacenter: request.datacenter.into(),
     };
-    Ok(Arc::new(LookupQuery { lookup, pretty: request.pretty() }))
+    Ok(Arc::new(LookupQuery { lookup, pretty: request.wants_pretty() }))
 }
 
 /// Returns the instances of these services, or of all services.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Targets {
+struct TargetsLookup {
     services: BTreeSet<String>,
     selection: Selection,
-    passing: bool,
+    only_passing: bool,
     datacenter: Box<str>,
 }
 
-impl Lookup for Targets {
-    fn topics(&self) -> Vec<Topic> {
+impl Lookup for TargetsLookup {
+    fn watch_topics(&self) -> Vec<Topic> {
         if self.services.is_empty() {
             return [WatchKind::Services, WatchKind::Checks].map(|table| Topic::prefix(table, b"")).into();
         }
@@ -72,7 +72,7 @@ impl Lookup for Targets {
         if guard.visibility(Resource::Service) == Visibility::Nothing {
             guard.require(Resource::Service, b"", Level::Read).map_err(LookupError::Denied)?;
         }
-        page.text("[");
+        page.write_literal("[");
         if self.services.is_empty() {
             page.check_row_count(view.total_instance_count()?)?;
             let mut names = BTreeSet::new();
@@ -80,20 +80,29 @@ impl Lookup for Targets {
                 names.insert(row.value.name.to_ascii_lowercase());
                 Ok::<(), StateError>(())
             })?;
-            names.iter().try_for_each(|name| self.service(name, view, guard, page))?;
+            names.iter().try_for_each(|name| self.write_service_targets(name, view, guard, page))?;
         }
-        self.services.iter().try_for_each(|name| self.service(name, view, guard, page))?;
-        page.text("]");
+        self.services.iter().try_for_each(|name| self.write_service_targets(name, view, guard, page))?;
+        page.write_literal("]");
         Ok(())
     }
 }
 
-impl Targets {
-    fn service(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {
+impl TargetsLookup {
+    fn write_service_targets(
+        &self,
+        name: &str,
+        view: &View,
+        guard: &Guard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        for_each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {
             let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-            if self.selection.matches(instance) && guard.shows_instance(instance) && (!self.passing || is_passing()) {
-                page.element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;
+            if self.selection.matches(instance)
+                && guard.may_see_instance(instance)
+                && (!self.only_passing || is_passing())
+            {
+                page.write_element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;
             }
             Ok(ControlFlow::Continue(()))
         })
@@ -110,7 +119,7 @@ fn write_target(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<
         format!("{address}:{}", service.port)
     };
     out.extend_from_slice(b"{\"targets\":[");
-    string(out, target.as_bytes());
+    write_string(out, target.as_bytes());
     out.extend_from_slice(b"],\"labels\":{");
     let tags: String = service.tags.iter().flatten().fold(",".to_owned(), |tags, tag| tags + tag + ",");
     let port = service.port.to_string();
@@ -129,25 +138,25 @@ fn write_target(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<
         if n > 0 {
             out.push(b',');
         }
-        label(out, "", name, value);
+        write_label(out, "", name, value);
     }
     for (kind, pairs) in
         [("metadata_", &node.meta), ("service_metadata_", &service.meta), ("tagged_address_", &node.tagged_addresses)]
     {
         for (name, value) in pairs.iter().flatten() {
             out.push(b',');
-            label(out, kind, name, value);
+            write_label(out, kind, name, value);
         }
     }
     out.extend_from_slice(b"}}");
 }
 
 /// Writes a label. Characters that are not allowed in the name of a label become `_`.
-fn label(out: &mut Vec<u8>, kind: &str, name: &str, value: &str) {
+fn write_label(out: &mut Vec<u8>, kind: &str, name: &str, value: &str) {
     let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-    string(out, format!("__meta_consul_{kind}{name}").as_bytes());
+    write_string(out, format!("__meta_consul_{kind}{name}").as_bytes());
     out.push(b':');
-    string(out, value.as_bytes());
+    write_string(out, value.as_bytes());
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `/v1/status/*`: the leader and the voters, as far as this node knows them. Never waits.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::route::{DC, Handler, PRETTY, Route, RouteBuilder, ready_future};
 use crate::raft;
@@ -9,14 +9,14 @@ use hyper::Response;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/status/leader", "Read the peer address of the leader")
         .params(&[DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| ready_future(Ok(leader(context, request))))),
+        .handler(Handler::OnMember(|context, request, _| ready_future(Ok(read_leader(context, request))))),
     RouteBuilder::get("/v1/status/peers", "List the peer addresses of the voters")
         .params(&[DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| ready_future(Ok(peers(context, request))))),
+        .handler(Handler::OnMember(|context, request, _| ready_future(Ok(list_peers(context, request))))),
 ];
 
 /// Returns the leader's peer address as `"ip:port"`, or `""`.
-fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
+fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     // Agents choose their server by this response.
     let leader = consensus.leader().filter(|_| request.client.agent().is_none() || !raft::is_outpaced(consensus));
@@ -24,7 +24,7 @@ fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
 }
 
 /// Returns the peer addresses of the voters, also while no leader is known, as Consul does.
-fn peers(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
+fn list_peers(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let status = context.cluster.consensus.status();
     let voters = status.members.iter().filter(|member| member.is_voter);
     request.respond_json(&voters.map(|member| member.peer.info.peer_or_client_address()).collect::<Vec<_>>())

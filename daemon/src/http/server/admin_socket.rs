@@ -1,7 +1,7 @@
 //! Creates the admin socket if the service manager has not: a socket in the file system, for root and one group.
 
 use crate::checks::may_descend_from_check;
-use crate::http::protocol::client::{Client, Process};
+use crate::http::protocol::client::{Client, ProcessCredentials};
 use nix::unistd::Group;
 use std::fs::{self, Permissions};
 use std::io;
@@ -12,7 +12,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 /// Members of this group may administer the node.
-const GROUP: &str = "konsul";
+const ADMIN_GROUP: &str = "konsul";
 
 /// The reasons why the socket cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -20,9 +20,9 @@ pub enum AdminSocketError {
     #[error("another process listens on {path}; set another `http.admin_socket` for this node")]
     InUse { path: PathBuf },
     #[error("{path} exists and is not a socket; move it away, or set another `http.admin_socket`")]
-    NoSocket { path: PathBuf },
+    NotASocket { path: PathBuf },
     #[error("{op} {path}")]
-    File {
+    FileOperation {
         op: &'static str,
         path: PathBuf,
         #[source]
@@ -32,10 +32,10 @@ pub enum AdminSocketError {
 
 /// Listens at `path`. Replaces a socket that an earlier process has left behind.
 pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
-    let failed = |op| move |source| AdminSocketError::File { op, path: path.to_owned(), source };
+    let failed = |op| move |source| AdminSocketError::FileOperation { op, path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(AdminSocketError::NoSocket { path: path.to_owned() });
+            return Err(AdminSocketError::NotASocket { path: path.to_owned() });
         }
         Ok(_) if with_short_path(path, |path| UnixStream::connect(path)).is_ok() => {
             return Err(AdminSocketError::InUse { path: path.to_owned() });
@@ -50,7 +50,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
     let beside = PathBuf::from(beside);
     drop(fs::remove_file(&beside));
     let listener = with_short_path(&beside, |path| UnixListener::bind(path)).map_err(failed("listen on"))?;
-    let placed = restrict(&beside).and_then(|()| fs::rename(&beside, path));
+    let placed = restrict_access(&beside).and_then(|()| fs::rename(&beside, path));
     if let Err(source) = placed {
         drop(fs::remove_file(&beside));
         return Err(failed("make")(source));
@@ -61,11 +61,11 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
 
 /// Returns the client for a process that has connected. The program of a check has the user of this node, and so access to the socket, but it
 /// is not an administrator. It is served like a client of the HTTP port, because `konsulctl` prefers this socket.
-pub(super) fn client(process: Process) -> Client {
+pub(super) fn client_for_process(process: ProcessCredentials) -> Client {
     if may_descend_from_check(process.uid, process.pid) {
-        Client::Remote((Ipv4Addr::LOCALHOST, 0).into())
+        Client::PlainTcp((Ipv4Addr::LOCALHOST, 0).into())
     } else {
-        Client::Local(process)
+        Client::AdminSocket(process)
     }
 }
 
@@ -81,8 +81,8 @@ fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) ->
 }
 
 /// Restricts access to this process's user, and to the group if it exists and this process may assign files to it.
-fn restrict(path: &Path) -> io::Result<()> {
-    let group = Group::from_name(GROUP).ok().flatten().map(|group| group.gid.as_raw());
+fn restrict_access(path: &Path) -> io::Result<()> {
+    let group = Group::from_name(ADMIN_GROUP).ok().flatten().map(|group| group.gid.as_raw());
     let given = group.is_some_and(|group| chown(path, None, Some(group)).is_ok());
     fs::set_permissions(path, Permissions::from_mode(if given { 0o660 } else { 0o600 }))
 }
@@ -121,7 +121,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");
         fs::write(&path, "mine").unwrap();
-        assert!(matches!(bind(&path), Err(AdminSocketError::NoSocket { .. })));
+        assert!(matches!(bind(&path), Err(AdminSocketError::NotASocket { .. })));
         assert_eq!(fs::read_to_string(&path).unwrap(), "mine");
     }
 }

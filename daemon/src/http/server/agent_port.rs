@@ -5,13 +5,13 @@ use super::{Backend, Server, agent_streams};
 use crate::checks::subscribe;
 use crate::clock::slots::ClientSlots;
 use crate::http::agent_contacts::CONNECTIONS_PER_HOST_MAX;
-use crate::http::context::Context;
+use crate::http::context::MemberContext;
 use crate::http::protocol::client::{AgentClient, Client};
 use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
 use crate::tls::AgentProtocol;
-use crate::upstream::limit_unsent;
+use crate::upstream::limit_unsent_bytes;
 use futures_util::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -45,10 +45,10 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
     let places = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
     let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_PER_HOST_MAX);
     while let Some(connection) = agents.recv().await {
-        let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
+        let is_reserved = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
         let Some(place) = places.try_acquire(connection.spki_sha256).filter(|_| !is_reserved) else {
-            server.refusal_metrics().connections.inc();
+            server.refusal_metrics().connection_limit.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
         };
@@ -72,17 +72,17 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
     }
     let Backend::Node { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
-    let Some(context) = waiting.member(context).await else { return };
+    let Some(context) = waiting.wait_for_membership(context).await else { return };
     let host = match find_host(context, &name, &spki_sha256).await {
         Ok(Some(host)) => host,
         Ok(None) if is_http2(&stream) => {
             return drop(timeout(REFUSAL_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
         }
-        Ok(None) => return refuse(&server, stream).await,
+        Ok(None) => return refuse_unknown_agent(&server, stream).await,
         // The host uses another server.
         Err(error) => return tracing::debug!(host = name, %error, "cannot tell whether the host is in the cluster"),
     };
-    let client = AgentClient { address, name: host.clone(), is_alive: AtomicBool::new(false) };
+    let client = AgentClient { address, name: host.clone(), was_heard_since_poll: AtomicBool::new(false) };
     let client = Client::Agent(client.into());
     let serving = if is_http2(&stream) {
         agent_streams::serve(&server, stream, Some(client), &tasks).boxed()
@@ -100,11 +100,11 @@ fn move_to_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     let same = socket.as_fd().try_clone_to_owned()?;
     *socket = TcpStream::from_std(same.into())?;
-    limit_unsent(socket)
+    limit_unsent_bytes(socket)
 }
 
 /// Returns the name of the host with this key, as the cluster spells it. Returns `None` if the cluster does not know the host.
-async fn find_host(context: &Context, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
+async fn find_host(context: &MemberContext, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
     let consensus = &context.cluster.consensus;
     // This node may not know yet that the host has joined.
     for consistency in [Consistency::Stale, Consistency::Leader] {
@@ -122,7 +122,7 @@ fn host_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<s
 }
 
 /// Returns shortly after the host was removed.
-async fn until_removed(context: &Context, host: &str, spki: &[u8; 32]) {
+async fn until_removed(context: &MemberContext, host: &str, spki: &[u8; 32]) {
     let consensus = &context.cluster.consensus;
     let mut changes = subscribe(consensus.watches(), host);
     let is_known = || {
@@ -136,9 +136,9 @@ async fn until_removed(context: &Context, host: &str, spki: &[u8; 32]) {
 }
 
 /// Answers the next request with an error, and closes the connection.
-async fn refuse(server: &Server, stream: TlsStream<TcpStream>) {
+async fn refuse_unknown_agent(server: &Server, stream: TlsStream<TcpStream>) {
     let service = service_fn(|_request: Request<Incoming>| async {
-        let mut response = ApiError::UnknownHost.respond(false);
+        let mut response = ApiError::UnknownAgent.to_response(false);
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         Ok::<_, Infallible>(response)
     });

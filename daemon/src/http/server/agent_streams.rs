@@ -38,7 +38,8 @@ pub(super) async fn serve(
     let streams = TaskTracker::new();
     let (shared, writes) = (Arc::clone(server), writes.clone());
     // On the heap, because the library holds several copies of a future's space.
-    let service = service_fn(move |request| Box::pin(handle(shared.clone(), client.clone(), writes.clone(), request)));
+    let service =
+        service_fn(move |request| Box::pin(handle_request(shared.clone(), client.clone(), writes.clone(), request)));
     let connection =
         http2::Builder::new(ConnectionTasks { tracker: streams.clone(), stop: server.force_close.child_token() })
             .max_concurrent_streams(STREAMS_MAX)
@@ -77,13 +78,13 @@ pub(super) async fn serve(
     }
 }
 
-async fn handle(
+async fn handle_request(
     server: Arc<Server>,
     client: Option<Client>,
     writes: TaskTracker,
     request: Request<Incoming>,
 ) -> io::Result<Response<Body>> {
-    let Some(client) = client else { return Ok(ApiError::UnknownHost.respond(false)) };
+    let Some(client) = client else { return Ok(ApiError::UnknownAgent.to_response(false)) };
     if request.method() == Method::GET {
         return Ok(pipeline::handle(server.node(), &server.metrics, &client, request, None).await);
     }

@@ -12,11 +12,11 @@
 //! `PUT`, a supported path, and no headers about the connection. The pipeline produces the responses, as for all requests. This module does
 //! not depend on keys, consistency or rate limits.
 
-use super::wire::{SendTimeout, Wire};
+use super::wire::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
-use crate::http::server::admission::Activity;
+use crate::http::server::admission::ConnectionActivity;
 
 use crate::http::server::probe_thread::is_probe;
 use crate::http::{pipeline, router};
@@ -36,21 +36,21 @@ const HEADERS_MAX: usize = 32;
 /// While a request is being answered, up to this much of the following requests is read. The rest stays in the kernel.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024;
 /// A body up to this size is copied behind its head, so that both are sent in one piece.
-const COPY_BYTES_MAX: usize = 16 * 1024;
+const COPIED_BODY_BYTES_MAX: usize = 16 * 1024;
 /// The largest body of a request. It does not count in the memory for request bodies.
 const BODY_BYTES_MAX: usize = 4 * 1024;
 /// An agent sends this while its request waits, to show that it is alive. HTTP allows an empty line between two requests.
-const EMPTY_LINE: &[u8] = b"\r\n";
+const HEARTBEAT_LINE: &[u8] = b"\r\n";
 /// The response to it: the request still waits.
 const PROCESSING_RESPONSE: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
 /// The usual size of a response's head.
-const HEAD_BYTES: usize = 320;
+const RESPONSE_HEAD_CAPACITY: usize = 320;
 
 impl AllowedRequests {
     /// Returns whether requests for this path are served here. Of all requests, these are reads that may wait for a change, and small writes.
-    fn allows(self, path: &str) -> bool {
+    fn serves_directly(self, path: &str) -> bool {
         match self {
-            AllowedRequests::All => router::may_wait(path),
+            AllowedRequests::All => router::supports_blocking_query(path),
             AllowedRequests::Probes => is_probe(path),
         }
     }
@@ -60,7 +60,7 @@ impl AllowedRequests {
 const UNSUPPORTED_HEADERS: [&str; 6] = ["transfer-encoding", "expect", "upgrade", "te", "trailer", "proxy-connection"];
 
 /// The next step for a connection after it was served here.
-pub(super) enum Next<W> {
+pub(super) enum ServeOutcome<W> {
     /// The connection has ended.
     Closed,
     /// The connection is served elsewhere, beginning with these bytes, which were already read.
@@ -68,39 +68,39 @@ pub(super) enum Next<W> {
 }
 
 /// Serves a connection as long as it only sends requests that are supported here. `before` has the bytes that were already read.
-pub(super) async fn serve<W: Wire>(
+pub(super) async fn serve<W: DirectStream>(
     server: &Server,
     mut stream: W,
     before: Bytes,
     client: &Client,
-    activity: &Activity,
+    activity: &ConnectionActivity,
     served: AllowedRequests,
-) -> Next<W> {
+) -> ServeOutcome<W> {
     let mut unread = BytesMut::from(before);
     loop {
         if unread.is_empty() {
             activity.mark_idle();
             tokio::select! {
-                ready = stream.readable() => if ready.is_err() { return Next::Closed },
+                ready = stream.readable() => if ready.is_err() { return ServeOutcome::Closed },
                 // The library handles the shutdown of connections.
-                () = server.stop.cancelled() => return Next::HandOff(stream, Bytes::new()),
+                () = server.stop.cancelled() => return ServeOutcome::HandOff(stream, Bytes::new()),
             }
             match stream.read_available(&mut unread) {
-                Ok(0) => return Next::Closed,
+                Ok(0) => return ServeOutcome::Closed,
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
-                Err(_) => return Next::Closed,
+                Err(_) => return ServeOutcome::Closed,
             }
         }
-        while unread.starts_with(EMPTY_LINE) {
-            unread.advance(EMPTY_LINE.len());
+        while unread.starts_with(HEARTBEAT_LINE) {
+            unread.advance(HEARTBEAT_LINE.len());
         }
         if unread.is_empty() {
             unread = BytesMut::new();
             continue;
         }
-        let Some((parts, head_bytes, body_bytes)) = plain_request(&unread, served) else {
-            return Next::HandOff(stream, unread.freeze());
+        let Some((parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
+            return ServeOutcome::HandOff(stream, unread.freeze());
         };
         unread.advance(head_bytes);
         let body = unread.split_to(body_bytes).freeze();
@@ -108,20 +108,20 @@ pub(super) async fn serve<W: Wire>(
             // An idle watcher holds no read buffer.
             unread = BytesMut::new();
         }
-        if !activity.begin() {
-            return Next::Closed;
+        if !activity.try_begin_request() {
+            return ServeOutcome::Closed;
         }
         let answered = await_response(server, &mut stream, client, (&parts, body), &mut unread).await;
-        let Some(response) = answered else { return Next::Closed };
+        let Some(response) = answered else { return ServeOutcome::Closed };
         drop(parts);
         let last = server.stop.is_cancelled();
         if let Err(error) = send(server, &mut stream, response, last).await {
             tracing::debug!(%client, %error, "connection ended");
-            return Next::Closed;
+            return ServeOutcome::Closed;
         }
         activity.mark_responded();
         if last {
-            return Next::Closed;
+            return ServeOutcome::Closed;
         }
     }
 }
@@ -129,7 +129,7 @@ pub(super) async fn serve<W: Wire>(
 /// Returns the response, or `None` if the client has disconnected or the connection is cut.
 async fn await_response(
     server: &Server,
-    stream: &mut impl Wire,
+    stream: &mut impl DirectStream,
     client: &Client,
     (parts, body): (&Parts, Bytes),
     unread: &mut BytesMut,
@@ -145,12 +145,12 @@ async fn await_response(
             ready = stream.readable(), if is_open && unread.len() < READ_AHEAD_BYTES_MAX => {
                 let came = ready.and_then(|()| stream.read_available(unread));
                 match came {
-                    Ok(0) if !is_write && half_close::may_wait(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
+                    Ok(0) if !is_write && half_close::is_blocking_query(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
                     Ok(0) => is_open = false,
                     Ok(_) => {
-                        let Some(host) = client.agent().filter(|_| unread == EMPTY_LINE) else { continue };
+                        let Some(host) = client.agent().filter(|_| unread == HEARTBEAT_LINE) else { continue };
                         *unread = BytesMut::new();
-                        host.is_alive.store(true, Ordering::Relaxed);
+                        host.was_heard_since_poll.store(true, Ordering::Relaxed);
                         // The response may be due now, for example because this server has no leader.
                         if let Poll::Ready(response) = poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await {
                             return Some(response);
@@ -170,7 +170,7 @@ async fn await_response(
 }
 
 /// Parses the first request if it is supported here. Also returns the lengths of its head and body.
-fn plain_request(bytes: &[u8], served: AllowedRequests) -> Option<(Parts, usize, usize)> {
+fn parse_supported_request(bytes: &[u8], served: AllowedRequests) -> Option<(Parts, usize, usize)> {
     let mut found = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut found);
     let head_bytes = match request.parse(bytes) {
@@ -178,7 +178,7 @@ fn plain_request(bytes: &[u8], served: AllowedRequests) -> Option<(Parts, usize,
         // The library handles incomplete and invalid requests, with its usual responses.
         Ok(httparse::Status::Partial) | Err(_) => return None,
     };
-    let path = request.path.filter(|path| served.allows(path))?;
+    let path = request.path.filter(|path| served.serves_directly(path))?;
     let method = match request.method {
         Some("GET") => Method::GET,
         Some("PUT") if served == AllowedRequests::All => Method::PUT,
@@ -220,18 +220,19 @@ fn body_length(text: &[u8]) -> Option<usize> {
 }
 
 /// Sends the response. The client may read slowly, within the time limit.
-async fn send(server: &Server, stream: &mut impl Wire, response: Response<Body>, last: bool) -> io::Result<()> {
+async fn send(server: &Server, stream: &mut impl DirectStream, response: Response<Body>, last: bool) -> io::Result<()> {
     let (head, body) = response.into_parts();
     let (length, room) = match &body {
-        Body::Full(body) | Body::Unaccounted(body) => {
-            (Some(body.len()), HEAD_BYTES + if body.len() <= COPY_BYTES_MAX { body.len() } else { 0 })
-        }
-        Body::Stream(_) => (None, HEAD_BYTES),
+        Body::Full(body) | Body::FullUnbudgeted(body) => (
+            Some(body.len()),
+            RESPONSE_HEAD_CAPACITY + if body.len() <= COPIED_BODY_BYTES_MAX { body.len() } else { 0 },
+        ),
+        Body::Stream(_) => (None, RESPONSE_HEAD_CAPACITY),
     };
     let mut out = Vec::with_capacity(room);
     write!(out, "HTTP/1.1 {} {}\r\n", head.status.as_str(), head.status.canonical_reason().unwrap_or(""))?;
     for (name, value) in &head.headers {
-        title_case(&mut out, name.as_str());
+        write_title_case(&mut out, name.as_str());
         out.extend_from_slice(b": ");
         out.extend_from_slice(value.as_bytes());
         out.extend_from_slice(b"\r\n");
@@ -246,17 +247,17 @@ async fn send(server: &Server, stream: &mut impl Wire, response: Response<Body>,
     write!(out, "Date: {}\r\n\r\n", httpdate::HttpDate::from(SystemTime::now()))?;
     let mut timeout = SendTimeout::new(server.host().limits.current().transfer_timeout);
     let sent = match body {
-        Body::Full(body) | Body::Unaccounted(body) if body.len() <= COPY_BYTES_MAX => {
+        Body::Full(body) | Body::FullUnbudgeted(body) if body.len() <= COPIED_BODY_BYTES_MAX => {
             out.extend_from_slice(&body);
             stream.write_all(&out, &mut timeout).await
         }
-        Body::Full(body) | Body::Unaccounted(body) => {
+        Body::Full(body) | Body::FullUnbudgeted(body) => {
             stream.write_all(&out, &mut timeout).await?;
             drop(out);
             stream.write_all(&body, &mut timeout).await
         }
         // On the heap, because few responses are so large.
-        Body::Stream(pieces) => Box::pin(send_pieces(server, stream, out, pieces, &mut timeout)).await,
+        Body::Stream(pieces) => Box::pin(send_chunked(server, stream, out, pieces, &mut timeout)).await,
     };
     if let Err(error) = &sent
         && error.kind() == ErrorKind::TimedOut
@@ -267,9 +268,9 @@ async fn send(server: &Server, stream: &mut impl Wire, response: Response<Body>,
 }
 
 /// Writes the content of `out`, then each piece as a chunk. If the last chunk is missing, the client knows that the response was truncated.
-async fn send_pieces(
+async fn send_chunked(
     server: &Server,
-    stream: &mut impl Wire,
+    stream: &mut impl DirectStream,
     mut out: Vec<u8>,
     mut pieces: Receiver<io::Result<Bytes>>,
     timeout: &mut SendTimeout,
@@ -297,7 +298,7 @@ async fn send_pieces(
 }
 
 /// Writes a header name in Consul's spelling, because some clients compare it case-sensitively.
-fn title_case(out: &mut Vec<u8>, name: &str) {
+fn write_title_case(out: &mut Vec<u8>, name: &str) {
     let mut first = true;
     for byte in name.bytes() {
         out.push(if first { byte.to_ascii_uppercase() } else { byte });
@@ -310,7 +311,7 @@ mod tests {
     use super::*;
 
     fn parse_direct(request: &str) -> Option<(String, usize)> {
-        let found = plain_request(request.as_bytes(), AllowedRequests::All);
+        let found = parse_supported_request(request.as_bytes(), AllowedRequests::All);
         found.map(|(parts, head, body)| (format!("{} {}", parts.method, parts.uri), head + body))
     }
 
@@ -362,14 +363,18 @@ mod tests {
         ];
         for (path, expected) in table {
             let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
-            assert_eq!(plain_request(request.as_bytes(), AllowedRequests::Probes).is_some(), expected, "{path}");
+            assert_eq!(
+                parse_supported_request(request.as_bytes(), AllowedRequests::Probes).is_some(),
+                expected,
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn headers_are_spelled_as_consul_does() {
         let mut out = Vec::new();
-        title_case(&mut out, "x-consul-index");
+        write_title_case(&mut out, "x-consul-index");
         assert_eq!(out, b"X-Consul-Index");
     }
 }

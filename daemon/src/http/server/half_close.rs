@@ -14,12 +14,12 @@ use std::time::Duration;
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether the request may wait for minutes.
-pub(crate) fn may_wait(uri: &Uri) -> bool {
+pub(crate) fn is_blocking_query(uri: &Uri) -> bool {
     QueryString::parse(uri.query()).is_ok_and(|query| query.has("index"))
 }
 
 /// Returns the response of a query that may wait. `closed` completes when the client closes its side; then the query gets little more time.
-pub(crate) async fn while_connected(
+pub(crate) async fn respond_while_connected(
     reply: impl Future<Output = Response<Body>>,
     closed: impl Future<Output = ()>,
 ) -> Response<Body> {
@@ -37,7 +37,7 @@ pub(crate) async fn respond_after_close(response: impl Future<Output = Response<
     tokio::time::timeout(HALF_CLOSE_TIMEOUT, response).await.unwrap_or_else(|_| {
         let text = "the client closed its side of the connection during a blocking query; keep it open, or send the \
                     request without `index`";
-        ApiError::bad_request(text).respond(false)
+        ApiError::bad_request(text).to_response(false)
     })
 }
 
@@ -54,18 +54,18 @@ mod tests {
     #[test]
     fn only_a_query_with_an_index_may_wait() {
         for (uri, expected) in [("/v1/kv/a?index=7", true), ("/v1/kv/a?stale&index", true), ("/v1/kv/index", false)] {
-            assert_eq!(may_wait(&uri.parse().unwrap()), expected, "{uri}");
+            assert_eq!(is_blocking_query(&uri.parse().unwrap()), expected, "{uri}");
         }
     }
 
     #[tokio::test]
     async fn a_client_that_has_closed_its_side_is_answered_but_waits_no_longer() {
-        assert_eq!(while_connected(ready(ok_response()), ready(())).await.status(), 200);
+        assert_eq!(respond_while_connected(ready(ok_response()), ready(())).await.status(), 200);
         let soon = async {
             tokio::task::yield_now().await;
             ok_response()
         };
-        assert_eq!(while_connected(soon, ready(())).await.status(), 200);
-        assert_eq!(while_connected(pending(), ready(())).await.status(), 400);
+        assert_eq!(respond_while_connected(soon, ready(())).await.status(), 200);
+        assert_eq!(respond_while_connected(pending(), ready(())).await.status(), 400);
     }
 }

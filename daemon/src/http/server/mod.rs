@@ -16,19 +16,19 @@ mod wire;
 pub use admin_socket::{AdminSocketError, bind as bind_admin_socket};
 
 use crate::checks::HostChecks;
-use crate::http::config::{AgentParts, Cluster, Host, WaitingNode};
-use crate::http::context::{AgentNode, Context, NodeState};
+use crate::http::config::{AgentResources, ClusterHandles, HostContext, WaitingNode};
+use crate::http::context::{AgentNode, MemberContext, NodeState};
 use crate::http::limits::LiveLimits;
 use crate::http::pipeline::{self, RouteMetrics};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::upload::{self, UnreadBody};
-use crate::metrics::Refused;
+use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tls::ClientTls;
-use admission::{Admission, ConnectionSlot, LimitReached};
+use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
-use direct::Next;
+use direct::ServeOutcome;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
@@ -43,7 +43,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use timeouts::{HeadClock, SendClock, TimedStream};
+use timeouts::{RequestHeadTimer, SendTimer, TimedStream};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
@@ -79,15 +79,15 @@ pub struct Listeners {
 pub struct TlsPort {
     pub listeners: Vec<TcpListener>,
     pub tls: ClientTls,
-    pub serves: PortKind,
+    pub kind: PortKind,
 }
 
 /// The message that makes the server of a node without a cluster that of a member.
-pub struct Joined {
-    pub agent: HostChecks,
-    pub cluster: Cluster,
+pub struct BecomeMember {
+    pub host_checks: HostChecks,
+    pub cluster: ClusterHandles,
     /// Receives a message as soon as the server answers every request as a member of the cluster.
-    pub serving: oneshot::Sender<()>,
+    pub serving_ack: oneshot::Sender<()>,
 }
 
 /// The node whose clients are served.
@@ -97,7 +97,7 @@ enum Backend {
     Node {
         waiting: WaitingNode,
         /// Set as soon as the node is in a cluster.
-        context: SetOnce<Context>,
+        context: SetOnce<MemberContext>,
     },
     /// An agent.
     Agent(AgentNode),
@@ -122,21 +122,21 @@ struct Server {
 pub async fn serve(
     listeners: Listeners,
     waiting: WaitingNode,
-    member: oneshot::Receiver<Joined>,
+    member: oneshot::Receiver<BecomeMember>,
     shutdown: CancellationToken,
 ) {
     let server = Server::new(Backend::Node { waiting, context: SetOnce::new() }, &shutdown);
     let background = Box::pin(shutdown.run_until_cancelled(async {
         if let Backend::Node { context, .. } = &server.backend {
             let context = context.wait().await;
-            tokio::join!(pipeline::count_problems(context), pipeline::replay_pending(context));
+            tokio::join!(pipeline::run_problem_counter(context), pipeline::replay_pending(context));
         }
     }));
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
 }
 
 /// Serves the clients of an agent in the same way.
-pub async fn serve_agent(listeners: Listeners, parts: AgentParts, shutdown: CancellationToken) {
+pub async fn serve_agent(listeners: Listeners, parts: AgentResources, shutdown: CancellationToken) {
     // Nothing is sent, because this host does not become a member while it runs.
     let (_silent, member) = oneshot::channel();
     let server = Server::new(Backend::Agent(AgentNode::new(parts, shutdown.clone())), &shutdown);
@@ -151,28 +151,28 @@ pub async fn serve_agent(listeners: Listeners, parts: AgentParts, shutdown: Canc
 async fn run(
     listeners: Listeners,
     server: Arc<Server>,
-    member: oneshot::Receiver<Joined>,
+    member: oneshot::Receiver<BecomeMember>,
     shutdown: CancellationToken,
 ) {
     let (connections, work) = (TaskTracker::new(), TaskTracker::new());
     let host = server.host();
     let grace = host.config.shutdown_grace;
-    let admission = Admission::new(host.limits.clone(), host.refusal_metrics().idle.clone());
+    let admission = ConnectionLimiter::new(host.limits.clone(), host.refusal_metrics().idle_closed.clone());
     let probes = ProbeThread::start().expect("a process that starts may have one thread more");
     // These tasks only accept connections. The connections outlive them and are drained below.
     for listener in listeners.tcp {
         let accepting = accept(listener, server.clone(), admission.clone(), connections.clone());
         connections.spawn_on(shutdown.clone().run_until_cancelled_owned(accepting), &probes.handle);
     }
-    for TlsPort { listeners, tls, serves } in listeners.tls {
+    for TlsPort { listeners, tls, kind } in listeners.tls {
         for listener in listeners {
-            let port = tls_port::Port { tls: tls.clone(), serves };
+            let port = tls_port::PortSettings { tls: tls.clone(), kind };
             let accepting = tls_port::accept(listener, port, server.clone(), admission.clone(), connections.clone());
             connections.spawn(shutdown.clone().run_until_cancelled_owned(accepting));
         }
     }
     for listener in listeners.admin {
-        let accepting = accept_local(listener, server.clone(), connections.clone());
+        let accepting = accept_admin(listener, server.clone(), connections.clone());
         connections.spawn(shutdown.clone().run_until_cancelled_owned(accepting));
     }
     if let Some(agents) = listeners.agents {
@@ -182,10 +182,10 @@ async fn run(
     tokio::select! {
         () = shutdown.cancelled() => {}
         // If the sender was dropped, the node is stopping and never became a member.
-        Ok(Joined { agent, cluster, serving }) = member => {
-            server.become_member(agent, cluster, work.clone());
+        Ok(BecomeMember { host_checks, cluster, serving_ack }) = member => {
+            server.become_member(host_checks, cluster, work.clone());
             // The receiver is gone if the node is stopping.
-            let _ = serving.send(());
+            let _ = serving_ack.send(());
         }
     }
     shutdown.cancelled().await;
@@ -218,7 +218,7 @@ impl Server {
         })
     }
 
-    fn host(&self) -> &Host {
+    fn host(&self) -> &HostContext {
         self.node().host()
     }
 
@@ -227,7 +227,7 @@ impl Server {
     }
 
     /// Answers every route from now on.
-    fn become_member(&self, agent: HostChecks, cluster: Cluster, work: TaskTracker) {
+    fn become_member(&self, agent: HostChecks, cluster: ClusterHandles, work: TaskTracker) {
         let Backend::Node { waiting, context } = &self.backend else { return };
         let host = waiting.host.clone();
         host.metrics.set_cluster_id(cluster.consensus.identity().cluster_id);
@@ -235,14 +235,19 @@ impl Server {
             tracing::warn!(dir = %host.work_dir.display(), %error, "cannot save or restore snapshots; restart this \
                                                                     node");
         }
-        let came = context.set(Context::new(host, agent, cluster, work, self.stop.clone()));
+        let came = context.set(MemberContext::new(host, agent, cluster, work, self.stop.clone()));
         assert!(came.is_ok(), "a node becomes a member once");
     }
 
     /// Reserves a slot for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
     /// refuse it would not protect the node.
-    fn admit(&self, admission: &Arc<Admission>, stream: &TcpStream, client: SocketAddr) -> Option<ConnectionSlot> {
-        let entered = if crate::open_files::is_reserved(stream) {
+    fn admit(
+        &self,
+        admission: &Arc<ConnectionLimiter>,
+        stream: &TcpStream,
+        client: SocketAddr,
+    ) -> Option<ConnectionSlot> {
+        let entered = if crate::open_files::uses_reserved_fd(stream) {
             Err(LimitReached::Total)
         } else {
             admission.acquire(client.ip())
@@ -255,18 +260,18 @@ impl Server {
                 return Some(slot);
             }
             Err(LimitReached::Total) => {
-                self.refusal_metrics().connections.inc();
+                self.refusal_metrics().connection_limit.inc();
                 tracing::debug!(%client, "too many connections: raise `http.connections_max`, or the limit of open files");
             }
-            Err(LimitReached::Client) => {
-                self.refusal_metrics().connections_per_client.inc();
+            Err(LimitReached::PerClient) => {
+                self.refusal_metrics().client_connection_limit.inc();
                 tracing::debug!(%client, "too many connections of one client: raise `http.connections_per_client_max`");
             }
         }
         None
     }
 
-    fn refusal_metrics(&self) -> &Refused {
+    fn refusal_metrics(&self) -> &RefusalCounters {
         self.host().refusal_metrics()
     }
 }
@@ -275,7 +280,7 @@ impl Backend {
     fn node(&self) -> NodeState<'_> {
         match self {
             Backend::Node { waiting, context } => {
-                context.get().map_or(NodeState::Waiting(waiting, context), NodeState::Member)
+                context.get().map_or(NodeState::NotYetMember(waiting, context), NodeState::Member)
             }
             Backend::Agent(agent) => NodeState::Agent(agent),
         }
@@ -295,7 +300,12 @@ fn http1_settings() -> http1::Builder {
 }
 
 /// Accepts connections on the thread for health checks.
-async fn accept(listener: TcpListener, server: Arc<Server>, admission: Arc<Admission>, connections: TaskTracker) {
+async fn accept(
+    listener: TcpListener,
+    server: Arc<Server>,
+    admission: Arc<ConnectionLimiter>,
+    connections: TaskTracker,
+) {
     // Moves the listener to the runtime of this thread.
     let listener = match listener.into_std().and_then(TcpListener::from_std) {
         Ok(listener) => listener,
@@ -306,7 +316,7 @@ async fn accept(listener: TcpListener, server: Arc<Server>, admission: Arc<Admis
             Ok((stream, client)) => {
                 let Some(slot) = server.admit(&admission, &stream, client) else { continue };
                 let activity = slot.activity.clone();
-                let serving = serve_probes(server.clone(), stream, Client::Remote(client), slot, connections.clone());
+                let serving = serve_probes(server.clone(), stream, Client::PlainTcp(client), slot, connections.clone());
                 activity.set_task(connections.spawn(serving).abort_handle());
             }
             Err(error) => handle_accept_error(&error).await,
@@ -316,13 +326,13 @@ async fn accept(listener: TcpListener, server: Arc<Server>, admission: Arc<Admis
 
 /// Accepts connections to the admin socket. Its owner and mode determine which users may administer this node. The audit records their user
 /// and process.
-async fn accept_local(listener: UnixListener, server: Arc<Server>, connections: TaskTracker) {
+async fn accept_admin(listener: UnixListener, server: Arc<Server>, connections: TaskTracker) {
     let places = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let who = match stream.peer_cred() {
-                    Ok(who) => admin_socket::client(who.into()),
+                    Ok(who) => admin_socket::client_for_process(who.into()),
                     Err(error) => {
                         tracing::warn!(%error, "connection to the admin socket refused: the kernel does not report its process");
                         continue;
@@ -368,7 +378,7 @@ async fn serve_probes(
     connections: TaskTracker,
 ) {
     let served = direct::serve(&server, stream, Bytes::new(), &client, &slot.activity, AllowedRequests::Probes);
-    let Next::HandOff(stream, before) = served.await else { return };
+    let ServeOutcome::HandOff(stream, before) = served.await else { return };
     if probe_thread::begins_with_probe(&before) {
         let stream = SharedStream::new(stream, slot.activity.clone());
         return Box::pin(serve_connection(server, stream, before, client, AllowedRequests::Probes)).await;
@@ -396,8 +406,8 @@ async fn serve_remote(
         Err(error) => return tracing::debug!(%client, %error, "connection ended"),
     };
     match direct::serve(&server, stream, before, &client, &slot.activity, AllowedRequests::All).await {
-        Next::Closed => {}
-        Next::HandOff(stream, before) => {
+        ServeOutcome::Closed => {}
+        ServeOutcome::HandOff(stream, before) => {
             let stream = SharedStream::new(stream, slot.activity.clone());
             // On the heap, so that a connection that only waits for changes stays small.
             Box::pin(serve_connection(server, stream, before, client, AllowedRequests::All)).await;
@@ -419,28 +429,28 @@ struct RequestHandler<'c, S> {
     server: &'c Server,
     client: &'c Client,
     stream: &'c SharedStream<S>,
-    clock: &'c HeadClock,
-    requests: AllowedRequests,
+    head_timer: &'c RequestHeadTimer,
+    allowed_requests: AllowedRequests,
     /// Whether a part of the last request's body may be unread.
     has_unread_body: AtomicBool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RequestHandler<'_, S> {
     async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
-        let _answering = self.clock.begin_request();
-        let _busy = self.stream.busy().await;
+        let _answering = self.head_timer.begin_request();
+        let _busy = self.stream.begin_request().await;
         let has_body = !request.body().is_end_stream();
-        let may_wait = !has_body && half_close::may_wait(request.uri());
-        let is_last = self.requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
+        let may_wait = !has_body && half_close::is_blocking_query(request.uri());
+        let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
         // Reading the body would ask the client to send it.
         let waits_to_send = request.headers().contains_key(EXPECT);
         let rest = has_body.then(UnreadBody::default);
         let reply = pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone());
         let mut response =
-            if may_wait { half_close::while_connected(reply, self.stream.closed()).await } else { reply.await };
+            if may_wait { half_close::respond_while_connected(reply, self.stream.closed()).await } else { reply.await };
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
         let is_unread = match rest.and_then(|rest| rest.take()) {
-            Some(rest) => waits_to_send || !Box::pin(upload::discard(rest)).await,
+            Some(rest) => waits_to_send || !Box::pin(upload::drain_body(rest)).await,
             None => false,
         };
         let is_refused = has_body && !response.status().is_success();
@@ -458,27 +468,27 @@ async fn serve_connection<S>(
     stream: SharedStream<S>,
     before: Bytes,
     client: Client,
-    requests: AllowedRequests,
+    allowed_requests: AllowedRequests,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (clock, sending) = (HeadClock::new(), SendClock::new());
+    let (clock, sending) = (RequestHeadTimer::new(), SendTimer::new());
     let io = TokioIo::new(TimedStream::new(before, stream.clone(), clock.clone(), sending.clone()));
-    let requests = RequestHandler {
+    let allowed_requests = RequestHandler {
         server: &server,
         client: &client,
         stream: &stream,
-        clock: &clock,
-        requests,
+        head_timer: &clock,
+        allowed_requests,
         has_unread_body: AtomicBool::new(false),
     };
     let service = service_fn(|request| {
-        let requests = &requests;
-        async move { Ok::<_, Infallible>(requests.handle(request).await) }
+        let allowed_requests = &allowed_requests;
+        async move { Ok::<_, Infallible>(allowed_requests.handle(request).await) }
     });
     let connection = server.http1.serve_connection(io, service);
     tokio::pin!(connection);
-    let (mut head_max, send_max) = timeouts(&server.host().limits);
+    let (mut head_max, send_max) = head_and_send_timeouts(&server.host().limits);
     let mut looks = ticker(head_max.min(send_max));
     let mut draining = false;
     let ended = loop {
@@ -514,7 +524,7 @@ async fn serve_connection<S>(
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if is_unreadable || requests.has_unread_body.load(Ordering::Relaxed) {
+    if is_unreadable || allowed_requests.has_unread_body.load(Ordering::Relaxed) {
         tokio::select! {
             () = stream.linger() => {}
             () = server.force_close.cancelled() => {}
@@ -523,7 +533,7 @@ async fn serve_connection<S>(
 }
 
 /// Returns the time limits for the head of a request, and for reading a response.
-fn timeouts(limits: &LiveLimits) -> (Duration, Duration) {
+fn head_and_send_timeouts(limits: &LiveLimits) -> (Duration, Duration) {
     let limits = limits.current();
     (limits.header_timeout, limits.transfer_timeout)
 }

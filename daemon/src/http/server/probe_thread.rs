@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// The thread. It ends when this handle is dropped.
 pub(crate) struct ProbeThread {
     pub(crate) handle: Handle,
-    _end: DropGuard,
+    _stop_on_drop: DropGuard,
 }
 
 impl ProbeThread {
@@ -22,7 +22,7 @@ impl ProbeThread {
         let (handle, end) = (runtime.handle().clone(), CancellationToken::new());
         let ended = end.clone();
         thread::Builder::new().name("probes".to_owned()).spawn(move || runtime.block_on(ended.cancelled()))?;
-        Ok(ProbeThread { handle, _end: end.drop_guard() })
+        Ok(ProbeThread { handle, _stop_on_drop: end.drop_guard() })
     }
 }
 

@@ -1,7 +1,7 @@
 //! A connection that the HTTP library serves, shared with the request that is being answered, so that the request can detect whether
 //! the client has disconnected. This module does not depend on HTTP.
 
-use crate::http::server::admission::Activity;
+use crate::http::server::admission::ConnectionActivity;
 use bytes::{Buf as _, BytesMut};
 use konsul_api::sync::lock;
 use std::future::poll_fn;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The most bytes that are read ahead while the client waits for a response. The rest stays in the kernel.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024;
 /// The size of one read of input that is discarded.
-const DISCARD_BYTES: usize = 16 * 1024;
+const DISCARD_CHUNK_BYTES: usize = 16 * 1024;
 /// The most unwanted input that is read after the last response.
 const LINGER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The longest time for which unwanted input is read.
@@ -27,7 +27,7 @@ const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A handle to the connection. All clones refer to the same one.
 pub(crate) struct SharedStream<S> {
     state: Arc<Mutex<StreamState<S>>>,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
 }
 
 struct StreamState<S> {
@@ -40,7 +40,7 @@ struct StreamState<S> {
 
 /// As long as this value exists, a request is in progress.
 pub(crate) struct BusyGuard<'a> {
-    activity: &'a Activity,
+    activity: &'a ConnectionActivity,
 }
 
 impl Drop for BusyGuard<'_> {
@@ -56,14 +56,14 @@ impl<S> Clone for SharedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
-    pub(crate) fn new(stream: S, activity: Arc<Activity>) -> SharedStream<S> {
+    pub(crate) fn new(stream: S, activity: Arc<ConnectionActivity>) -> SharedStream<S> {
         let state = StreamState { stream, read_ahead: BytesMut::new(), is_sending: false };
         SharedStream { state: Arc::new(Mutex::new(state)), activity }
     }
 
     /// Marks a request as in progress until the result is dropped. Never returns if the connection is being closed.
-    pub(crate) async fn busy(&self) -> BusyGuard<'_> {
-        if !self.activity.begin() {
+    pub(crate) async fn begin_request(&self) -> BusyGuard<'_> {
+        if !self.activity.try_begin_request() {
             std::future::pending::<()>().await;
         }
         BusyGuard { activity: &self.activity }
@@ -78,7 +78,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     /// with unread input, the kernel resets the connection, and the client may lose the response that was sent before.
     pub(crate) async fn linger(&self) {
         let end = Instant::now() + LINGER_TIMEOUT;
-        let (mut chunk, mut left) = (vec![0; DISCARD_BYTES], LINGER_BYTES_MAX);
+        let (mut chunk, mut left) = (vec![0; DISCARD_CHUNK_BYTES], LINGER_BYTES_MAX);
         while left > 0 {
             let read = poll_fn(|cx| lock(&self.state).poll_discard(cx, &mut chunk));
             match tokio::time::timeout_at(end.min(Instant::now() + LINGER_IDLE_TIMEOUT), read).await {
@@ -192,13 +192,13 @@ mod tests {
     #[tokio::test]
     async fn a_connection_is_idle_when_its_response_is_flushed_and_no_input_is_pending() {
         let (_client, server) = duplex(64);
-        let activity = Arc::<Activity>::default();
+        let activity = Arc::<ConnectionActivity>::default();
         let mut stream = SharedStream::new(server, activity.clone());
         let look = async |stream: &mut SharedStream<_>| {
             drop(tokio::time::timeout(Duration::from_millis(5), stream.read_u8()).await);
             activity.is_idle()
         };
-        assert!(activity.begin() && !look(&mut stream).await);
+        assert!(activity.try_begin_request() && !look(&mut stream).await);
         stream.write_all(b"answer").await.unwrap();
         activity.mark_responded();
         assert!(!look(&mut stream).await);

@@ -8,16 +8,16 @@ const LINE_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct TargetEscaper {
-    part: Part,
+    current_part: RequestPart,
     /// The beginning of the current line, in lower case.
-    line: Vec<u8>,
-    /// The remaining bytes of a body or chunk, which precede `part`.
-    data_left: usize,
+    line_prefix: Vec<u8>,
+    /// The remaining bytes of a body or chunk, which precede `current_part`.
+    body_bytes_left: usize,
 }
 
 /// The part of a request to which the next line belongs.
 #[derive(Debug, Default, Clone, Copy)]
-enum Part {
+enum RequestPart {
     #[default]
     Path,
     Query,
@@ -32,28 +32,28 @@ enum Part {
 
 impl TargetEscaper {
     /// Takes the next bytes of the connection. Returns their replacement, or `None` if they need none.
-    pub(super) fn escaped(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn escape_next(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         let mut copied = 0;
         let mut at = 0;
         loop {
-            let skipped = self.data_left.min(bytes.len() - at);
-            self.data_left -= skipped;
+            let skipped = self.body_bytes_left.min(bytes.len() - at);
+            self.body_bytes_left -= skipped;
             at += skipped;
             let Some(&byte) = bytes.get(at) else { break };
-            match (self.part, byte) {
-                (Part::Unknown, _) => break,
-                (Part::Path, b'?') => self.part = Part::Query,
-                (Part::Path, b'<' | b'>' | b'`') | (Part::Query, b'<' | b'>' | b'"') => {
+            match (self.current_part, byte) {
+                (RequestPart::Unknown, _) => break,
+                (RequestPart::Path, b'?') => self.current_part = RequestPart::Query,
+                (RequestPart::Path, b'<' | b'>' | b'`') | (RequestPart::Query, b'<' | b'>' | b'"') => {
                     out.extend_from_slice(&bytes[copied..at]);
                     out.extend_from_slice(percent_encoding::percent_encode_byte(byte).as_bytes());
                     copied = at + 1;
                 }
                 (_, b'\n') => {
-                    self.part = self.end_line().unwrap_or(Part::Unknown);
-                    self.line.clear();
+                    self.current_part = self.end_line().unwrap_or(RequestPart::Unknown);
+                    self.line_prefix.clear();
                 }
-                _ if self.line.len() < LINE_BYTES_MAX => self.line.push(byte.to_ascii_lowercase()),
+                _ if self.line_prefix.len() < LINE_BYTES_MAX => self.line_prefix.push(byte.to_ascii_lowercase()),
                 _ => {}
             }
             at += 1;
@@ -62,34 +62,36 @@ impl TargetEscaper {
     }
 
     /// Returns the part after the current line, if that is certain.
-    fn end_line(&mut self) -> Option<Part> {
-        let line = self.line.strip_suffix(b"\r").unwrap_or(&self.line);
-        let is_whole = self.line.len() < LINE_BYTES_MAX;
+    fn end_line(&mut self) -> Option<RequestPart> {
+        let line = self.line_prefix.strip_suffix(b"\r").unwrap_or(&self.line_prefix);
+        let is_whole = self.line_prefix.len() < LINE_BYTES_MAX;
         let number = |digits: &[u8], radix| {
             usize::from_str_radix(std::str::from_utf8(digits.trim_ascii()).ok()?, radix).ok().filter(|_| is_whole)
         };
-        Some(match (self.part, line) {
-            (Part::Unknown, _) | (Part::Path, b"pri * http/2.0") => return None,
-            (Part::Path, b"") => Part::Path,
-            (Part::Path | Part::Query, _) => Part::Headers { body_bytes: 0 },
-            (Part::Headers { body_bytes }, b"") => {
-                self.data_left = body_bytes;
-                Part::Path
+        Some(match (self.current_part, line) {
+            (RequestPart::Unknown, _) | (RequestPart::Path, b"pri * http/2.0") => return None,
+            (RequestPart::Path, b"") => RequestPart::Path,
+            (RequestPart::Path | RequestPart::Query, _) => RequestPart::Headers { body_bytes: 0 },
+            (RequestPart::Headers { body_bytes }, b"") => {
+                self.body_bytes_left = body_bytes;
+                RequestPart::Path
             }
             // The library closes the connection unless the last encoding is `chunked`.
-            (Part::Headers { .. }, _) if line.starts_with(b"transfer-encoding:") => Part::HeadersBeforeChunks,
-            (Part::Headers { .. }, _) => match line.strip_prefix(b"content-length:") {
-                Some(digits) => Part::Headers { body_bytes: number(digits, 10)? },
-                None => self.part,
-            },
-            (Part::HeadersBeforeChunks | Part::ChunkSize, b"") => Part::ChunkSize,
-            (Part::HeadersBeforeChunks, _) => self.part,
-            (Part::ChunkSize, _) => {
-                self.data_left = number(line, 16)?;
-                if self.data_left == 0 { Part::Trailers } else { Part::ChunkSize }
+            (RequestPart::Headers { .. }, _) if line.starts_with(b"transfer-encoding:") => {
+                RequestPart::HeadersBeforeChunks
             }
-            (Part::Trailers, b"") => Part::Path,
-            (Part::Trailers, _) => self.part,
+            (RequestPart::Headers { .. }, _) => match line.strip_prefix(b"content-length:") {
+                Some(digits) => RequestPart::Headers { body_bytes: number(digits, 10)? },
+                None => self.current_part,
+            },
+            (RequestPart::HeadersBeforeChunks | RequestPart::ChunkSize, b"") => RequestPart::ChunkSize,
+            (RequestPart::HeadersBeforeChunks, _) => self.current_part,
+            (RequestPart::ChunkSize, _) => {
+                self.body_bytes_left = number(line, 16)?;
+                if self.body_bytes_left == 0 { RequestPart::Trailers } else { RequestPart::ChunkSize }
+            }
+            (RequestPart::Trailers, b"") => RequestPart::Path,
+            (RequestPart::Trailers, _) => self.current_part,
         })
     }
 }
@@ -119,7 +121,7 @@ mod tests {
             for size in 1..=sent.len() {
                 let mut escaper = TargetEscaper::default();
                 let pieces = sent.as_bytes().chunks(size);
-                let read = pieces.flat_map(|piece| escaper.escaped(piece).unwrap_or_else(|| piece.to_vec()));
+                let read = pieces.flat_map(|piece| escaper.escape_next(piece).unwrap_or_else(|| piece.to_vec()));
                 assert_eq!(String::from_utf8(read.collect()).unwrap(), format!("{ESCAPED}{between}{last}"), "{size}");
             }
         }

@@ -14,49 +14,53 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Measures how long the head of a request has been arriving. Instead of one timer per request, the connection periodically checks
 /// for a head that takes too long. Connections that are merely idle stay open.
 #[derive(Debug)]
-pub(crate) struct HeadClock {
-    base: Instant,
-    /// `IDLE`, `BUSY`, or the time of the first byte in milliseconds since `base`.
-    state: AtomicU64,
+pub(crate) struct RequestHeadTimer {
+    created_at: Instant,
+    /// `IDLE_SENTINEL`, `BUSY_SENTINEL`, or the time of the first byte in milliseconds since `created_at`.
+    head_started_ms: AtomicU64,
 }
 
-const IDLE: u64 = u64::MAX;
-const BUSY: u64 = u64::MAX - 1;
+const IDLE_SENTINEL: u64 = u64::MAX;
+const BUSY_SENTINEL: u64 = u64::MAX - 1;
 
 /// Measures how long responses have been waiting for a client to read them, and how much it has read meanwhile. Costs nothing
 /// while the client reads as fast as responses are written.
 #[derive(Debug)]
-pub(crate) struct SendClock {
-    base: Instant,
-    /// `IDLE` if nothing waits, or the begin of the wait in milliseconds since `base`.
-    blocked_since: AtomicU64,
-    bytes: AtomicU64,
+pub(crate) struct SendTimer {
+    created_at: Instant,
+    /// `IDLE_SENTINEL` if nothing waits, or the begin of the wait in milliseconds since `created_at`.
+    blocked_since_ms: AtomicU64,
+    bytes_since_blocked: AtomicU64,
 }
 
 /// For this time after the first wait, the kernel's buffers may still grow, so the bytes that they accept do not show that the client
 /// reads.
 pub(super) const BUFFER_SETTLE_TIME: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_millis(250) };
 
-impl SendClock {
-    pub(crate) fn new() -> Arc<SendClock> {
-        Arc::new(SendClock { base: Instant::now(), blocked_since: AtomicU64::new(IDLE), bytes: AtomicU64::new(0) })
+impl SendTimer {
+    pub(crate) fn new() -> Arc<SendTimer> {
+        Arc::new(SendTimer {
+            created_at: Instant::now(),
+            blocked_since_ms: AtomicU64::new(IDLE_SENTINEL),
+            bytes_since_blocked: AtomicU64::new(0),
+        })
     }
 
-    fn now(&self) -> u64 {
-        millis(self.base.elapsed())
+    fn elapsed_ms(&self) -> u64 {
+        millis(self.created_at.elapsed())
     }
 
     /// Records written bytes, or that a write has to wait.
     fn record_write(&self, polled: &Poll<io::Result<usize>>) {
-        let since = self.blocked_since.load(Ordering::Relaxed);
-        let waits = since != IDLE;
+        let since = self.blocked_since_ms.load(Ordering::Relaxed);
+        let waits = since != IDLE_SENTINEL;
         match polled {
             Poll::Pending if !waits => {
-                self.bytes.store(0, Ordering::Relaxed);
-                self.blocked_since.store(self.now(), Ordering::Relaxed);
+                self.bytes_since_blocked.store(0, Ordering::Relaxed);
+                self.blocked_since_ms.store(self.elapsed_ms(), Ordering::Relaxed);
             }
-            Poll::Ready(Ok(bytes)) if waits && self.now() >= since + millis(BUFFER_SETTLE_TIME) => {
-                self.bytes.fetch_add(to_u64(*bytes), Ordering::Relaxed);
+            Poll::Ready(Ok(bytes)) if waits && self.elapsed_ms() >= since + millis(BUFFER_SETTLE_TIME) => {
+                self.bytes_since_blocked.fetch_add(to_u64(*bytes), Ordering::Relaxed);
             }
             Poll::Pending | Poll::Ready(_) => {}
         }
@@ -64,64 +68,65 @@ impl SendClock {
 
     /// Records that the kernel has accepted everything.
     fn record_flush(&self) {
-        if self.blocked_since.load(Ordering::Relaxed) != IDLE {
-            self.blocked_since.store(IDLE, Ordering::Relaxed);
+        if self.blocked_since_ms.load(Ordering::Relaxed) != IDLE_SENTINEL {
+            self.blocked_since_ms.store(IDLE_SENTINEL, Ordering::Relaxed);
         }
     }
 
     /// Returns whether responses have waited for longer than `timeout`, plus one second per KiB that was read meanwhile.
     pub(crate) fn is_overdue(&self, timeout: Duration) -> bool {
-        let since = self.blocked_since.load(Ordering::Relaxed);
-        let allowed = millis(timeout).saturating_add((self.bytes.load(Ordering::Relaxed) >> 10).saturating_mul(1_000));
-        since != IDLE && self.now().saturating_sub(since) >= allowed
+        let since = self.blocked_since_ms.load(Ordering::Relaxed);
+        let allowed = millis(timeout)
+            .saturating_add((self.bytes_since_blocked.load(Ordering::Relaxed) >> 10).saturating_mul(1_000));
+        since != IDLE_SENTINEL && self.elapsed_ms().saturating_sub(since) >= allowed
     }
 }
 
 /// As long as this value exists, a request is being answered.
 #[derive(Debug)]
 pub(crate) struct RequestGuard<'c> {
-    clock: &'c HeadClock,
+    head_timer: &'c RequestHeadTimer,
 }
 
-impl HeadClock {
-    pub(crate) fn new() -> Arc<HeadClock> {
-        Arc::new(HeadClock { base: Instant::now(), state: AtomicU64::new(IDLE) })
+impl RequestHeadTimer {
+    pub(crate) fn new() -> Arc<RequestHeadTimer> {
+        Arc::new(RequestHeadTimer { created_at: Instant::now(), head_started_ms: AtomicU64::new(IDLE_SENTINEL) })
     }
 
     fn record_read(&self) {
-        if self.state.load(Ordering::Relaxed) == IDLE {
-            self.state.store(self.now(), Ordering::Relaxed);
+        if self.head_started_ms.load(Ordering::Relaxed) == IDLE_SENTINEL {
+            self.head_started_ms.store(self.elapsed_ms(), Ordering::Relaxed);
         }
     }
 
     pub(crate) fn begin_request(&self) -> RequestGuard<'_> {
-        self.state.store(BUSY, Ordering::Relaxed);
-        RequestGuard { clock: self }
+        self.head_started_ms.store(BUSY_SENTINEL, Ordering::Relaxed);
+        RequestGuard { head_timer: self }
     }
 
     /// Returns whether a head has been arriving for at least this time.
     pub(crate) fn is_overdue(&self, timeout: Duration) -> bool {
-        let began = self.state.load(Ordering::Relaxed);
-        began < BUSY && self.now().saturating_sub(began) >= millis(timeout)
+        let began = self.head_started_ms.load(Ordering::Relaxed);
+        began < BUSY_SENTINEL && self.elapsed_ms().saturating_sub(began) >= millis(timeout)
     }
 
     /// Returns whether there is no request in progress, and no byte of the next one has arrived.
     pub(crate) fn is_idle(&self) -> bool {
-        self.state.load(Ordering::Relaxed) == IDLE
+        self.head_started_ms.load(Ordering::Relaxed) == IDLE_SENTINEL
     }
 
-    fn now(&self) -> u64 {
-        millis(self.base.elapsed())
+    fn elapsed_ms(&self) -> u64 {
+        millis(self.created_at.elapsed())
     }
 }
 
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(BUSY - 1)
+    u64::try_from(duration.as_millis()).unwrap_or(BUSY_SENTINEL - 1)
 }
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        self.clock.state.store(IDLE, Ordering::Relaxed);
+        self.head_timer.head_started_ms.store(IDLE_SENTINEL, Ordering::Relaxed);
     }
 }
 
@@ -131,8 +136,8 @@ pub(crate) struct TimedStream<S> {
     read_ahead: Bytes,
     stream: S,
     escaper: TargetEscaper,
-    clock: Arc<HeadClock>,
-    send_clock: Arc<SendClock>,
+    head_timer: Arc<RequestHeadTimer>,
+    send_timer: Arc<SendTimer>,
 }
 
 impl<S> TimedStream<S> {
@@ -140,12 +145,12 @@ impl<S> TimedStream<S> {
     pub(crate) fn new(
         read_ahead: Bytes,
         stream: S,
-        clock: Arc<HeadClock>,
-        send_clock: Arc<SendClock>,
+        head_timer: Arc<RequestHeadTimer>,
+        send_timer: Arc<SendTimer>,
     ) -> TimedStream<S> {
         let mut escaper = TargetEscaper::default();
-        let read_ahead = escaper.escaped(&read_ahead).map_or(read_ahead, Bytes::from);
-        TimedStream { read_ahead, stream, escaper, clock, send_clock }
+        let read_ahead = escaper.escape_next(&read_ahead).map_or(read_ahead, Bytes::from);
+        TimedStream { read_ahead, stream, escaper, head_timer, send_timer }
     }
 }
 
@@ -154,18 +159,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
         if !self.read_ahead.is_empty() {
             let length = self.read_ahead.len().min(buf.remaining());
             buf.put_slice(&self.read_ahead.split_to(length));
-            self.clock.record_read();
+            self.head_timer.record_read();
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         if polled.is_ready() && buf.filled().len() > before {
-            if let Some(escaped) = self.escaper.escaped(&buf.filled()[before..]) {
+            if let Some(escaped) = self.escaper.escape_next(&buf.filled()[before..]) {
                 buf.set_filled(before);
                 self.read_ahead = escaped.into();
                 return self.poll_read(cx, buf);
             }
-            self.clock.record_read();
+            self.head_timer.record_read();
         }
         polled
     }
@@ -174,7 +179,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.send_clock.record_write(&polled);
+        self.send_timer.record_write(&polled);
         polled
     }
 
@@ -184,7 +189,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.send_clock.record_write(&polled);
+        self.send_timer.record_write(&polled);
         polled
     }
 
@@ -194,7 +199,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes after it has written all its data.
-        self.send_clock.record_flush();
+        self.send_timer.record_flush();
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
@@ -209,7 +214,7 @@ mod tests {
 
     #[test]
     fn only_a_response_that_waits_to_be_read_is_overdue() {
-        let clock = SendClock::new();
+        let clock = SendTimer::new();
         clock.record_write(&Poll::Ready(Ok(9_000)));
         assert!(!clock.is_overdue(Duration::ZERO), "it was read at once");
         clock.record_write(&Poll::Pending);
@@ -223,7 +228,7 @@ mod tests {
 
     #[test]
     fn only_an_unfinished_head_is_overdue() {
-        let clock = HeadClock::new();
+        let clock = RequestHeadTimer::new();
         assert!(!clock.is_overdue(Duration::ZERO), "idle");
         clock.record_read();
         assert!(clock.is_overdue(Duration::ZERO));

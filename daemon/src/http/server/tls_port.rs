@@ -1,7 +1,7 @@
 //! Accepts connections from clients that use TLS.
 
-use super::admission::{Activity, Admission, ConnectionSlot};
-use super::direct::{self, Next};
+use super::admission::{ConnectionActivity, ConnectionLimiter, ConnectionSlot};
+use super::direct::{self, ServeOutcome};
 use super::shared_stream::SharedStream;
 use super::wire::TlsConnection;
 use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
@@ -22,16 +22,16 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The TLS settings of a port, and the routes that it serves.
 #[derive(Clone)]
-pub(super) struct Port {
+pub(super) struct PortSettings {
     pub(super) tls: ClientTls,
-    pub(super) serves: PortKind,
+    pub(super) kind: PortKind,
 }
 
 pub(super) async fn accept(
     listener: TcpListener,
-    port: Port,
+    port: PortSettings,
     server: Arc<Server>,
-    admission: Arc<Admission>,
+    admission: Arc<ConnectionLimiter>,
     connections: TaskTracker,
 ) {
     loop {
@@ -48,12 +48,12 @@ pub(super) async fn accept(
 }
 
 /// Serves one connection until it ends, and then frees its slot.
-async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: SocketAddr, slot: ConnectionSlot) {
+async fn serve(port: PortSettings, server: Arc<Server>, stream: TcpStream, client: SocketAddr, slot: ConnectionSlot) {
     let timeout = server.host().limits.current().header_timeout;
     let stream = tokio::select! {
         done = tokio::time::timeout(timeout, port.tls.accept(stream)) => match done {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return log_failure(client, &error),
+            Ok(Err(error)) => return log_handshake_failure(client, &error),
             Err(_) => {
                 server.refusal_metrics().slow_head.inc();
                 return tracing::debug!(%client, "TLS handshake did not complete in time");
@@ -61,12 +61,12 @@ async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: Socke
         },
         () = server.force_close.cancelled() => return,
     };
-    serve_stream(server, stream, Client::Encrypted(client, port.serves), slot.activity.clone()).await;
+    serve_stream(server, stream, Client::Tls(client, port.kind), slot.activity.clone()).await;
     drop(slot);
 }
 
 /// Warns if this node has refused the certificate or the algorithms of a client, which only receives the number of an alert.
-fn log_failure(client: SocketAddr, error: &io::Error) {
+fn log_handshake_failure(client: SocketAddr, error: &io::Error) {
     use rustls::Error::{InvalidCertificate, NoCertificatesPresented, PeerIncompatible};
     static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
@@ -84,12 +84,12 @@ pub(super) async fn serve_stream(
     server: Arc<Server>,
     stream: TlsStream<TcpStream>,
     client: Client,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
 ) {
     let stream = TlsConnection::new(stream);
     match direct::serve(&server, stream, Bytes::new(), &client, &activity, AllowedRequests::All).await {
-        Next::Closed => {}
-        Next::HandOff(stream, before) => {
+        ServeOutcome::Closed => {}
+        ServeOutcome::HandOff(stream, before) => {
             let stream = SharedStream::new(stream.into_stream(), activity);
             // On the heap, so that a connection that only waits for changes stays small.
             Box::pin(serve_connection(server, stream, before, client, AllowedRequests::All)).await;

@@ -15,11 +15,11 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
 
 /// The size of one read. The heads of plain reads are far smaller. A request with a longer one goes to the library.
-const READ_BYTES: usize = 2048;
+const READ_CHUNK_BYTES: usize = 2048;
 
 /// A connection that holds no buffer between requests.
-pub(super) trait Wire: Send {
-    /// Returns when [`Wire::read_available`] has a result, which may be that the client has closed its side.
+pub(super) trait DirectStream: Send {
+    /// Returns when [`DirectStream::read_available`] has a result, which may be that the client has closed its side.
     fn readable(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Appends the bytes that have arrived, without waiting. Returns 0 if the client has closed its side.
@@ -32,19 +32,19 @@ pub(super) trait Wire: Send {
 /// Measures how long a response has been waiting to be read, and how much was read since then. Bytes that the kernel accepts at first do
 /// not count as read.
 pub(super) struct SendTimeout {
-    allowed: Duration,
+    base_timeout: Duration,
     blocked_since: Option<(Instant, u64)>,
 }
 
 impl SendTimeout {
-    pub(super) fn new(allowed: Duration) -> SendTimeout {
-        SendTimeout { allowed, blocked_since: None }
+    pub(super) fn new(base_timeout: Duration) -> SendTimeout {
+        SendTimeout { base_timeout, blocked_since: None }
     }
 
     /// Returns the remaining time, which includes one second per KiB that was read.
     fn remaining(&mut self) -> Duration {
         let (since, read) = *self.blocked_since.get_or_insert_with(|| (Instant::now(), 0));
-        self.allowed.saturating_add(Duration::from_secs(read >> 10)).saturating_sub(since.elapsed())
+        self.base_timeout.saturating_add(Duration::from_secs(read >> 10)).saturating_sub(since.elapsed())
     }
 
     fn record_progress(&mut self, bytes: usize) {
@@ -62,13 +62,13 @@ impl SendTimeout {
     }
 }
 
-impl Wire for TcpStream {
+impl DirectStream for TcpStream {
     async fn readable(&mut self) -> io::Result<()> {
         TcpStream::readable(self).await
     }
 
     fn read_available(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
-        unread.reserve(READ_BYTES);
+        unread.reserve(READ_CHUNK_BYTES);
         // Unlike `try_read_buf`, this notices that everything was read, which saves another system call.
         let came = self.read_buf(unread).now_or_never().unwrap_or_else(|| Err(ErrorKind::WouldBlock.into()));
         if unread.is_empty() {
@@ -111,14 +111,14 @@ impl TlsConnection {
     }
 }
 
-impl Wire for TlsConnection {
+impl DirectStream for TlsConnection {
     async fn readable(&mut self) -> io::Result<()> {
         if self.read_ahead.is_some() {
             return Ok(());
         }
         let (stream, ahead) = (&mut self.stream, &mut self.read_ahead);
         poll_fn(|cx| {
-            let mut chunk = [0; READ_BYTES];
+            let mut chunk = [0; READ_CHUNK_BYTES];
             let mut read = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut *stream).poll_read(cx, &mut read))?;
             *ahead = Some(BytesMut::from(read.filled()));

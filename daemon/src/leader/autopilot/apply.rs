@@ -23,7 +23,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
         Step::Remove { id, .. } => Change::Remove { id: *id },
     };
     match deps.consensus.membership().apply_change(seen, &change).await {
-        Ok(()) => count(deps, seen, step),
+        Ok(()) => count_step(deps, seen, step),
         Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {
             tracing::info!(?step, "another client changed the membership at the same time; autopilot starts again");
         }
@@ -34,37 +34,37 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
     }
 }
 
-fn report(deps: &LeaderDeps, event: &'static str, what: String) {
-    let from = deps.consensus.identity().name.clone();
-    deps.audit.event(Event { event, who: "autopilot".to_owned(), from, what, outcome: Outcome::Done });
+fn record_in_audit(deps: &LeaderDeps, kind: &'static str, target: String) {
+    let client_address = deps.consensus.identity().name.clone();
+    deps.audit.record(Event { kind, actor: "autopilot".to_owned(), client_address, target, outcome: Outcome::Done });
 }
 
-fn count(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
+fn count_step(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
     let metrics = &deps.metrics.autopilot;
     let name = |id: u64| seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default();
     let demoted = |id: u64| {
-        metrics.demoted.inc();
+        metrics.demotions.inc();
         let (name, why) = (name(id), "without contact to the leader; it votes again when it returns");
         tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
-        report(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
+        record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
     };
     match step {
         Step::Flatten | Step::HandOver { .. } => {}
         Step::Demote { id } => demoted(*id),
         Step::Promote { id, replaces, demotes } => {
             tracing::info!(node = id, name = %name(*id), ?replaces, "a node became a voter");
-            metrics.promoted.inc();
+            metrics.promotions.inc();
             let instead = if replaces.is_empty() { String::new() } else { format!(" in place of {replaces:?}") };
-            report(deps, event::MEMBER_PROMOTE, format!("{} (node {id}){instead}", name(*id)));
+            record_in_audit(deps, event::MEMBER_PROMOTE, format!("{} (node {id}){instead}", name(*id)));
             demotes.iter().for_each(|silent| demoted(*silent));
         }
         Step::Remove { id, why } => {
             tracing::info!(message_id = events::MEMBER_REMOVED, node = id, name = %name(*id), why = why.as_str(), "a node was removed");
-            report(deps, event::MEMBER_REMOVE, format!("{} (node {id}): {}", name(*id), why.as_str()));
+            record_in_audit(deps, event::MEMBER_REMOVE, format!("{} (node {id}): {}", name(*id), why.as_str()));
             match why {
-                RemovalReason::Dead => metrics.removed.dead.inc(),
-                RemovalReason::Replaced => metrics.removed.replaced.inc(),
-                RemovalReason::Retired => metrics.removed.retired.inc(),
+                RemovalReason::Dead => metrics.removals.dead.inc(),
+                RemovalReason::Replaced => metrics.removals.replaced.inc(),
+                RemovalReason::Retired => metrics.removals.retired.inc(),
             };
         }
     }

@@ -3,7 +3,7 @@
 //! A new leader has no observations from earlier terms. It waits for new contact with every member, and the time of stability
 //! begins with the term.
 
-use super::Limits;
+use super::HealthLimits;
 use super::plan::{Inputs, Server};
 use super::report::{Report, ServerReport};
 use crate::clock::Timestamp;
@@ -17,69 +17,77 @@ const IN_FLIGHT_WINDOW: Duration = Duration::from_millis(200);
 
 /// The observations about the members in this term.
 #[derive(Debug)]
-pub(super) struct Tracker {
+pub(super) struct HealthTracker {
     /// The beginning of the term.
-    began: Timestamp,
-    members: BTreeMap<u64, History>,
+    term_began_at: Timestamp,
+    members: BTreeMap<u64, HealthHistory>,
     /// The end of the log at the times of the last rounds, oldest first.
-    log_ends: VecDeque<(Timestamp, u64)>,
+    recent_last_indexes: VecDeque<(Timestamp, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct History {
+struct HealthHistory {
     healthy: bool,
     /// The time since which `healthy` has its value.
-    since: Timestamp,
+    stable_since: Timestamp,
     heard_at: Timestamp,
 }
 
-impl Tracker {
-    pub(super) fn new(began: Timestamp) -> Tracker {
-        Tracker { began, members: BTreeMap::new(), log_ends: VecDeque::new() }
+impl HealthTracker {
+    pub(super) fn new(term_began_at: Timestamp) -> HealthTracker {
+        HealthTracker { term_began_at, members: BTreeMap::new(), recent_last_indexes: VecDeque::new() }
     }
 
     /// Continues after a time without a majority. That time does not count as silence or stability of any member, because this node
     /// may have been the isolated one. It starts with the last round, because no rounds run without a majority.
-    pub(super) fn resumed(mut self, now: Timestamp) -> Tracker {
-        let away = self.log_ends.back().map_or(Duration::ZERO, |(looked, _)| now.since(*looked));
+    pub(super) fn resume_after_quorum_loss(mut self, now: Timestamp) -> HealthTracker {
+        let away = self.recent_last_indexes.back().map_or(Duration::ZERO, |(looked, _)| now.since(*looked));
         for history in self.members.values_mut() {
-            *history = History { since: history.since.plus(away), heard_at: history.heard_at.plus(away), ..*history };
+            *history = HealthHistory {
+                stable_since: history.stable_since.plus(away),
+                heard_at: history.heard_at.plus(away),
+                ..*history
+            };
         }
-        self.log_ends.clear();
+        self.recent_last_indexes.clear();
         self
     }
 
     /// Records a new observation.
-    pub(super) fn observe(&mut self, seen: &LeaderView, limits: &Limits, now: Timestamp) {
-        self.log_ends.push_back((now, seen.last_index));
+    pub(super) fn observe(&mut self, seen: &LeaderView, limits: &HealthLimits, now: Timestamp) {
+        self.recent_last_indexes.push_back((now, seen.last_index));
         // Keeps the newest end that is old enough, and all younger ones.
-        while self.log_ends.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
-            self.log_ends.pop_front();
+        while self.recent_last_indexes.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
+            self.recent_last_indexes.pop_front();
         }
-        let due = self.log_ends.front().map_or(seen.last_index, |(_, end)| *end);
+        let due = self.recent_last_indexes.front().map_or(seen.last_index, |(_, end)| *end);
         self.members.retain(|id, _| seen.member(*id).is_some());
         for member in &seen.members {
             let healthy = is_healthy(member, due, limits);
-            let history = self.members.entry(member.peer.id).or_insert(History { healthy, since: now, heard_at: now });
+            let history = self.members.entry(member.peer.id).or_insert(HealthHistory {
+                healthy,
+                stable_since: now,
+                heard_at: now,
+            });
             if history.healthy != healthy {
-                *history = History { healthy, since: now, ..*history };
+                *history = HealthHistory { healthy, stable_since: now, ..*history };
             }
             if let Some(silent) = member.silent_for {
                 let heard_at = Timestamp::from_start(now.since_clock_start().saturating_sub(silent));
-                history.heard_at = history.heard_at.max(heard_at).max(self.began);
+                history.heard_at = history.heard_at.max(heard_at).max(self.term_began_at);
             }
         }
     }
 
-    fn history(&self, member: &ObservedMember) -> History {
-        let unseen = History { healthy: false, since: self.began, heard_at: self.began };
+    fn history(&self, member: &ObservedMember) -> HealthHistory {
+        let unseen = HealthHistory { healthy: false, stable_since: self.term_began_at, heard_at: self.term_began_at };
         self.members.get(&member.peer.id).copied().unwrap_or(unseen)
     }
 
     /// Returns the inputs of the plan.
     pub(super) fn inputs(&self, seen: &LeaderView, seats: usize) -> Inputs {
         let server = |member: &ObservedMember| {
-            let History { healthy, since, heard_at } = self.history(member);
+            let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
             Server {
                 id: member.peer.id,
                 name: member.peer.info.name.clone(),
@@ -88,7 +96,7 @@ impl Tracker {
                 stays_learner: member.stays_learner,
                 retired: member.is_id_retired,
                 healthy,
-                stable_since: since.as_millis(),
+                stable_since: stable_since.as_millis(),
                 heard_at: heard_at.as_millis(),
             }
         };
@@ -99,14 +107,14 @@ impl Tracker {
     /// Returns the report for other nodes. `wall`: the present time in milliseconds since 1970.
     pub(super) fn report(&self, seen: &LeaderView, now: Timestamp, wall: u64, notes: &[String]) -> Report {
         let server = |member: &ObservedMember| {
-            let History { healthy, since, heard_at } = self.history(member);
-            let stable_ms = millis(now.since(since));
+            let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
+            let stable_ms = millis(now.since(stable_since));
             let silent = if member.is_leader { Duration::ZERO } else { now.since(heard_at) };
             ServerReport {
                 id: member.peer.id,
                 name: member.peer.info.name.clone(),
-                rpc: member.peer.info.peer_address.clone(),
-                http: member.peer.info.http_url.clone(),
+                rpc_address: member.peer.info.peer_address.clone(),
+                http_address: member.peer.info.http_url.clone(),
                 leader: member.is_leader,
                 voter: member.is_voter,
                 stays_learner: member.stays_learner,
@@ -123,9 +131,9 @@ impl Tracker {
 }
 
 /// A member is healthy if it keeps up. The limits of the operator apply in addition.
-fn is_healthy(member: &ObservedMember, due: u64, limits: &Limits) -> bool {
-    let near = member.matched_position.is_some_and(|at| at.index.saturating_add(limits.trailing_max) >= due);
-    let well = member.is_leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.contact_max));
+fn is_healthy(member: &ObservedMember, due: u64, limits: &HealthLimits) -> bool {
+    let near = member.matched_position.is_some_and(|at| at.index.saturating_add(limits.trailing_logs_max) >= due);
+    let well = member.is_leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.last_contact_max));
     well && member.keeps_up && !member.is_fenced
 }
 
@@ -135,7 +143,7 @@ mod tests {
     use crate::raft::{LogPosition, Peer};
     use crate::raft_types::NodeInfo;
 
-    const LIMITS: Limits = Limits { contact_max: Duration::from_millis(700), trailing_max: 250 };
+    const LIMITS: HealthLimits = HealthLimits { last_contact_max: Duration::from_millis(700), trailing_logs_max: 250 };
 
     fn at(ms: u64) -> Timestamp {
         Timestamp::from_start(Duration::from_millis(ms))
@@ -156,17 +164,17 @@ mod tests {
         }
     }
 
-    fn seen(last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
+    fn leader_view(last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
         LeaderView::settled_for_test(2, last_index, members)
     }
 
-    fn server(tracker: &Tracker, seen: &LeaderView, id: u64) -> Server {
+    fn server(tracker: &HealthTracker, seen: &LeaderView, id: u64) -> Server {
         tracker.inputs(seen, 3).servers.into_iter().find(|server| server.id == id).unwrap()
     }
 
     #[test]
     fn each_change_of_health_restarts_the_time_of_stability() {
-        let mut tracker = Tracker::new(at(0));
+        let mut tracker = HealthTracker::new(at(0));
         for (ms, silent, healthy, since) in [
             (100, 10, true, 100),
             (200, 20, true, 100),
@@ -174,7 +182,7 @@ mod tests {
             (1000, 800, false, 900),
             (1100, 5, true, 1100),
         ] {
-            let seen = seen(10, vec![member(1, Some(10), Some(0)), member(2, Some(10), Some(silent))]);
+            let seen = leader_view(10, vec![member(1, Some(10), Some(0)), member(2, Some(10), Some(silent))]);
             tracker.observe(&seen, &LIMITS, at(ms));
             let two = server(&tracker, &seen, 2);
             assert_eq!((two.healthy, two.stable_since), (healthy, since), "at {ms}");
@@ -183,9 +191,9 @@ mod tests {
 
     #[test]
     fn entries_in_flight_are_no_lag_but_a_trailing_log_is() {
-        let mut tracker = Tracker::new(at(0));
-        let look = |tracker: &mut Tracker, ms, end, matched| {
-            let seen = seen(end, vec![member(1, Some(end), Some(0)), member(2, matched, Some(1))]);
+        let mut tracker = HealthTracker::new(at(0));
+        let look = |tracker: &mut HealthTracker, ms, end, matched| {
+            let seen = leader_view(end, vec![member(1, Some(end), Some(0)), member(2, matched, Some(1))]);
             tracker.observe(&seen, &LIMITS, at(ms));
             server(tracker, &seen, 2).healthy
         };
@@ -199,10 +207,10 @@ mod tests {
 
     #[test]
     fn a_fenced_member_is_unhealthy_even_if_it_responds() {
-        let mut tracker = Tracker::new(at(0));
+        let mut tracker = HealthTracker::new(at(0));
         for (ms, is_fenced) in [(100, false), (200, true), (300, false)] {
             let two = ObservedMember { is_fenced, ..member(2, Some(10), Some(1)) };
-            let seen = seen(10, vec![member(1, Some(10), Some(0)), two]);
+            let seen = leader_view(10, vec![member(1, Some(10), Some(0)), two]);
             tracker.observe(&seen, &LIMITS, at(ms));
             assert_eq!(server(&tracker, &seen, 2).healthy, !is_fenced, "at {ms}");
         }
@@ -210,13 +218,13 @@ mod tests {
 
     #[test]
     fn time_without_a_majority_counts_neither_as_silence_nor_as_stability() {
-        let mut tracker = Tracker::new(at(0));
+        let mut tracker = HealthTracker::new(at(0));
         let members =
             |silent| vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(1)), member(3, Some(9), silent)];
-        tracker.observe(&seen(9, members(Some(0))), &LIMITS, at(1000));
-        tracker.observe(&seen(9, members(Some(3000))), &LIMITS, at(4000));
-        let mut tracker = tracker.resumed(at(64_000));
-        let after = seen(9, members(Some(64_000)));
+        tracker.observe(&leader_view(9, members(Some(0))), &LIMITS, at(1000));
+        tracker.observe(&leader_view(9, members(Some(3000))), &LIMITS, at(4000));
+        let mut tracker = tracker.resume_after_quorum_loss(at(64_000));
+        let after = leader_view(9, members(Some(64_000)));
         tracker.observe(&after, &LIMITS, at(65_000));
         assert_eq!(server(&tracker, &after, 3).heard_at, 61_000, "silent for 4 s, not for 64");
         assert_eq!(server(&tracker, &after, 2).stable_since, 61_000);
@@ -224,17 +232,18 @@ mod tests {
 
     #[test]
     fn silence_counts_from_the_last_contact_or_the_first_observation() {
-        let mut tracker = Tracker::new(at(1000));
+        let mut tracker = HealthTracker::new(at(1000));
         let members = vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(3000)), member(3, None, None)];
-        let first = seen(9, members);
+        let first = leader_view(9, members);
         tracker.observe(&first, &LIMITS, at(5000));
         assert_eq!(server(&tracker, &first, 2).heard_at, 5000, "it was first seen now");
         assert_eq!(server(&tracker, &first, 3).heard_at, 5000);
-        let later = seen(9, vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(500)), member(3, None, None)]);
+        let later =
+            leader_view(9, vec![member(1, Some(9), Some(0)), member(2, Some(9), Some(500)), member(3, None, None)]);
         tracker.observe(&later, &LIMITS, at(7000));
         assert_eq!(server(&tracker, &later, 2).heard_at, 6500);
         assert_eq!(server(&tracker, &later, 3).heard_at, 5000);
-        tracker.observe(&seen(9, vec![member(1, Some(9), Some(0))]), &LIMITS, at(8000));
+        tracker.observe(&leader_view(9, vec![member(1, Some(9), Some(0))]), &LIMITS, at(8000));
         tracker.observe(&later, &LIMITS, at(9000));
         assert_eq!(server(&tracker, &later, 3).heard_at, 9000, "a member that was away is a new one");
     }

@@ -10,7 +10,7 @@ pub use report::{Report, ServerReport};
 
 use super::LeaderDeps;
 use crate::raft::AutopilotConfig;
-use inputs::Tracker;
+use inputs::HealthTracker;
 use konsul_api::sync::lock;
 use konsul_state::StateError;
 use plan::Plan;
@@ -24,15 +24,15 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// continue its term. On a busy host that happens repeatedly: without this memory, no member would ever count as silent or stable
 /// for long enough.
 #[derive(Clone, Default)]
-pub(super) struct SavedTracker(Arc<Mutex<Option<(u64, Tracker)>>>);
+pub(super) struct SavedTracker(Arc<Mutex<Option<(u64, HealthTracker)>>>);
 
 impl SavedTracker {
-    fn save(&self, term: u64, tracker: Tracker) {
+    fn save(&self, term: u64, tracker: HealthTracker) {
         *lock(&self.0) = Some((term, tracker));
     }
 
     /// Returns the observations, if they are from this term.
-    fn take(&self, term: u64) -> Option<Tracker> {
+    fn take(&self, term: u64) -> Option<HealthTracker> {
         let kept = lock(&self.0).take();
         kept.filter(|(of, _)| *of == term).map(|(_, tracker)| tracker)
     }
@@ -43,14 +43,15 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, be
     let mut tick = tokio::time::interval(ROUND_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let now = deps.clock.now();
-    let tracker = before.take(term).map_or_else(|| Tracker::new(now), |tracker| tracker.resumed(now));
+    let tracker =
+        before.take(term).map_or_else(|| HealthTracker::new(now), |tracker| tracker.resume_after_quorum_loss(now));
     let mut duty = Autopilot { tracker, deps, term, last_plan: Plan::default() };
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
             _ = tick.tick() => {}
         }
-        if let Err(error) = duty.round().await {
+        if let Err(error) = duty.run_round().await {
             tracing::warn!(%error, "autopilot cannot read the state; it tries again");
         }
     }
@@ -61,13 +62,13 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, be
 struct Autopilot {
     deps: LeaderDeps,
     term: u64,
-    tracker: Tracker,
+    tracker: HealthTracker,
     /// The plan of the last round. Repeated notes are not logged again.
     last_plan: Plan,
 }
 
 impl Autopilot {
-    async fn round(&mut self) -> Result<(), StateError> {
+    async fn run_round(&mut self) -> Result<(), StateError> {
         let consensus = self.deps.consensus.clone();
         // Held until the change is made, so that the observations remain true until then.
         let Some(_turn) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
@@ -76,10 +77,10 @@ impl Autopilot {
             return Ok(());
         };
         let now = self.deps.clock.now();
-        self.tracker.observe(&seen, &Limits::of(&policy, &self.deps), now);
+        self.tracker.observe(&seen, &HealthLimits::from_config(&policy, &self.deps), now);
         let inputs = self.tracker.inputs(&seen, self.deps.configured_voters);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
-        self.publish(&seen, &plan);
+        self.publish_report(&seen, &plan);
         self.log_plan(&plan);
         if let Some(step) = &plan.step {
             apply::apply(&self.deps, &seen, step).await;
@@ -88,7 +89,7 @@ impl Autopilot {
         Ok(())
     }
 
-    fn publish(&self, seen: &crate::raft::LeaderView, plan: &Plan) {
+    fn publish_report(&self, seen: &crate::raft::LeaderView, plan: &Plan) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.deps.clock.now(), wall, &plan.notes);
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
@@ -107,7 +108,11 @@ impl Autopilot {
         }
         // Notes may contain counters that change in each round. They are compared without them, and logged only if something else
         // has changed.
-        if !plan.notes.iter().flat_map(|note| words(note)).eq(self.last_plan.notes.iter().flat_map(|note| words(note)))
+        if !plan.notes.iter().flat_map(|note| words_without_counters(note)).eq(self
+            .last_plan
+            .notes
+            .iter()
+            .flat_map(|note| words_without_counters(note)))
         {
             for note in &plan.notes {
                 tracing::info!(%note, "autopilot waits");
@@ -117,21 +122,21 @@ impl Autopilot {
 }
 
 /// Returns the words of a note without its counters.
-fn words(note: &str) -> impl Iterator<Item = &str> {
+fn words_without_counters(note: &str) -> impl Iterator<Item = &str> {
     note.split(' ').filter(|word| word.parse::<u64>().is_err())
 }
 
 /// The limits within which a member is healthy.
 #[derive(Debug, Clone, Copy)]
-struct Limits {
-    contact_max: Duration,
-    trailing_max: u64,
+struct HealthLimits {
+    last_contact_max: Duration,
+    trailing_logs_max: u64,
 }
 
-impl Limits {
-    fn of(policy: &AutopilotConfig, deps: &LeaderDeps) -> Limits {
-        let contact_max = deps.consensus.membership().silence_threshold(policy.last_contact_threshold);
-        Limits { contact_max, trailing_max: policy.max_trailing_logs }
+impl HealthLimits {
+    fn from_config(policy: &AutopilotConfig, deps: &LeaderDeps) -> HealthLimits {
+        let last_contact_max = deps.consensus.membership().silence_threshold(policy.last_contact_threshold);
+        HealthLimits { last_contact_max, trailing_logs_max: policy.max_trailing_logs }
     }
 }
 
@@ -142,7 +147,13 @@ mod tests {
     #[test]
     fn notes_that_differ_only_in_their_counters_are_equal() {
         let note = "n4 (node 44) has been stable for 5800 of 10000 ms";
-        assert!(words(note).eq(words("n4 (node 44) has been stable for 5900 of 10000 ms")));
-        assert!(words(note).ne(words("n4 (node 45) has been stable for 5800 of 10000 ms")));
+        assert!(
+            words_without_counters(note)
+                .eq(words_without_counters("n4 (node 44) has been stable for 5900 of 10000 ms"))
+        );
+        assert!(
+            words_without_counters(note)
+                .ne(words_without_counters("n4 (node 45) has been stable for 5800 of 10000 ms"))
+        );
     }
 }

@@ -101,12 +101,12 @@ impl RemovalReason {
 
 /// Returns the next step. `now` is a time of the same clock as those in `inputs`.
 pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan {
-    let mut round = Round { policy, inputs, now, notes: Vec::new() };
+    let mut round = Planner { policy, inputs, now, notes: Vec::new() };
     let step = if inputs.joint {
         Some(Step::Flatten)
     } else if inputs.settled {
-        let step = round.finish_removals().or_else(|| round.promote());
-        step.or_else(|| round.remove_replaced()).or_else(|| round.clean_up())
+        let step = round.finish_removals().or_else(|| round.plan_promotion());
+        step.or_else(|| round.remove_replaced()).or_else(|| round.demote_or_remove_silent())
     } else {
         round.notes.push("the newest membership is not committed yet".to_owned());
         None
@@ -120,7 +120,7 @@ pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
     if policy.min_quorum > 0 {
         return usize::try_from(policy.min_quorum).unwrap_or(usize::MAX);
     }
-    majority(inputs.seats.max(inputs.voters().count())).max(TOLERANT_VOTERS_MIN)
+    majority(inputs.seats.max(inputs.voters().count())).max(FAULT_TOLERANT_VOTERS_MIN)
 }
 
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
@@ -128,7 +128,7 @@ pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
 const REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
 
 /// With fewer voters, no voter may fail.
-const TOLERANT_VOTERS_MIN: usize = 3;
+const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
 
 impl Inputs {
     fn voters(&self) -> impl Iterator<Item = &Server> {
@@ -140,25 +140,25 @@ impl Inputs {
     }
 
     /// Returns the voters with the name of this learner: earlier members on the same host.
-    fn namesakes<'i>(&'i self, learner: &'i Server) -> impl Iterator<Item = &'i Server> {
+    fn voters_with_same_name<'i>(&'i self, learner: &'i Server) -> impl Iterator<Item = &'i Server> {
         self.voters().filter(|voter| voter.name == learner.name && voter.id < learner.id)
     }
 
     /// Returns whether no node with the same name was admitted later.
-    fn is_newest(&self, server: &Server) -> bool {
+    fn is_newest_with_name(&self, server: &Server) -> bool {
         !self.servers.iter().any(|other| other.name == server.name && other.id > server.id)
     }
 }
 
-struct Round<'i> {
+struct Planner<'i> {
     policy: &'i AutopilotConfig,
     inputs: &'i Inputs,
     now: u64,
     notes: Vec<String>,
 }
 
-impl<'i> Round<'i> {
-    fn note(&mut self, text: String) {
+impl<'i> Planner<'i> {
+    fn add_note(&mut self, text: String) {
         self.notes.push(text);
     }
 
@@ -174,13 +174,13 @@ impl<'i> Round<'i> {
                 let successor = self.inputs.voters().find(|voter| !voter.leader && !voter.retired && voter.healthy);
                 match successor {
                     Some(successor) => return Some(Step::HandOver { to: successor.id }),
-                    None => self.note(format!(
+                    None => self.add_note(format!(
                         "{server} is the leader and was removed, but no other voter can become the leader"
                     )),
                 }
-            } else if self.successor(server).is_some() {
-                // The successor replaces it in a single change, see `promote`.
-            } else if self.rest_can_commit(server) {
+            } else if self.ready_replacement(server).is_some() {
+                // The successor replaces it in a single change, see `plan_promotion`.
+            } else if self.can_commit_without(server) {
                 return Some(Step::Remove { id: server.id, why: RemovalReason::Retired });
             }
         }
@@ -188,17 +188,17 @@ impl<'i> Round<'i> {
     }
 
     /// Returns a learner with the same name that is ready to replace this voter.
-    fn successor(&self, voter: &Server) -> Option<&'i Server> {
+    fn ready_replacement(&self, voter: &Server) -> Option<&'i Server> {
         let ready = |server: &&Server| server.name == voter.name && server.id > voter.id && self.may_vote(server);
         self.inputs.learners().find(|server| ready(server) && server.healthy)
     }
 
     fn may_vote(&self, server: &Server) -> bool {
-        !server.stays_learner && !server.retired && self.inputs.is_newest(server)
+        !server.stays_learner && !server.retired && self.inputs.is_newest_with_name(server)
     }
 
     /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this one.
-    fn rest_can_commit(&mut self, gone: &Server) -> bool {
+    fn can_commit_without(&mut self, gone: &Server) -> bool {
         if !gone.voter {
             return true;
         }
@@ -207,32 +207,36 @@ impl<'i> Round<'i> {
         let can = !rest.is_empty() && healthy >= needed;
         if !can {
             let left = rest.len();
-            self.note(format!(
+            self.add_note(format!(
                 "{gone} stays: without it, {healthy} of {left} voters would be healthy, but {needed} are needed"
             ));
         }
         can
     }
 
-    fn promote(&mut self) -> Option<Step> {
+    fn plan_promotion(&mut self) -> Option<Step> {
         let mut ready: Vec<&Server> = Vec::new();
         let inputs = self.inputs;
         let candidates: Vec<&Server> = inputs.learners().filter(|learner| self.may_vote(learner)).collect();
         for learner in candidates {
-            let needed = self.stabilization(learner);
+            let needed = self.stabilization_time(learner);
             let stable = self.age(learner.stable_since);
-            if let Some(alive) = inputs.namesakes(learner).find(|voter| voter.healthy) {
-                self.note(format!("{learner} has the same name as {alive}, which is running: rename one of them"));
+            if let Some(alive) = inputs.voters_with_same_name(learner).find(|voter| voter.healthy) {
+                self.add_note(format!("{learner} has the same name as {alive}, which is running: rename one of them"));
             } else if !learner.healthy {
-                self.note(format!("{learner} has not caught up, or does not answer"));
+                self.add_note(format!("{learner} has not caught up, or does not answer"));
             } else if stable < needed {
-                self.note(format!("{learner} has been stable for {} of {} ms", stable.as_millis(), needed.as_millis()));
+                self.add_note(format!(
+                    "{learner} has been stable for {} of {} ms",
+                    stable.as_millis(),
+                    needed.as_millis()
+                ));
             } else {
                 ready.push(learner);
             }
         }
         let learner = ready.into_iter().min_by_key(|learner| (learner.stable_since, learner.id))?;
-        let replaces: BTreeSet<u64> = self.inputs.namesakes(learner).map(|voter| voter.id).collect();
+        let replaces: BTreeSet<u64> = self.inputs.voters_with_same_name(learner).map(|voter| voter.id).collect();
         // Both happen in one change. Otherwise the cluster would briefly have an additional voter while one does not answer.
         let may_demote = replaces.is_empty() && self.policy.cleanup_dead_servers;
         let demotes = self.dead_voters().first().filter(|_| may_demote).map(|dead| dead.id);
@@ -241,9 +245,9 @@ impl<'i> Round<'i> {
 
     /// Returns how long a new member must have been healthy before it becomes a voter. The time is zero if the member is missing as
     /// a voter, because it replaces an earlier one or the cluster is incomplete: waiting would then be the greater risk.
-    fn stabilization(&self, learner: &'i Server) -> Duration {
-        let incomplete = self.inputs.voters().count() < self.inputs.seats.max(TOLERANT_VOTERS_MIN);
-        if incomplete || self.inputs.namesakes(learner).next().is_some() {
+    fn stabilization_time(&self, learner: &'i Server) -> Duration {
+        let incomplete = self.inputs.voters().count() < self.inputs.seats.max(FAULT_TOLERANT_VOTERS_MIN);
+        if incomplete || self.inputs.voters_with_same_name(learner).next().is_some() {
             return Duration::ZERO;
         }
         self.policy.server_stabilization
@@ -251,7 +255,7 @@ impl<'i> Round<'i> {
 
     /// Removes learners that were replaced before they became voters.
     fn remove_replaced(&self) -> Option<Step> {
-        let stale = self.inputs.learners().find(|learner| !self.inputs.is_newest(learner))?;
+        let stale = self.inputs.learners().find(|learner| !self.inputs.is_newest_with_name(learner))?;
         Some(Step::Remove { id: stale.id, why: RemovalReason::Replaced })
     }
 
@@ -274,25 +278,25 @@ impl<'i> Round<'i> {
     }
 
     /// Takes the votes of silent voters, and removes members that stay away.
-    fn clean_up(&mut self) -> Option<Step> {
+    fn demote_or_remove_silent(&mut self) -> Option<Step> {
         let (voters, fewest) = (self.inputs.voters().count(), voters_min(self.policy, self.inputs));
         for dead in self.dead_voters() {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {
-                self.note(format!(
+                self.add_note(format!(
                     "{dead} has been without contact for {silent_s} s; removing dead servers is switched off"
                 ));
             } else if voters <= fewest {
                 let left = voters - 1;
-                self.note(format!(
+                self.add_note(format!(
                     "{dead} has been without contact for {silent_s} s and stays a voter: {left} voters are fewer than \
                      {fewest}"
                 ));
             } else if self.has_replacement(dead) {
-                self.note(format!(
+                self.add_note(format!(
                     "{dead} has been without contact for {silent_s} s; if it returns, it joins under another id"
                 ));
-            } else if self.rest_can_commit(dead) {
+            } else if self.can_commit_without(dead) {
                 return Some(Step::Demote { id: dead.id });
             }
         }

@@ -4,7 +4,7 @@ use konsul_api::number::majority;
 use konsul_api::number::to_u64;
 use konsul_state::{DecodeError, decode_versioned, encode_versioned, fields};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The health of the cluster, as its leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,8 +20,8 @@ pub struct Report {
 pub struct ServerReport {
     pub id: u64,
     pub name: String,
-    pub rpc: String,
-    pub http: String,
+    pub rpc_address: String,
+    pub http_address: String,
     pub leader: bool,
     pub voter: bool,
     pub stays_learner: bool,
@@ -59,12 +59,12 @@ impl Report {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_versioned(VERSION, self)
+        encode_versioned(FORMAT_VERSION, self)
     }
 
     /// Decodes the report that [`crate::raft::Membership::report`] returns.
     pub fn decode(bytes: &[u8]) -> Result<Report, DecodeError> {
-        decode_versioned(VERSION, "report of the autopilot", bytes)
+        decode_versioned(FORMAT_VERSION, "report of the autopilot", bytes)
     }
 }
 
@@ -72,8 +72,8 @@ fields!(Report { term, servers, notes });
 fields!(ServerReport {
     id,
     name,
-    rpc,
-    http,
+    rpc_address,
+    http_address,
     leader,
     voter,
     stays_learner,
@@ -94,8 +94,8 @@ mod tests {
         ServerReport {
             id,
             name: format!("n{id}"),
-            rpc: "h:1".into(),
-            http: "http://h:2".into(),
+            rpc_address: "h:1".into(),
+            http_address: "http://h:2".into(),
             leader: id == 1,
             voter,
             stays_learner: !voter,

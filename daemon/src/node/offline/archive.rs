@@ -1,8 +1,11 @@
 //! Inspects, verifies and replays archives.
 
-use super::{CommandResult, DAMAGED, FAILED, PRECONDITION, UNSUPPORTED, failed, print_result};
+use super::{
+    CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_NEWER_FORMAT, EXIT_PRECONDITION, command_failure, print_result,
+};
 use crate::backup::{
-    self, Archive, ArchiveError, ArchiveFault, Chain, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
+    self, Archive, ArchiveError, ArchiveFault, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
+    SegmentChain,
 };
 use crate::clock::Clock;
 use crate::config::OfflineArchive;
@@ -34,12 +37,12 @@ pub(super) fn run(work: &OfflineArchive) -> ExitCode {
             };
             print_result(replay(file, segments, until, *present, out))
         }
-        OfflineArchive::Keys { file, prefix } => print_result(keys(file, prefix)),
+        OfflineArchive::Keys { file, prefix } => print_result(export_keys(file, prefix)),
     }
 }
 
 pub(super) fn open(path: &Path) -> CommandResult<Archive> {
-    let unread = |error| failed(format!("open {}", path.display()), &error);
+    let unread = |error| command_failure(format!("open {}", path.display()), &error);
     let file = File::open(path).map_err(unread)?;
     if !file.metadata().map_err(unread)?.is_file() {
         let text = format!(
@@ -47,22 +50,22 @@ pub(super) fn open(path: &Path) -> CommandResult<Archive> {
              `konsulctl snapshot`",
             path.display()
         );
-        return Err((PRECONDITION, text));
+        return Err((EXIT_PRECONDITION, text));
     }
     Archive::open(file).map_err(|error| archive_failure(path, &error))
 }
 
 pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> (u8, String) {
     let code = match error.fault() {
-        ArchiveFault::Damaged => DAMAGED,
-        ArchiveFault::Unsupported => UNSUPPORTED,
-        ArchiveFault::Host | ArchiveFault::TooLarge => FAILED,
+        ArchiveFault::Damaged => EXIT_DAMAGED,
+        ArchiveFault::Unsupported => EXIT_NEWER_FORMAT,
+        ArchiveFault::LocalFailure | ArchiveFault::TooLarge => EXIT_FAILED,
     };
     (code, format!("{}: {}", path.display(), chain(error)))
 }
 
 fn inspect(path: &Path) -> CommandResult<ArchiveInfo> {
-    Ok(open(path)?.facts())
+    Ok(open(path)?.info())
 }
 
 fn verify(path: &Path, scratch: &Path) -> CommandResult<VerifyResponse> {
@@ -70,19 +73,21 @@ fn verify(path: &Path, scratch: &Path) -> CommandResult<VerifyResponse> {
     let mut archive = open(path)?;
     let restored = archive.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let took_ms = millis(began.elapsed());
-    Ok(VerifyResponse { archive: archive.facts(), digest: restored.digest.to_string(), took_ms })
+    Ok(VerifyResponse { archive: archive.info(), digest: restored.digest.to_string(), took_ms })
 }
 
 /// Returns the exit code and the message for a replay that failed.
 fn replay_failure(error: &ReplayError) -> (u8, String) {
     let code = match error {
-        ReplayError::Broken { source, .. } | ReplayError::Incomplete { source } => match source {
-            ChainBreak::Gap { .. } => PRECONDITION,
-            ChainBreak::Replaced { .. } | ChainBreak::Damaged { .. } => DAMAGED,
+        ReplayError::BrokenChain { source, .. } | ReplayError::Incomplete { source } => match source {
+            ChainBreak::Gap { .. } => EXIT_PRECONDITION,
+            ChainBreak::PredecessorMismatch { .. } | ChainBreak::Damaged { .. } => EXIT_DAMAGED,
         },
-        ReplayError::Unknown(_) => PRECONDITION,
-        ReplayError::Chain(ChainError::OtherCluster { .. }) => DAMAGED,
-        ReplayError::Chain(ChainError::Read { .. }) | ReplayError::Create(_) | ReplayError::State(_) => FAILED,
+        ReplayError::PointNotKnown(_) => EXIT_PRECONDITION,
+        ReplayError::ReadSegments(ChainError::OtherCluster { .. }) => EXIT_DAMAGED,
+        ReplayError::ReadSegments(ChainError::Read { .. }) | ReplayError::CreateArchive(_) | ReplayError::State(_) => {
+            EXIT_FAILED
+        }
     };
     (code, chain(error))
 }
@@ -96,33 +101,34 @@ fn replay(
     out: &Path,
 ) -> CommandResult<ReplayResponse> {
     let mut base = open(path)?;
-    let mut log = Chain::open(segments, &base).map_err(|error| replay_failure(&error.into()))?;
+    let mut log = SegmentChain::open(segments, &base).map_err(|error| replay_failure(&error.into()))?;
     let now_ms = Clock::start().wall().as_millis();
-    let reached = backup::find(&base, &mut log, until, present, now_ms).map_err(|error| replay_failure(&error))?;
+    let reached =
+        backup::find_restore_point(&base, &mut log, until, present, now_ms).map_err(|error| replay_failure(&error))?;
     let scratch = out.parent().unwrap_or_else(|| Path::new("."));
     let restored = base.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     backup::replay(&restored, &mut log, reached).map_err(|error| replay_failure(&error))?;
-    let written = |error| failed(format!("write {}", out.display()), &error);
+    let written = |error| command_failure(format!("write {}", out.display()), &error);
     let new = || OpenOptions::new().read(true).write(true).create_new(true).clone();
     let content_path = out.with_extension("content");
     let content = new().open(&content_path).map_err(written)?;
     fs::remove_file(&content_path).map_err(written)?;
-    let made = backup::archive_of(&restored, &base, reached, content);
+    let made = backup::create_archive_at_point(&restored, &base, reached, content);
     let mut made = made.map_err(|error| replay_failure(&error))?;
     let mut file = new().open(out).map_err(written)?;
-    file.write_all(&made.head).map_err(written)?;
+    file.write_all(&made.framed_header).map_err(written)?;
     made.content.seek(SeekFrom::Start(0)).map_err(written)?;
     std::io::copy(&mut made.content, &mut file).map_err(written)?;
-    Ok(ReplayResponse { archive: made.facts(), time: rfc3339(reached.time_ms), beyond: reached.later_entries })
+    Ok(ReplayResponse { archive: made.info(), time: rfc3339(reached.time_ms), beyond: reached.later_entries })
 }
 
-fn keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {
+fn export_keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {
     let mut archive = open(path)?;
     let scratch = std::env::temp_dir();
     let restored = archive.test_restore(&scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
-    let unread = |error: StateError| failed("read the keys".to_owned(), &error);
+    let unread = |error: StateError| command_failure("read the keys".to_owned(), &error);
     let view = restored.store().view().map_err(unread)?;
-    let ephemeral = EphemeralKeys::of(&view).map_err(unread)?;
+    let ephemeral = EphemeralKeys::find_in(&view).map_err(unread)?;
     let mut found = Vec::new();
     view.kv_each(prefix.as_bytes(), |entry| {
         let value = STANDARD.encode(entry.value);

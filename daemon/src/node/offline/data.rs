@@ -1,14 +1,14 @@
 //! Inspects the data of a stopped node, and makes it the only voter of its cluster.
 
-use super::owner::work_as_owner;
+use super::owner::switch_to_dir_owner;
 use super::safety_copy::back_up;
 use super::{
-    CommandResult, DAMAGED, FAILED, PRECONDITION, epoch_after, failed, inspect_node, open_storage, print_result,
-    rejoin, rename, restore, survey,
+    CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, inspect_node,
+    open_storage, print_result, rejoin, rename, restore, survey,
 };
 use crate::backup;
 use crate::clock::Clock;
-use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
+use crate::cluster::take_over::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::{Args, Config, LoadedConfig, OfflineData};
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
@@ -30,7 +30,7 @@ pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
         OfflineData::Rename { name } => {
             print_result(load_config(args).and_then(|config| rename::rename(&config, name)))
         }
-        OfflineData::Survey => print_result(load_config(args).and_then(survey::survey)),
+        OfflineData::Survey => print_result(load_config(args).and_then(survey::survey_members)),
         OfflineData::Rejoin { allow_lost_writes } => {
             print_result(load_config(args).and_then(|config| rejoin::rejoin(config, *allow_lost_writes)))
         }
@@ -48,13 +48,13 @@ fn load_config(args: &Args) -> CommandResult<Config> {
 fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     // Inspecting a log creates a lock file. If the disk comes from another host, its owner may not exist here; root then continues
     // as root.
-    drop(work_as_owner(dir, None));
+    drop(switch_to_dir_owner(dir, None));
     let left_behind = storage::recovery_exclusion_reason(dir)
-        .map_err(|error| failed("read why the cluster continued without this node".to_owned(), &error))?;
-    Ok(StoppedNode { left_behind, ..described(&inspect_node(dir)?, dir) })
+        .map_err(|error| command_failure("read why the cluster continued without this node".to_owned(), &error))?;
+    Ok(StoppedNode { left_behind, ..describe_stopped_node(&inspect_node(dir)?, dir) })
 }
 
-fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
+fn describe_stopped_node(left: &OfflineNode, dir: &Path) -> StoppedNode {
     let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
     let identity = left.identity.as_ref();
     StoppedNode {
@@ -69,7 +69,7 @@ fn described(left: &OfflineNode, dir: &Path) -> StoppedNode {
         last: log_position(left.last),
         committed: index(left.committed),
         snapshot: index(left.snapshot_last_id),
-        members: backup::members(&left.membership),
+        members: backup::archived_members(&left.membership),
         damage: left.damage.clone(),
         left_behind: None,
     }
@@ -82,12 +82,15 @@ fn log_position(id: Option<LogId>) -> LogPosition {
 /// Recovers the cluster. `last` is the last log entry at the time of planning: if it has changed, the node ran in between.
 fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<RecoverResponse> {
     let dir = &config.storage.data_dir;
-    work_as_owner(dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
     let left = inspect_node(dir)?;
     if let Some(damage) = left.damage {
-        return Err((DAMAGED, format!("the data in {} is damaged: {damage}; choose another survivor", dir.display())));
+        return Err((
+            EXIT_DAMAGED,
+            format!("the data in {} is damaged: {damage}; choose another survivor", dir.display()),
+        ));
     }
-    let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
+    let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
     let Some(identity) = left.identity else {
         return Err(refused(format!("{} does not belong to a member of a cluster", dir.display())));
     };
@@ -108,14 +111,18 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
             "node {node_id} is not one of the last members in its own data: choose another survivor"
         )));
     };
-    let former = FormerMember::all_except(&identity.name, &backup::members(&left.membership));
-    let take_over = take_over(dir, Fork { epoch: identity.epoch, term: last.term, index: last.index }, former)?;
+    let former = ExcludedMember::all_except(&identity.name, &backup::archived_members(&left.membership));
+    let take_over = plan_take_over(
+        dir,
+        LastRetainedEntry { ended_epoch: identity.epoch, term: last.term, index: last.index },
+        former,
+    )?;
     let epoch = take_over.epoch;
     let backup = back_up(dir, recovery_count(epoch))?;
-    let noted = take_over.store(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
-    noted.map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
+    let noted = take_over.store_file(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
+    noted.map_err(|error| (EXIT_FAILED, format!("{}; nothing was changed", chain(&error))))?;
     let entry = force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
-        .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
+        .map_err(|why| (EXIT_FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
     Ok(RecoverResponse {
         name: identity.name,
         node_id,
@@ -128,13 +135,25 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
 
 /// Describes the recovery of a node whose log ends here. A recovery that was interrupted after it changed the epoch is continued, because
 /// a further epoch would look newer than that of another host which has taken over meanwhile.
-fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> CommandResult<TakeOver> {
-    let is_interrupted = |it: &TakeOver| (it.epoch, it.fork.term, it.fork.index) == (fork.epoch, fork.term, fork.index);
+fn plan_take_over(
+    dir: &Path,
+    last_retained_entry: LastRetainedEntry,
+    excluded_members: Vec<ExcludedMember>,
+) -> CommandResult<QuorumLossRecovery> {
+    let is_interrupted = |it: &QuorumLossRecovery| {
+        (it.epoch, it.last_retained_entry.term, it.last_retained_entry.index)
+            == (last_retained_entry.ended_epoch, last_retained_entry.term, last_retained_entry.index)
+    };
     // The file of an earlier recovery is replaced, so it need not be readable.
-    if let Some(interrupted) = TakeOver::load(dir).ok().flatten().filter(is_interrupted) {
+    if let Some(interrupted) = QuorumLossRecovery::load_file(dir).ok().flatten().filter(is_interrupted) {
         return Ok(interrupted);
     }
-    Ok(TakeOver { epoch: epoch_after(fork.epoch)?, time_ms: Clock::start().wall().as_millis(), fork, former })
+    Ok(QuorumLossRecovery {
+        epoch: epoch_after(last_retained_entry.ended_epoch)?,
+        time_ms: Clock::start().wall().as_millis(),
+        last_retained_entry,
+        excluded_members,
+    })
 }
 
 /// Makes the node the only voter. `identity` has the new epoch.

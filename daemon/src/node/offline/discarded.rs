@@ -4,7 +4,7 @@
 //! failed, and the last writes may never have been acknowledged.
 
 use super::{network_runtime, open_storage};
-use crate::cluster::take_over::{Fork, ReportedFork, TakeOver};
+use crate::cluster::take_over::{LastRetainedEntry, QuorumLossRecovery, ReportedRetainedEntry};
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::{Entry, EntryPayload, LogId};
@@ -23,55 +23,66 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// The beginning of the name of a list.
-const FILE: &str = "discarded-writes";
+const LIST_FILE_PREFIX: &str = "discarded-writes";
 /// Bytes of the log that are read at once.
-const READ_BYTES_MAX: usize = 4 << 20;
+const LOG_READ_BYTES_MAX: usize = 4 << 20;
 
 /// Writes the file, if there are such writes. `left`: the data of this node. `joined`: its new identity. A failure does not keep the node
 /// from joining, because its data is kept.
-pub(super) fn save(config: &Config, left: &OfflineNode, joined: &Identity, reported: ReportedFork) -> DiscardedWrites {
-    let Some(before) = &left.identity else { return unknown("its log cannot be read".to_owned()) };
+pub(super) fn save_list(
+    config: &Config,
+    left: &OfflineNode,
+    joined: &Identity,
+    reported: ReportedRetainedEntry,
+) -> DiscardedWrites {
+    let Some(before) = &left.identity else { return unknown_writes("its log cannot be read".to_owned()) };
     let dir = &config.storage.data_dir;
     // This node may give up a take-over of its own, of which the cluster knows nothing.
-    let own =
-        TakeOver::load(dir).ok().flatten().filter(|own| (own.epoch, own.fork.epoch) == (before.epoch, joined.epoch));
-    let fork = match fork_of(before, joined, own.map_or(reported, |own| ReportedFork(Some(own.fork)))) {
-        Ok(None) if has_list(dir) => return listed_earlier(dir),
-        Ok(Some(fork)) if left.last.is_some_and(|last| is_after(last, fork)) => fork,
+    let own = QuorumLossRecovery::load_file(dir)
+        .ok()
+        .flatten()
+        .filter(|own| (own.epoch, own.last_retained_entry.ended_epoch) == (before.epoch, joined.epoch));
+    let fork = match log_divergence(
+        before,
+        joined,
+        own.map_or(reported, |own| ReportedRetainedEntry(Some(own.last_retained_entry))),
+    ) {
+        Ok(None) if has_list_file(dir) => return writes_of_earlier_run(dir),
+        Ok(Some(fork)) if left.last.is_some_and(|last| is_after_divergence(last, fork)) => fork,
         Ok(_) => return DiscardedWrites::default(),
-        Err(why) => return unknown(why.to_owned()),
+        Err(why) => return unknown_writes(why.to_owned()),
     };
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
     let indexes = next(left.last_purged)..next(left.last);
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
-    let path = dir.join(format!("{FILE}-e{}.jsonl", before.epoch));
+    let path = dir.join(format!("{LIST_FILE_PREFIX}-e{}.jsonl", before.epoch));
     match write_list(config, indexes, fork, &path) {
         Ok(count) => DiscardedWrites { count, file: (count > 0).then(|| path.display().to_string()), incomplete },
-        Err(error) => unknown(format!("list them in {}: {}", path.display(), chain(&error))),
+        Err(error) => unknown_writes(format!("list them in {}: {}", path.display(), chain(&error))),
     }
 }
 
 /// Describes the writes if an earlier run may have set the data aside.
-pub(super) fn listed_earlier(dir: &Path) -> DiscardedWrites {
-    unknown(format!("an earlier run has listed any in {}/{FILE}-*", dir.display()))
+pub(super) fn writes_of_earlier_run(dir: &Path) -> DiscardedWrites {
+    unknown_writes(format!("an earlier run has listed any in {}/{LIST_FILE_PREFIX}-*", dir.display()))
 }
 
-fn has_list(dir: &Path) -> bool {
+fn has_list_file(dir: &Path) -> bool {
     let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    files.any(|file| file.file_name().to_string_lossy().starts_with(FILE))
+    files.any(|file| file.file_name().to_string_lossy().starts_with(LIST_FILE_PREFIX))
 }
 
-fn unknown(why: String) -> DiscardedWrites {
+fn unknown_writes(why: String) -> DiscardedWrites {
     DiscardedWrites { incomplete: Some(why), ..DiscardedWrites::default() }
 }
 
 /// Returns where the log of this node and that of the cluster part; `None`: they do not. The error is the reason why that is unknown.
-fn fork_of(
+fn log_divergence(
     before: &Identity,
     joined: &Identity,
-    ReportedFork(reported): ReportedFork,
-) -> Result<Option<Fork>, &'static str> {
+    ReportedRetainedEntry(reported): ReportedRetainedEntry,
+) -> Result<Option<LastRetainedEntry>, &'static str> {
     if before.cluster_id != joined.cluster_id {
         return Err("it joins another cluster");
     }
@@ -80,19 +91,19 @@ fn fork_of(
     }
     let fork = reported.ok_or("the cluster has no record of its recovery")?;
     // After a take-over of its own, this node has a later epoch.
-    if before.epoch == fork.epoch || recovery_count(before.epoch) > recovery_count(fork.epoch) {
+    if before.epoch == fork.ended_epoch || recovery_count(before.epoch) > recovery_count(fork.ended_epoch) {
         return Ok(Some(fork));
     }
     Err("the cluster was recovered more than once without it")
 }
 
 /// The survivor may have had entries that a later leader has replaced here, so the index alone does not decide.
-fn is_after(id: LogId, fork: Fork) -> bool {
+fn is_after_divergence(id: LogId, fork: LastRetainedEntry) -> bool {
     id.index > fork.index || id.committed_leader_id().term > fork.term
 }
 
 /// Writes the file, and returns the number of its lines. An empty file is removed.
-fn write_list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
+fn write_list(config: &Config, indexes: Range<u64>, fork: LastRetainedEntry, path: &Path) -> io::Result<u64> {
     let runtime = network_runtime().map_err(|(_, why)| io::Error::other(why))?;
     let storage = open_storage(config).map_err(io::Error::other)?;
     let part = path.with_extension("part");
@@ -106,15 +117,15 @@ fn write_list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> 
     written
 }
 
-fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
+fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: LastRetainedEntry, path: &Path) -> io::Result<u64> {
     let mut file = BufWriter::new(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?);
     let mut count = 0;
     while !indexes.is_empty() {
-        let entries = log.entries(indexes.start, indexes.end, READ_BYTES_MAX)?.unwrap_or_default();
+        let entries = log.entries(indexes.start, indexes.end, LOG_READ_BYTES_MAX)?.unwrap_or_default();
         let last = entries.last().ok_or_else(|| io::Error::other(format!("the log lacks entry {}", indexes.start)))?;
         indexes.start = last.log_id.index + 1;
-        for entry in entries.iter().filter(|entry| is_after(entry.log_id, fork)) {
-            for line in lines(entry).map_err(io::Error::other)? {
+        for entry in entries.iter().filter(|entry| is_after_divergence(entry.log_id, fork)) {
+            for line in log_entry_lines(entry).map_err(io::Error::other)? {
                 writeln!(file, "{line}")?;
                 count += 1;
             }
@@ -124,9 +135,9 @@ fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: Fork, path: &Path)
     Ok(count)
 }
 
-fn lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
+fn log_entry_lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
     let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(Vec::new()) };
-    let mut lines = writes(command_of_entry(&proposal.0)?, false)?;
+    let mut lines = client_write_lines(command_of_entry(&proposal.0)?, false)?;
     for line in &mut lines {
         line["index"] = json!(entry.log_id.index);
         line["time"] = json!(times_of_entry(&proposal.0).map(|times| rfc3339(times.wall_ms)));
@@ -135,13 +146,13 @@ fn lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
 }
 
 /// Describes the writes of clients in a command. Nodes also write, for example the results of checks.
-fn writes(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError> {
+fn client_write_lines(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError> {
     let other = |op: &str| if is_of_client { vec![json!({ "op": op })] } else { Vec::new() };
     Ok(match Command::decode(command)? {
         Command::Group(members) => {
-            members.into_iter().map(|member| writes(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
+            members.into_iter().map(|member| client_write_lines(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
         }
-        Command::AclChecked { command, .. } => writes(command, true)?,
+        Command::AclChecked { command, .. } => client_write_lines(command, true)?,
         Command::Kv(write) => vec![key_line(write)],
         Command::Batch(batch) => batch.ops.into_iter().map(key_line).collect(),
         Command::Txn(ops) => ops.iter().filter_map(txn_line).collect(),
@@ -170,20 +181,20 @@ fn txn_line(op: &TxnOp<'_>) -> Option<Value> {
 
 fn key_line(write: KvWrite<'_>) -> Value {
     match write {
-        KvWrite::Set { key, value, flags } => with_value(line("set", key), value, flags),
-        KvWrite::Cas { key, value, flags, .. } => with_value(line("cas", key), value, flags),
-        KvWrite::Delete { key } => line("delete", key),
-        KvWrite::DeleteCas { key, .. } => line("delete-cas", key),
-        KvWrite::DeleteTree { prefix } => line("delete-tree", prefix),
+        KvWrite::Set { key, value, flags } => with_value(op_and_key_line("set", key), value, flags),
+        KvWrite::Cas { key, value, flags, .. } => with_value(op_and_key_line("cas", key), value, flags),
+        KvWrite::Delete { key } => op_and_key_line("delete", key),
+        KvWrite::DeleteCas { key, .. } => op_and_key_line("delete-cas", key),
+        KvWrite::DeleteTree { prefix } => op_and_key_line("delete-tree", prefix),
     }
 }
 
 fn lock_line(lock: &LockWrite<'_>) -> Value {
-    with_value(line(if lock.acquire { "lock" } else { "unlock" }, lock.key), lock.value, lock.flags)
+    with_value(op_and_key_line(if lock.acquire { "lock" } else { "unlock" }, lock.key), lock.value, lock.flags)
 }
 
 /// Keys, values and flags have the fields of `konsulctl kv export`.
-fn line(op: &str, key: &[u8]) -> Value {
+fn op_and_key_line(op: &str, key: &[u8]) -> Value {
     match std::str::from_utf8(key) {
         Ok(key) => json!({ "op": op, "key": key }),
         Err(_) => json!({ "op": op, "key_base64": STANDARD.encode(key) }),
@@ -220,15 +231,17 @@ mod tests {
             json!({ "op": "delete", "key_base64": "/w==" }),
             json!({ "op": "catalog" }),
         ];
-        assert_eq!(writes(&group, false).unwrap(), expected);
+        assert_eq!(client_write_lines(&group, false).unwrap(), expected);
     }
 
     #[test]
     fn the_fork_applies_to_the_epoch_that_it_ended_and_to_rivals() {
         let identity =
             |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), is_founder: false, epoch };
-        let fork = Fork { epoch: 1_000_001, term: 3, index: 9 };
-        let found = |epoch, reported| fork_of(&identity(epoch), &identity(2_000_002), ReportedFork(reported)).ok();
+        let fork = LastRetainedEntry { ended_epoch: 1_000_001, term: 3, index: 9 };
+        let found = |epoch, reported| {
+            log_divergence(&identity(epoch), &identity(2_000_002), ReportedRetainedEntry(reported)).ok()
+        };
         let table = [
             (2_000_002, Some(None)),
             (1_000_001, Some(Some(fork))),

@@ -1,6 +1,6 @@
 //! Writes the manual pages of the daemon and of its configuration file.
 
-use super::{FAILED, failed};
+use super::{EXIT_FAILED, command_failure};
 use crate::config::{Args, KEYS, Key, SECTIONS};
 use crate::telemetry;
 use clap::CommandFactory as _;
@@ -16,19 +16,19 @@ pub(super) fn run(dir: &Path) -> ExitCode {
     match write_pages(dir) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::print_early(&failed(format!("write manual pages to {}", dir.display()), &error).1);
-            ExitCode::from(FAILED)
+            telemetry::print_early(&command_failure(format!("write manual pages to {}", dir.display()), &error).1);
+            ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the same command makes them again")]
 fn write_pages(dir: &Path) -> io::Result<()> {
-    std::fs::write(dir.join("konsuld.8"), daemon()?)?;
-    std::fs::write(dir.join("konsul.toml.5"), configuration().to_roff())
+    std::fs::write(dir.join("konsuld.8"), render_daemon_page()?)?;
+    std::fs::write(dir.join("konsul.toml.5"), render_config_page().to_roff())
 }
 
-fn daemon() -> io::Result<Vec<u8>> {
+fn render_daemon_page() -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
     Man::new(Args::command()).section("8").manual("Konsul").render(&mut page)?;
     let mut more = Roff::new();
@@ -55,7 +55,7 @@ fn daemon() -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-fn configuration() -> Roff {
+fn render_config_page() -> Roff {
     let mut page = Roff::new();
     let version = concat!("konsuld ", env!("CARGO_PKG_VERSION"));
     page.control("TH", ["konsul.toml", "5", "", version, "Konsul"]);
@@ -68,15 +68,16 @@ fn configuration() -> Roff {
     )]);
     for (section, about) in SECTIONS {
         page.control("SH", [format!("[{section}]").as_str()]).text([roman(about)]);
-        KEYS.iter().filter(|key| key.section() == section).for_each(|key| describe(&mut page, key));
+        KEYS.iter().filter(|key| key.section() == section).for_each(|key| append_config_key(&mut page, key));
     }
     page.control("SH", ["SEE ALSO"]).text([roman("konsuld(8), konsul.service(8), konsulctl(1)")]);
     page
 }
 
-fn describe(page: &mut Roff, key: &Key) {
+fn append_config_key(page: &mut Roff, key: &Key) {
     page.control("TP", []).text([bold(key.name())]).text([roman(key.doc.join(" "))]);
     let written = if key.has_default { "Default" } else { "Example" };
-    let text = format!("{written}: {}; {}. ${}", key.value, key.kind.expected(), key.variable());
+    let text =
+        format!("{written}: {}; {}. ${}", key.default_or_example, key.kind.describe_expected(), key.env_variable());
     page.control("IP", []).text([roman(text)]);
 }

@@ -30,13 +30,13 @@ use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
 /// The operation failed, but the files are not at fault.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 /// A condition is not met. Nothing was changed.
-const PRECONDITION: u8 = 3;
+const EXIT_PRECONDITION: u8 = 3;
 /// The files are damaged.
-const DAMAGED: u8 = 4;
+const EXIT_DAMAGED: u8 = 4;
 /// A newer version wrote the files.
-const UNSUPPORTED: u8 = 5;
+const EXIT_NEWER_FORMAT: u8 = 5;
 
 /// The result, or an exit code with its message.
 type CommandResult<T> = Result<T, (u8, String)>;
@@ -57,7 +57,7 @@ fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
             let text = serde_json::to_string_pretty(&response).expect("answers have string keys only");
             match writeln!(io::stdout(), "{text}") {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(_) => ExitCode::from(FAILED),
+                Err(_) => ExitCode::from(EXIT_FAILED),
             }
         }
         Err((code, why)) => {
@@ -72,9 +72,9 @@ fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
     storage::inspect_node(dir).map_err(|error| {
         let code = match &error {
             InspectError::NoNodeData { .. } | InspectError::Open { source: OpenError::DataDirInUse { .. }, .. } => {
-                PRECONDITION
+                EXIT_PRECONDITION
             }
-            InspectError::Open { .. } => FAILED,
+            InspectError::Open { .. } => EXIT_FAILED,
         };
         (code, chain(&error))
     })
@@ -82,7 +82,7 @@ fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
 
 /// Returns the epoch for a recovery that continues this one.
 fn epoch_after(before: u32) -> CommandResult<u32> {
-    let why = || (PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
+    let why = || (EXIT_PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
     epoch::next_after_recovery(before, rand::random()).ok_or_else(why)
 }
 
@@ -94,9 +94,12 @@ fn open_storage(config: &Config) -> Result<Storage, OpenError> {
 
 /// Returns a runtime for requests to other hosts. It starts no thread before the first request, so the user can still be switched.
 fn network_runtime() -> CommandResult<Runtime> {
-    Builder::new_current_thread().enable_all().build().map_err(|error| failed("start the runtime".to_owned(), &error))
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| command_failure("start the runtime".to_owned(), &error))
 }
 
-fn failed(what: String, error: &(dyn Error + 'static)) -> (u8, String) {
-    (FAILED, format!("{what}: {}", chain(error)))
+fn command_failure(what: String, error: &(dyn Error + 'static)) -> (u8, String) {
+    (EXIT_FAILED, format!("{what}: {}", chain(error)))
 }

@@ -4,7 +4,7 @@
 //! process therefore switches to the owner at the beginning, instead of changing the owner of the files at the end. So an
 //! interruption leaves no files of root behind, and root does not follow symbolic links that the owner created.
 
-use super::{CommandResult, PRECONDITION, failed};
+use super::{CommandResult, EXIT_PRECONDITION, command_failure};
 use rustix::fs::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::fs::{self, DirBuilder};
@@ -17,8 +17,8 @@ use std::path::Path;
 /// owner. If an error is returned, the process still runs as root.
 ///
 /// Must be called before other threads are started, because they inherit the user.
-pub(super) fn work_as_owner(data_dir: &Path, state_dir: Option<&Path>) -> CommandResult<()> {
-    let look = |error: &io::Error| failed(format!("look at {}", data_dir.display()), error);
+pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> CommandResult<()> {
+    let look = |error: &io::Error| command_failure(format!("look at {}", data_dir.display()), error);
     let (uid, gid) = match fs::metadata(data_dir) {
         Ok(found) => (found.uid(), found.gid()),
         // The directory will be created by the current user, who then owns it.
@@ -29,12 +29,13 @@ pub(super) fn work_as_owner(data_dir: &Path, state_dir: Option<&Path>) -> Comman
         return Ok(());
     }
     if let Some(dir) = state_dir {
-        create_dir_for(dir, uid, gid).map_err(|error| failed(format!("make {}", dir.display()), &error))?;
+        create_dir_owned_by(dir, uid, gid)
+            .map_err(|error| command_failure(format!("make {}", dir.display()), &error))?;
     }
     let dir = data_dir.display();
     become_user(uid, gid).map_err(|error| {
         (
-            PRECONDITION,
+            EXIT_PRECONDITION,
             format!(
                 "{dir} belongs to user {uid}, and this process cannot switch to this user ({error}): run the command \
                  as that user"
@@ -44,7 +45,7 @@ pub(super) fn work_as_owner(data_dir: &Path, state_dir: Option<&Path>) -> Comman
     if let Err(error) = fs::read_dir(data_dir) {
         become_root_again().map_err(|error| look(&error))?;
         return Err((
-            PRECONDITION,
+            EXIT_PRECONDITION,
             format!("user {uid}, the owner of {dir}, cannot open it ({error}), so the service could not use it"),
         ));
     }
@@ -52,12 +53,12 @@ pub(super) fn work_as_owner(data_dir: &Path, state_dir: Option<&Path>) -> Comman
 }
 
 /// Creates the directory and its missing parents, with this owner.
-fn create_dir_for(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
+fn create_dir_owned_by(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     if dir.exists() {
         return Ok(());
     }
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        create_dir_for(parent, uid, gid)?;
+        create_dir_owned_by(parent, uid, gid)?;
     }
     DirBuilder::new().mode(0o700).create(dir)?;
     lchown(dir, Some(uid), Some(gid))

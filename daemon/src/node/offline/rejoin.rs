@@ -3,19 +3,19 @@
 //! The cluster admits the node while its data is still in place. The next start sets the data aside and repeats the request with the same
 //! key, as after a crash during a join.
 
-use super::owner::work_as_owner;
-use super::{CommandResult, FAILED, PRECONDITION, discarded, inspect_node, network_runtime};
+use super::owner::switch_to_dir_owner;
+use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, discarded, inspect_node, network_runtime};
 use crate::clock::Clock;
 use crate::cluster::FoundingPromise;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, ClusterEntry, JoinParameters, Newcomer};
-use crate::cluster::entry_requests::{self, EnterError};
+use crate::cluster::entry::{self, JoinParameters, NewMembership, Newcomer};
+use crate::cluster::entry_requests::{self, InitOrJoinError};
 use crate::cluster::local;
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::build;
-use crate::node::rejoin::{self, admission_dir, store_token};
+use crate::node::rejoin::{self, admitted_key_dir, store_token};
 use crate::peer;
 use crate::storage::{self, OfflineNode};
 use crate::telemetry::chain;
@@ -30,82 +30,84 @@ const REJOIN_REASON: &str = "an operator lets this node join again";
 /// A token may also name lost hosts, which must not delay the join for long.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn refused(why: &str) -> (u8, String) {
-    (PRECONDITION, format!("{why}; nothing was changed"))
+fn refusal_error(why: &str) -> (u8, String) {
+    (EXIT_PRECONDITION, format!("{why}; nothing was changed"))
 }
 
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
 pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<RejoinResponse> {
-    let text = io::read_to_string(io::stdin()).map_err(|error| (FAILED, format!("read the token: {error}")))?;
-    let token = Token::parse(&text).map_err(|error| (PRECONDITION, chain(&error)))?;
+    let text = io::read_to_string(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the token: {error}")))?;
+    let token = Token::parse(&text).map_err(|error| (EXIT_PRECONDITION, chain(&error)))?;
     if !matches!(token.purpose(), Purpose::Join { .. }) {
-        return Err(refused("this token is not for members: create one with `konsulctl cluster generate-token`"));
+        return Err(refusal_error("this token is not for members: create one with `konsulctl cluster generate-token`"));
     }
     if !config.cluster.peers.is_empty() || config.tls.files.is_some() {
-        return Err(refused("this node has static peers or certificate files, so it cannot join with a token"));
+        return Err(refusal_error("this node has static peers or certificate files, so it cannot join with a token"));
     }
     let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
-    let me = build::newcomer(&config);
-    let listen = local::listener(me.listen, &build::info(&config).peer_address);
-    if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own(contact, listen)) {
-        return Err(refused(
+    let me = build::joining_node(&config);
+    let peer_listen = local::effective_listen_address(me.peer_listen, &build::node_info(&config).peer_address);
+    if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own_address(contact, peer_listen)) {
+        return Err(refusal_error(
             "the token names no host other than this one: use it on the hosts that join this one, or create a token on a \
              member of the cluster that this host is to join",
         ));
     }
     // The leader connects to this port before it admits the node. Possibly only root can open it.
-    let port = TcpListener::bind(listen);
-    work_as_owner(dir, Some(&config.storage.state_dir))?;
+    let port = TcpListener::bind(peer_listen);
+    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
     // After an earlier attempt, the data may be set aside already.
-    let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::token(dir), Ok(Some(_)));
+    let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::load_token(dir), Ok(Some(_)));
     // Also shows that the node does not run.
     let left = if is_joining { None } else { Some(inspect_node(dir)?) };
     if !allow_lost_writes && left.as_ref().is_some_and(|left| is_only_voter(left, dir)) {
-        return Err(refused(
+        return Err(refusal_error(
             "this node is the only voter of its cluster, so it may have the only copy of acknowledged writes: start it, \
              and let the other hosts join it (override: --allow-lost-writes)",
         ));
     }
     let _port = port.map_err(|error| {
-        refused(&format!("listen on {listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"))
+        refusal_error(&format!(
+            "listen on {peer_listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"
+        ))
     })?;
     let required = storage::member_identity(dir).map(|own| own.cluster_id).filter(|_| !allow_lost_writes);
     if let Some(own) = required {
-        check_cluster(own, &clusters_of_contacts(&token, listen)?)?;
+        ensure_same_cluster(own, &fetch_contact_cluster_ids(&token, peer_listen)?)?;
     }
-    let entry = request_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
+    let entry = request_admission(&config, &Newcomer { peer_listen, data_dir: admitted_key_dir(dir), ..me }, &token)?;
     // Discovery may have found a host that the token does not name.
     if let Some(own) = required {
-        check_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
+        ensure_same_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
             (code, format!("{why} here. In that cluster, run `sudo konsulctl cluster remove {}`", config.node.name))
         })?;
     }
     let discarded = match &left {
-        Some(left) => discarded::save(&config, left, &entry.identity, entry.fork),
-        None => discarded::listed_earlier(dir),
+        Some(left) => discarded::save_list(&config, left, &entry.identity, entry.last_retained_entry),
+        None => discarded::writes_of_earlier_run(dir),
     };
     let written = store_token(dir, &token)
         .and_then(|()| storage::quarantine_at_next_start(dir, REJOIN_REASON))
         // Last, because the node does not start before.
         .and_then(|()| storage::clear_recovery_exclusion(dir));
-    written.map_err(|error| (FAILED, chain(&error)))?;
+    written.map_err(|error| (EXIT_FAILED, chain(&error)))?;
     Ok(RejoinResponse { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
 }
 
 /// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
 /// token would not decide it, because a cluster may have replaced its CA while this node was away.
-fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
-    let others = token.contacts().iter().filter(|contact| !is_own(contact, listen));
+fn fetch_contact_cluster_ids(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
+    let others = token.contacts().iter().filter(|contact| !is_own_address(contact, listen));
     let shown = network_runtime()?
         .block_on(join_all(others.map(|contact| peer::fetch_server_identity(contact, HANDSHAKE_TIMEOUT))));
     Ok(shown.into_iter().filter_map(|shown| Some(shown.ok()??.member?.cluster_id)).collect())
 }
 
 /// Refuses a token that leads only to other clusters than that of this node.
-fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
+fn ensure_same_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
     let Some(other) = found.first().filter(|_| !found.contains(&own)) else { return Ok(()) };
-    Err(refused(&format!(
+    Err(refusal_error(&format!(
         "the token is of cluster {}, but this node has the data of cluster {}, perhaps its last copy: to continue with \
          this data, run `sudo konsulctl recover run --dry-run` (override: --allow-lost-writes)",
         uuid::Uuid::from_bytes(*other),
@@ -115,36 +117,38 @@ fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
 
 /// Returns whether the cluster would end with this node. A node that another host or an earlier run has given up does not count.
 fn is_only_voter(left: &OfflineNode, dir: &Path) -> bool {
-    let is_given_up =
-        matches!(storage::recovery_exclusion_reason(dir), Ok(Some(_))) || matches!(rejoin::token(dir), Ok(Some(_)));
+    let is_given_up = matches!(storage::recovery_exclusion_reason(dir), Ok(Some(_)))
+        || matches!(rejoin::load_token(dir), Ok(Some(_)));
     !is_given_up && left.identity.as_ref().is_some_and(|own| left.membership.voter_ids().eq([own.node_id]))
 }
 
 /// Returns whether this contact point is the port of this node. Names are resolved without a thread, because the user is switched later.
-fn is_own(contact: &str, listen: SocketAddr) -> bool {
-    contact.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| local::is_own(address, listen)))
+fn is_own_address(contact: &str, listen: SocketAddr) -> bool {
+    contact
+        .to_socket_addrs()
+        .is_ok_and(|mut addresses| addresses.any(|address| local::is_own_peer_listener(address, listen)))
 }
 
 /// Returns when another host has accepted the token. A final refusal is returned at once.
-fn request_admission(config: &Config, me: &Newcomer, token: &Token) -> CommandResult<ClusterEntry> {
+fn request_admission(config: &Config, me: &Newcomer, token: &Token) -> CommandResult<NewMembership> {
     let clock = Clock::start();
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-    let (lobby, _requests) = entry_requests::entry_channel();
+    let (lobby, _requests) = entry_requests::init_or_join_channel();
     let promise = FoundingPromise::new(clock);
     let way = JoinParameters {
         token,
-        via: &[],
+        preferred_contacts: &[],
         discovery: &discovery,
         entry_handle: &lobby,
-        promise: &promise,
+        founding_promise: &promise,
         is_interactive: true,
     };
     match network_runtime()?.block_on(Box::pin(entry::join_with_token(me, way, || clock.wall().as_millis()))) {
         Ok(entry) => Ok(entry),
-        Err(EnterError::Refused { why } | EnterError::Unreachable { why }) => Err(refused(&why)),
-        Err(error @ (EnterError::Failed { .. } | EnterError::Busy { .. } | EnterError::Stopping)) => {
-            Err((FAILED, format!("{error}; the data of this node is unchanged")))
+        Err(InitOrJoinError::Refused { why } | InitOrJoinError::Unreachable { why }) => Err(refusal_error(&why)),
+        Err(error @ (InitOrJoinError::Failed { .. } | InitOrJoinError::Busy { .. } | InitOrJoinError::Stopping)) => {
+            Err((EXIT_FAILED, format!("{error}; the data of this node is unchanged")))
         }
     }
 }

@@ -3,10 +3,10 @@
 //! Other members identify it by its node id, which its certificate contains. A member has the keys of the cluster's CA and
 //! can therefore sign a certificate with the new name. When the node starts, it announces the name, and the leader records it.
 
-use super::owner::work_as_owner;
-use super::{CommandResult, DAMAGED, FAILED, PRECONDITION, inspect_node, open_storage};
+use super::owner::switch_to_dir_owner;
+use super::{CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, inspect_node, open_storage};
 use crate::clock::Clock;
-use crate::cluster::ca::{self, Ca, CaRecord, IssuePeriod, KEY, Subject};
+use crate::cluster::ca::{self, CA_RECORD_KEY, Ca, CaRecord, IssuePeriod, Subject};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
@@ -17,22 +17,22 @@ use serde::Serialize;
 
 /// The result of renaming a member.
 #[derive(Debug, Serialize)]
-pub(super) struct Renamed {
+pub(super) struct RenameOutcome {
     node_id: u64,
     before: String,
     name: String,
 }
 
-pub(super) fn rename(config: &Config, name: &str) -> CommandResult<Renamed> {
+pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome> {
     let dir = &config.storage.data_dir;
-    let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
+    let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
     if !is_node_name(name) {
         return Err(refused(format!("{name:?} is not a valid node name: 1 to 63 letters, digits, '-', '_' and '.'")));
     }
-    work_as_owner(dir, Some(&config.storage.state_dir))?;
+    switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
     let left = inspect_node(dir)?;
     if let Some(damage) = left.damage {
-        return Err((DAMAGED, format!("the data in {} is damaged: {damage}", dir.display())));
+        return Err((EXIT_DAMAGED, format!("the data in {} is damaged: {damage}", dir.display())));
     }
     let Some(identity) = left.identity else {
         return Err(refused(format!("{} does not belong to a member yet: set node.name", dir.display())));
@@ -46,12 +46,12 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<Renamed> {
         return Err(refused(format!("node {id} of this cluster is called {name:?}")));
     }
     let (node_id, before) = (identity.node_id, identity.name.clone());
-    write(config, Identity { name: name.to_owned(), ..identity }).map_err(|why| (FAILED, why))?;
-    Ok(Renamed { node_id, before, name: name.to_owned() })
+    write_new_name(config, Identity { name: name.to_owned(), ..identity }).map_err(|why| (EXIT_FAILED, why))?;
+    Ok(RenameOutcome { node_id, before, name: name.to_owned() })
 }
 
 /// Writes the new name. If it is interrupted between its two writes, running the command again completes it.
-fn write(config: &Config, identity: Identity) -> Result<(), String> {
+fn write_new_name(config: &Config, identity: Identity) -> Result<(), String> {
     let mut storage = open_storage(config).map_err(|e| chain(&e))?;
     let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
     let material = match files.load().map_err(|e| chain(&e))? {
@@ -77,7 +77,7 @@ fn reissue_certificate(
     before: TlsCredentials,
 ) -> Result<TlsCredentials, String> {
     let view = storage.state.store().view().map_err(|e| chain(&e))?;
-    let Some((record, _)) = view.cluster_record(KEY.as_bytes()).map_err(|e| chain(&e))? else {
+    let Some((record, _)) = view.cluster_record(CA_RECORD_KEY.as_bytes()).map_err(|e| chain(&e))? else {
         return Err(
             "the state of this node is missing, as after a power failure: start the node, stop it, and try again"
                 .to_owned(),
@@ -98,7 +98,8 @@ fn reissue_certificate(
     let (key, csr) = ca::new_csr().map_err(|e| chain(&e))?;
     let member = MemberId { cluster_id, node_id: identity.node_id };
     let term = IssuePeriod { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
-    let certificate = ca.issue(&csr, &Subject { member, name: identity.name.clone(), hosts: Vec::new() }, term);
+    let certificate =
+        ca.issue(&csr, &Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() }, term);
     let certificate = certificate.map_err(|e| chain(&e))?;
     Ok(TlsCredentials { chain: vec![certificate], key: key.into(), ..before })
 }

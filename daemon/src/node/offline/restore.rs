@@ -3,13 +3,15 @@
 //! The cluster keeps its identity and gets a new recovery epoch, so that it refuses nodes of the lost cluster if they return.
 
 use super::archive::{archive_failure, open};
-use super::owner::work_as_owner;
-use super::{CommandResult, FAILED, PRECONDITION, epoch_after, failed, open_storage};
-use crate::backup::{CarryOutcome, EphemeralKeys, ForwardError, Header, carry_forward, leap_index};
+use super::owner::switch_to_dir_owner;
+use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage};
+use crate::backup::{
+    CarryForwardError, CarryForwardOutcome, EphemeralKeys, Header, first_unseen_index, reindex_restored_state,
+};
 use crate::clock::Clock;
-use crate::cluster::audit::{event, origin};
+use crate::cluster::audit::{event, format_origin};
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
+use crate::cluster::take_over::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::Config;
 use crate::durable;
 use crate::node::datacenter;
@@ -26,16 +28,16 @@ use std::path::Path;
 #[derive(Debug, thiserror::Error)]
 enum InstallError {
     #[error("carry the restored state forward")]
-    Forward(#[from] ForwardError),
+    CarryStateForward(#[from] CarryForwardError),
     #[error("open the storage")]
-    Open(#[from] OpenError),
+    OpenStorage(#[from] OpenError),
     #[error("write the restored state as the node's own")]
-    Begin(#[from] io::Error),
+    WriteRestoredState(#[from] io::Error),
 }
 
 pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
-    let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
+    let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
     if data_dir.join("raft").exists() || data_dir.join("snap").exists() {
         return Err(refused(format!("{} already contains the data of a node: move it away first", data_dir.display())));
     }
@@ -46,18 +48,20 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     }
     // Opened before the user is switched, because possibly only root can read it.
     let mut archive = open(path)?;
-    work_as_owner(data_dir, Some(&config.storage.state_dir))?;
-    durable::create_dir_all(data_dir).map_err(|error| failed(format!("make {}", data_dir.display()), &error))?;
+    switch_to_dir_owner(data_dir, Some(&config.storage.state_dir))?;
+    durable::create_dir_all(data_dir)
+        .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;
     let restored = archive.test_restore(data_dir, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let header = &archive.header;
-    let first = leap_index(header.last.index);
-    let tokens = count_tokens(restored.store()).map_err(|error| failed("count access tokens".to_owned(), &error))?;
-    let keys = count_keys(restored.store()).map_err(|error| failed("count keys".to_owned(), &error))?;
+    let first = first_unseen_index(header.last_log_id.index);
+    let tokens =
+        count_tokens(restored.store()).map_err(|error| command_failure("count access tokens".to_owned(), &error))?;
+    let keys = count_keys(restored.store()).map_err(|error| command_failure("count keys".to_owned(), &error))?;
     let name = config.node.name.clone();
     let epoch = begin_epoch(data_dir, header, &name)?;
     let datacenter = adopt_datacenter(config, ReportedDatacenter(archive.datacenter.clone()))?;
     let (what, from) =
-        (format!("{keys} keys of archive {}, into an empty host", archive.facts().id), origin("", &name));
+        (format!("{keys} keys of archive {}, into an empty host", archive.info().id), format_origin("", &name));
     let row = AuditEvent {
         time_ms: Clock::start().wall().as_millis(),
         event: event::KV_RESTORE,
@@ -66,56 +70,61 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
         target: &what,
         outcome: "ok",
     };
-    let kept = carry_forward(restored.store(), first, &name, row).map_err(InstallError::from).and_then(|forwarded| {
-        let node_id = forwarded.node_id;
-        let info = NodeInfo {
-            name: name.clone(),
-            peer_address: config.peer.advertise.clone().unwrap_or_default(),
-            http_url: config.http.advertise.clone(),
-        };
-        let identity =
-            Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), is_founder: false, epoch };
-        let term = header.last.committed_leader_id().term + 1;
-        let mut storage = open_storage(config)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-        runtime.block_on(async {
-            storage.bootstrap_from(restored.store(), identity, info, (term, forwarded.last.get())).await?;
-            storage.close().await
-        })?;
-        Ok(forwarded)
-    });
-    let CarryOutcome { node_id, last } = kept.map_err(|error| {
+    let kept =
+        reindex_restored_state(restored.store(), first, &name, row).map_err(InstallError::from).and_then(|forwarded| {
+            let node_id = forwarded.node_id;
+            let info = NodeInfo {
+                name: name.clone(),
+                peer_address: config.peer.advertise.clone().unwrap_or_default(),
+                http_url: config.http.advertise.clone(),
+            };
+            let identity =
+                Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), is_founder: false, epoch };
+            let term = header.last_log_id.committed_leader_id().term + 1;
+            let mut storage = open_storage(config)?;
+            let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+            runtime.block_on(async {
+                storage.bootstrap_from(restored.store(), identity, info, (term, forwarded.last_index.get())).await?;
+                storage.close().await
+            })?;
+            Ok(forwarded)
+        });
+    let CarryForwardOutcome { node_id, last_index } = kept.map_err(|error| {
         let text = format!("{}; remove what is in {} and try again", chain(&error), data_dir.display());
-        (FAILED, text)
+        (EXIT_FAILED, text)
     })?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
-    let index = last.get();
-    Ok(OfflineRestoreResponse { archive: archive.facts(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
+    let index = last_index.get();
+    Ok(OfflineRestoreResponse { archive: archive.info(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
 }
 
 /// Stores the name in the archive, as a joining server stores that of its cluster. Returns the name that the node will use.
 fn adopt_datacenter(config: &Config, archived: ReportedDatacenter) -> CommandResult<String> {
-    datacenter::store(config, &archived).map_err(|error| (FAILED, chain(&error)))?;
+    datacenter::store_name(config, &archived).map_err(|error| (EXIT_FAILED, chain(&error)))?;
     let adopted = archived.0.filter(|_| config.cluster.datacenter.is_none());
     Ok(adopted.unwrap_or_else(|| config.http.datacenter.clone()))
 }
 
 /// Describes the restore as a recovery, so that the node notices if the other members still run. Returns the new epoch.
 fn begin_epoch(data_dir: &Path, header: &Header, name: &str) -> CommandResult<u32> {
-    let take_over = TakeOver {
+    let take_over = QuorumLossRecovery {
         epoch: epoch_after(header.epoch)?,
         time_ms: Clock::start().wall().as_millis(),
-        fork: Fork { epoch: header.epoch, term: header.last.committed_leader_id().term, index: header.last.index },
-        former: FormerMember::all_except(name, &header.members),
+        last_retained_entry: LastRetainedEntry {
+            ended_epoch: header.epoch,
+            term: header.last_log_id.committed_leader_id().term,
+            index: header.last_log_id.index,
+        },
+        excluded_members: ExcludedMember::all_except(name, &header.members),
     };
-    take_over.store(data_dir).map_err(|error| (FAILED, chain(&error)))?;
+    take_over.store_file(data_dir).map_err(|error| (EXIT_FAILED, chain(&error)))?;
     Ok(take_over.epoch)
 }
 
 /// Returns the number of keys to restore.
 fn count_keys(store: &Store) -> Result<u64, StateError> {
     let view = store.view()?;
-    Ok(view.key_count()?.saturating_sub(EphemeralKeys::of(&view)?.count()))
+    Ok(view.key_count()?.saturating_sub(EphemeralKeys::find_in(&view)?.count()))
 }
 
 /// Returns the number of access tokens.

@@ -1,6 +1,6 @@
 //! The copy of a node's data that a recovery makes before it changes anything.
 
-use super::{CommandResult, PRECONDITION};
+use super::{CommandResult, EXIT_PRECONDITION};
 use crate::durable;
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const BLOCK_BYTES: u64 = 512;
 
 /// Returns the space that the disk of this data directory lacks for the copy.
-pub(super) fn missing_bytes(dir: &Path) -> io::Result<u64> {
+pub(super) fn missing_disk_bytes(dir: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(dir)?;
     // Some file systems do not report their size.
     let free = if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
@@ -21,14 +21,14 @@ pub(super) fn missing_bytes(dir: &Path) -> io::Result<u64> {
 fn log_bytes(path: &Path) -> io::Result<u64> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => fs::read_dir(path)?.map(|entry| log_bytes(&entry?.path())).sum(),
-        Ok(found) => Ok(if is_purged(path) { 0 } else { found.len().min(found.blocks() * BLOCK_BYTES) }),
+        Ok(found) => Ok(if is_purged_segment(path) { 0 } else { found.len().min(found.blocks() * BLOCK_BYTES) }),
         // A running node renames the files of its log.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(error),
     }
 }
 
-fn is_purged(file: &Path) -> bool {
+fn is_purged_segment(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "old")
 }
 
@@ -47,21 +47,21 @@ pub(super) fn back_up(dir: &Path, number: u32) -> CommandResult<PathBuf> {
     // Snapshots never change, so a link to them is enough. Some file systems have none.
     let link = |from: &Path, to: &Path| fs::hard_link(from, to).or_else(|_| copy_file(from, to));
     let copied = clear()
-        .and_then(|()| copy(&dir.join("raft"), &part.join("raft"), &copy_log))
-        .and_then(|()| copy(&dir.join("snap"), &part.join("snap"), &link))
+        .and_then(|()| copy_recursively(&dir.join("raft"), &part.join("raft"), &copy_log_file))
+        .and_then(|()| copy_recursively(&dir.join("snap"), &part.join("snap"), &link))
         .and_then(|()| durable::rename(&part, &to).map_err(io::Error::other));
     match copied {
         Ok(()) => Ok(to),
         Err(error) => {
             // The copy may have filled the disk.
             let left = if clear().is_ok() { "" } else { ", and an incomplete copy could not be removed" };
-            let advice = match missing_bytes(dir) {
+            let advice = match missing_disk_bytes(dir) {
                 Ok(bytes @ 1..) => format!(". Free at least {} MiB there", bytes.div_ceil(1 << 20)),
                 Ok(0) | Err(_) => String::new(),
             };
             // With this code, `konsulctl recover run` starts the node again.
             Err((
-                PRECONDITION,
+                EXIT_PRECONDITION,
                 format!("copy the data to {}: {error}{left}; nothing was changed{advice}", to.display()),
             ))
         }
@@ -69,8 +69,8 @@ pub(super) fn back_up(dir: &Path, number: u32) -> CommandResult<PathBuf> {
 }
 
 /// Copies a file of the log, unless its entries are purged. The node writes to files of the log again, which would also change a link.
-fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
-    if is_purged(from) {
+fn copy_log_file(from: &Path, to: &Path) -> io::Result<()> {
+    if is_purged_segment(from) {
         return Ok(());
     }
     copy_file(from, to)
@@ -82,7 +82,7 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// `one`: copies a file.
-fn copy(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+fn copy_recursively(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     durable::create_dir_all(to).map_err(io::Error::other)?;
     if !from.exists() {
         return Ok(());
@@ -91,7 +91,7 @@ fn copy(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) ->
         let entry = entry?;
         let (kind, place) = (entry.file_type()?, to.join(entry.file_name()));
         if kind.is_dir() {
-            copy(&entry.path(), &place, one)?;
+            copy_recursively(&entry.path(), &place, one)?;
         } else if kind.is_file() {
             one(&entry.path(), &place)?;
         }

@@ -1,10 +1,10 @@
 //! Asks the other members before a recovery, in the name of this node, whether it runs or not.
 
-use super::owner::work_as_owner;
-use super::{CommandResult, FAILED, PRECONDITION, failed, network_runtime, safety_copy};
+use super::owner::switch_to_dir_owner;
+use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, network_runtime, safety_copy};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
-use crate::cluster::take_over::{FormerMember, TakeOver};
+use crate::cluster::take_over::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build;
@@ -19,16 +19,16 @@ use std::io;
 use std::path::Path;
 
 /// The places of a sealing key that systemd passes to the service, but not to this process.
-const CREDENTIALS: [&str; 3] = [
+const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
     "/etc/credstore/sealing-key",
     "/etc/credstore.encrypted/sealing-key",
     "/run/credentials/konsul.service/sealing-key",
 ];
 
 /// Reads the members from standard input.
-pub(super) fn survey(config: Config) -> CommandResult<MemberSurvey> {
+pub(super) fn survey_members(config: Config) -> CommandResult<MemberSurvey> {
     let members: Vec<ArchivedMember> =
-        serde_json::from_reader(io::stdin()).map_err(|error| (FAILED, format!("read the members: {error}")))?;
+        serde_json::from_reader(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
     let may_be_entered = config.cluster.peers.is_empty() && config.tls.files.is_none();
     let is_entered = may_be_entered && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
@@ -36,16 +36,18 @@ pub(super) fn survey(config: Config) -> CommandResult<MemberSurvey> {
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
     // Possibly only root can read these files.
-    let transport = build::transport(&config, true);
+    let transport = build::peer_transport(&config, true);
     let lacks_sealing_key = is_entered && !has_sealing_key(&config)?;
-    drop(work_as_owner(&dir, None));
+    drop(switch_to_dir_owner(&dir, None));
     let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
         let why = format!("{} does not belong to a member of a cluster; nothing was changed", dir.display());
-        return Err((PRECONDITION, why));
+        return Err((EXIT_PRECONDITION, why));
     };
     // In the new epoch, the request would stop the former members.
     let (members, asking_epoch) = match pending_take_over(&dir, &members, epoch) {
-        Some(TakeOver { fork, former, .. }) => (former.into_iter().map(as_member).collect(), fork.epoch),
+        Some(QuorumLossRecovery { last_retained_entry, excluded_members, .. }) => {
+            (excluded_members.into_iter().map(as_member).collect(), last_retained_entry.ended_epoch)
+        }
         None => (members, epoch),
     };
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch: asking_epoch };
@@ -61,33 +63,33 @@ pub(super) fn survey(config: Config) -> CommandResult<MemberSurvey> {
     let members = runtime.block_on(join_all(requested));
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
-        safety_copy::missing_bytes(&dir).map_err(|error| failed("measure the log".to_owned(), &error))?;
+        safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
     Ok(MemberSurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.
-fn pending_take_over(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<TakeOver> {
-    let take_over = TakeOver::load(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
+fn pending_take_over(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<QuorumLossRecovery> {
+    let take_over = QuorumLossRecovery::load_file(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
     // This fails while the node runs.
     let last = storage::inspect_node(dir).ok()?.last?;
-    (last.index == take_over.fork.index + 1).then_some(take_over)
+    (last.index == take_over.last_retained_entry.index + 1).then_some(take_over)
 }
 
-fn as_member(FormerMember { name, rpc, .. }: FormerMember) -> ArchivedMember {
-    ArchivedMember { id: 0, name, rpc, voter: false }
+fn as_member(ExcludedMember { name, peer_address, .. }: ExcludedMember) -> ArchivedMember {
+    ArchivedMember { id: 0, name, rpc: peer_address, voter: false }
 }
 
 fn has_sealing_key(config: &Config) -> CommandResult<bool> {
     let file = config.cluster.sealing_key_file.as_deref();
     // The credentials of a service exist only while it runs.
     let is_credential = file.is_some_and(|file| file.starts_with("/run/credentials"));
-    if is_credential || CREDENTIALS.iter().any(|path| Path::new(path).exists()) {
+    if is_credential || SEALING_CREDENTIAL_PATHS.iter().any(|path| Path::new(path).exists()) {
         return Ok(true);
     }
     if let Some(file) = file {
         return Ok(file.exists());
     }
     let keys = sealing_keys(&config.storage.data_dir, None);
-    Ok(keys.map_err(|error| failed("look for the sealing key".to_owned(), &error))?.newest().is_some())
+    Ok(keys.map_err(|error| command_failure("look for the sealing key".to_owned(), &error))?.newest().is_some())
 }

@@ -19,22 +19,22 @@ use std::process::{Command, ExitCode};
 const SYSTEMD_VERSION_MIN: u32 = 252;
 
 /// The directory of the unit's StateDirectory=.
-const DATA_DIR: &str = "/var/lib/konsul";
+const DEFAULT_DATA_DIR: &str = "/var/lib/konsul";
 /// The file in the data directory of a host that belongs to a cluster without being a member.
-const AGENT_FILE: &str = "agent.json";
+const AGENT_IDENTITY_FILE: &str = "agent.json";
 
 /// Opens the sandbox as far as usual scripts need it: they run other programs, look for processes of other users, read flags in `/tmp` and
 /// files in `/home`, or compile code as Java does. An empty list resets the restriction of the unit.
-const SCRIPT_SANDBOX: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
+const SCRIPT_SANDBOX_OPTIONS: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
                            ReadWritePaths=/tmp /var/tmp\nProtectHome=read-only\nMemoryDenyWriteExecute=no\n";
 
 /// The properties of the host that influence the units.
 #[derive(Debug)]
-struct Host {
+struct HostProperties {
     /// The version of systemd.
-    systemd: u32,
+    systemd_version: u32,
     /// The names of the encrypted credentials that exist.
-    encrypted: Vec<&'static str>,
+    encrypted_credentials: Vec<&'static str>,
     /// Whether Consul starts on this host as well.
     has_consul: bool,
 }
@@ -43,14 +43,14 @@ struct Host {
 pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     // Every user may read units.
     umask(Mode::WGRP | Mode::WOTH);
-    let host = Host {
-        systemd: systemd_version().unwrap_or(SYSTEMD_VERSION_MIN),
-        encrypted: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
+    let host = HostProperties {
+        systemd_version: systemd_version().unwrap_or(SYSTEMD_VERSION_MIN),
+        encrypted_credentials: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
         has_consul: is_enabled(Path::new("/"), "consul.service"),
     };
     let config = Config::load_for_units(args).map_err(|error| chain(&error));
     for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host) {
-        if let Err(error) = write(&dir.join(&name), &text) {
+        if let Err(error) = write_drop_in(&dir.join(&name), &text) {
             // The boot continues without this drop-in.
             telemetry::print_early(&format!("write {name}: {error}"));
         }
@@ -59,7 +59,7 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
 }
 
 #[expect(clippy::disallowed_methods, reason = "on tmpfs, created at each boot, and read when this has ended")]
-fn write(path: &Path, text: &str) -> io::Result<()> {
+fn write_drop_in(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -78,37 +78,38 @@ fn encrypted_credentials(store: &Path) -> Vec<&'static str> {
 }
 
 /// Returns the path of each drop-in, relative to the directory of units, and its text.
-fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)> {
-    let of = |unit: &str, text: String| (format!("{unit}.d/50-konsul.conf"), format!("{}{text}", head(config)));
-    let mut service = newer_options(host.systemd);
-    for name in &host.encrypted {
+fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String, String)> {
+    let of =
+        |unit: &str, text: String| (format!("{unit}.d/50-konsul.conf"), format!("{}{text}", header_comment(config)));
+    let mut service = newer_systemd_options(host.systemd_version);
+    for name in &host.encrypted_credentials {
         // The unit loads the unencrypted credential with the same name. This line replaces it.
         writeln!(service, "LoadCredentialEncrypted={name}").expect("a String takes everything");
     }
     let Ok(config) = config else { return vec![of("konsul.service", format!("[Service]\n{service}"))] };
     let dirs = [&config.storage.data_dir, &config.storage.state_dir];
     let elsewhere: Vec<&Path> =
-        dirs.into_iter().map(PathBuf::as_path).filter(|dir| !dir.starts_with(DATA_DIR)).collect();
+        dirs.into_iter().map(PathBuf::as_path).filter(|dir| !dir.starts_with(DEFAULT_DATA_DIR)).collect();
     if config.agent.scripts != ScriptChecks::Off {
-        service.push_str(SCRIPT_SANDBOX);
+        service.push_str(SCRIPT_SANDBOX_OPTIONS);
     }
     for dir in &elsewhere {
-        writeln!(service, "ReadWritePaths={}", quoted(dir)).expect("a String takes everything");
+        writeln!(service, "ReadWritePaths={}", quote_path(dir)).expect("a String takes everything");
     }
-    let mounts: String = elsewhere.iter().map(|dir| format!("RequiresMountsFor={}\n", quoted(dir))).collect();
+    let mounts: String = elsewhere.iter().map(|dir| format!("RequiresMountsFor={}\n", quote_path(dir))).collect();
     let mounts = if mounts.is_empty() { mounts } else { format!("[Unit]\n{mounts}") };
     // Consul uses the same port for DNS, and stops if the port is taken.
     let dns = if config.dns.is_listen_default && host.has_consul { &[] } else { config.dns.listen.as_slice() };
     // An agent has no data to save, no other node connects to it, and the members report what fails.
-    let agent = config.storage.data_dir.join(AGENT_FILE).display().to_string().replace('%', "%%");
+    let agent = config.storage.data_dir.join(AGENT_IDENTITY_FILE).display().to_string().replace('%', "%%");
     let members_only = format!("[Unit]\nConditionPathExists=!{agent}\n");
-    let peers = listen(config.peer.listen.as_slice(), &["ListenStream"]);
+    let peers = listen_directives(config.peer.listen.as_slice(), &["ListenStream"]);
     vec![
         of("konsul.service", format!("{mounts}[Service]\n{service}")),
-        of("konsul-http.socket", listen(&config.http.listen, &["ListenStream"])),
-        of("konsul-https.socket", listen(&config.http.https.listen, &["ListenStream"])),
+        of("konsul-http.socket", listen_directives(&config.http.listen, &["ListenStream"])),
+        of("konsul-https.socket", listen_directives(&config.http.https.listen, &["ListenStream"])),
         of("konsul-rpc.socket", format!("{members_only}{peers}")),
-        of("konsul-dns.socket", listen(dns, &["ListenDatagram", "ListenStream"])),
+        of("konsul-dns.socket", listen_directives(dns, &["ListenDatagram", "ListenStream"])),
         of("konsul-archive.service", members_only.clone()),
         of("konsul-notify.service", members_only.clone()),
         of("konsul-backup.service", members_only.clone()),
@@ -116,7 +117,7 @@ fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)>
     ]
 }
 
-fn head(config: Result<&Config, &str>) -> String {
+fn header_comment(config: Result<&Config, &str>) -> String {
     match config {
         Ok(_) => "# By konsul-generator, from the configuration of konsuld.\n".to_owned(),
         Err(why) => {
@@ -131,7 +132,7 @@ fn head(config: Result<&Config, &str>) -> String {
 }
 
 /// Returns settings that only newer versions of systemd support.
-fn newer_options(systemd: u32) -> String {
+fn newer_systemd_options(systemd: u32) -> String {
     let mut text = String::new();
     if systemd >= 254 {
         text.push_str("RestartSteps=6\nRestartMaxDelaySec=30s\n");
@@ -145,7 +146,7 @@ fn newer_options(systemd: u32) -> String {
 
 /// Returns the addresses of a socket unit. `kinds`: the settings to write for each address. Without addresses, the socket is
 /// disabled.
-fn listen(addresses: &[SocketAddr], kinds: &[&str]) -> String {
+fn listen_directives(addresses: &[SocketAddr], kinds: &[&str]) -> String {
     if addresses.is_empty() {
         // This condition is never met. A socket without an address would be an error, but a cluster of one has no port for other
         // nodes, and DNS may be off.
@@ -168,7 +169,7 @@ fn listen(addresses: &[SocketAddr], kinds: &[&str]) -> String {
 }
 
 /// Quotes a path. `%` would start a specifier, and a space would end the path. Paths in the configuration contain no line breaks.
-fn quoted(path: &Path) -> String {
+fn quote_path(path: &Path) -> String {
     let text = path.display().to_string().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
     format!("\"{text}\"")
 }
@@ -178,35 +179,37 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn written(flags: &[&str], host: &Host) -> Vec<(String, String)> {
+    fn drop_ins_for_flags(flags: &[&str], host: &HostProperties) -> Vec<(String, String)> {
         let args = ["konsuld", "--node-name", "n1", "--config", "/dev/null"].into_iter().chain(flags.iter().copied());
         drop_ins(Ok(&Config::load_for_units(&Args::parse_from(args)).unwrap()), host)
     }
 
-    fn plain() -> Host {
-        Host { systemd: 252, encrypted: Vec::new(), has_consul: false }
+    fn default_host() -> HostProperties {
+        HostProperties { systemd_version: 252, encrypted_credentials: Vec::new(), has_consul: false }
     }
 
-    fn of<'w>(written: &'w [(String, String)], unit: &str) -> &'w str {
+    fn drop_in_of_unit<'w>(written: &'w [(String, String)], unit: &str) -> &'w str {
         &written.iter().find(|(name, _)| name == &format!("{unit}.d/50-konsul.conf")).unwrap().1
     }
 
     #[test]
     fn sockets_listen_at_the_configured_addresses() {
         let flags = ["--http", "10.0.0.1:8500", "--http", "[::1]:8500", "--join-only", "--rpc", "10.0.0.1:8300"];
-        let written = written(&flags, &plain());
+        let written = drop_ins_for_flags(&flags, &default_host());
         let http = "[Socket]\nListenStream=\nListenStream=10.0.0.1:8500\nListenStream=[::1]:8500\n";
-        assert!(of(&written, "konsul-http.socket").ends_with(http), "{written:?}");
+        assert!(drop_in_of_unit(&written, "konsul-http.socket").ends_with(http), "{written:?}");
         let rpc = "[Socket]\nListenStream=\nListenStream=10.0.0.1:8300\n";
-        assert!(of(&written, "konsul-rpc.socket").ends_with(rpc), "{written:?}");
+        assert!(drop_in_of_unit(&written, "konsul-rpc.socket").ends_with(rpc), "{written:?}");
         let dns =
             "[Socket]\nListenDatagram=\nListenStream=\nListenDatagram=127.0.0.1:8600\nListenStream=127.0.0.1:8600\n";
-        assert!(of(&written, "konsul-dns.socket").ends_with(dns), "{written:?}");
+        assert!(drop_in_of_unit(&written, "konsul-dns.socket").ends_with(dns), "{written:?}");
     }
 
     #[test]
     fn the_port_with_tls_is_opened_where_it_is_configured() {
-        let socket = |flags: &[&str]| of(&written(flags, &plain()), "konsul-https.socket").to_owned();
+        let socket = |flags: &[&str]| {
+            drop_in_of_unit(&drop_ins_for_flags(flags, &default_host()), "konsul-https.socket").to_owned()
+        };
         assert!(socket(&[]).contains("ConditionPathExists="));
         let opened = socket(&["--set", "https.listen=0.0.0.0:8501"]);
         assert!(opened.ends_with("[Socket]\nListenStream=\nListenStream=0.0.0.0:8501\n"), "{opened}");
@@ -214,17 +217,17 @@ mod tests {
 
     #[test]
     fn without_dns_its_socket_is_not_opened() {
-        let written = written(&["--set", "dns.listen="], &plain());
-        assert!(of(&written, "konsul-dns.socket").contains("ConditionPathExists="), "{written:?}");
+        let written = drop_ins_for_flags(&["--set", "dns.listen="], &default_host());
+        assert!(drop_in_of_unit(&written, "konsul-dns.socket").contains("ConditionPathExists="), "{written:?}");
     }
 
     #[test]
     fn consul_keeps_the_dns_port_unless_it_is_configured_for_konsul() {
-        let host = Host { has_consul: true, ..plain() };
-        let left = written(&[], &host);
-        assert!(of(&left, "konsul-dns.socket").contains("ConditionPathExists="), "{left:?}");
-        let given = written(&["--set", "dns.listen=127.0.0.1:8600"], &host);
-        assert!(of(&given, "konsul-dns.socket").contains("ListenStream=127.0.0.1:8600"), "{given:?}");
+        let host = HostProperties { has_consul: true, ..default_host() };
+        let left = drop_ins_for_flags(&[], &host);
+        assert!(drop_in_of_unit(&left, "konsul-dns.socket").contains("ConditionPathExists="), "{left:?}");
+        let given = drop_ins_for_flags(&["--set", "dns.listen=127.0.0.1:8600"], &host);
+        assert!(drop_in_of_unit(&given, "konsul-dns.socket").contains("ListenStream=127.0.0.1:8600"), "{given:?}");
     }
 
     #[test]
@@ -232,30 +235,31 @@ mod tests {
         let flags = ["--http", "0.0.0.0:8500", "--http", "[::]:8500", "--http", "[::]:8501"];
         let http = "[Socket]\nBindIPv6Only=ipv6-only\nListenStream=\nListenStream=0.0.0.0:8500\nListenStream=[::]:8500\n\
                     ListenStream=[::]:8501\nListenStream=0.0.0.0:8501\n";
-        let written = written(&flags, &plain());
-        assert!(of(&written, "konsul-http.socket").ends_with(http), "{written:?}");
+        let written = drop_ins_for_flags(&flags, &default_host());
+        assert!(drop_in_of_unit(&written, "konsul-http.socket").ends_with(http), "{written:?}");
     }
 
     #[test]
     fn a_node_that_is_alone_opens_no_port_for_others() {
-        let written = written(&[], &plain());
-        assert!(of(&written, "konsul-rpc.socket").contains("ConditionPathExists=!/\n"), "{written:?}");
+        let written = drop_ins_for_flags(&[], &default_host());
+        assert!(drop_in_of_unit(&written, "konsul-rpc.socket").contains("ConditionPathExists=!/\n"), "{written:?}");
     }
 
     #[test]
     fn a_custom_data_directory_is_awaited_and_writable() {
         let flags = ["--data-dir", "/srv/a b%", "--set", "storage.state_dir=/run/konsuld/state"];
-        let service = of(&written(&flags, &plain()), "konsul.service").to_owned();
+        let service = drop_in_of_unit(&drop_ins_for_flags(&flags, &default_host()), "konsul.service").to_owned();
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/run/konsuld/state\"\n"), "{service}");
-        let usual = of(&written(&[], &plain()), "konsul.service").to_owned();
+        let usual = drop_in_of_unit(&drop_ins_for_flags(&[], &default_host()), "konsul.service").to_owned();
         assert!(!usual.contains("ReadWritePaths") && !usual.contains("RequiresMountsFor"), "{usual}");
     }
 
     #[test]
     fn an_agent_saves_no_backups_and_has_no_port_for_other_nodes() {
-        let written = written(&["--data-dir", "/srv/a b%", "--join-only", "--rpc", "10.0.0.1:8300"], &plain());
+        let written =
+            drop_ins_for_flags(&["--data-dir", "/srv/a b%", "--join-only", "--rpc", "10.0.0.1:8300"], &default_host());
         for unit in [
             "konsul-rpc.socket",
             "konsul-archive.service",
@@ -264,23 +268,28 @@ mod tests {
             "konsul-verify.service",
         ] {
             let condition = "[Unit]\nConditionPathExists=!/srv/a b%%/agent.json\n";
-            assert!(of(&written, unit).contains(condition), "{unit}: {written:?}");
+            assert!(drop_in_of_unit(&written, unit).contains(condition), "{unit}: {written:?}");
         }
     }
 
     #[test]
     fn the_sandbox_allows_execution_only_with_script_checks() {
-        let service = |flags: &[&str]| of(&written(flags, &plain()), "konsul.service").to_owned();
+        let service =
+            |flags: &[&str]| drop_in_of_unit(&drop_ins_for_flags(flags, &default_host()), "konsul.service").to_owned();
         assert!(!service(&[]).contains("ExecPaths"));
         assert!(service(&["--set", "agent.script_checks=files"]).contains("[Service]\nNoExecPaths=\nExecPaths=\n"));
     }
 
     #[test]
     fn scripts_see_the_processes_and_files_of_the_host_with_every_version_of_systemd() {
-        let host = Host { systemd: 257, ..plain() };
+        let host = HostProperties { systemd_version: 257, ..default_host() };
         let last = |flags: &[&str], key: &str| {
-            let written = written(flags, &host);
-            of(&written, "konsul.service").lines().rev().find_map(|line| line.strip_prefix(key)).map(str::to_owned)
+            let written = drop_ins_for_flags(flags, &host);
+            drop_in_of_unit(&written, "konsul.service")
+                .lines()
+                .rev()
+                .find_map(|line| line.strip_prefix(key))
+                .map(str::to_owned)
         };
         for (key, opened) in [("ProtectProc=", "default"), ("PrivateUsers=", "no"), ("PrivateTmp=", "no")] {
             assert_eq!(last(&["--set", "agent.script_checks=files"], key).as_deref(), Some(opened), "{key}");
@@ -292,23 +301,26 @@ mod tests {
     fn each_version_of_systemd_gets_only_the_options_that_it_supports() {
         let table = [(252, 0), (253, 0), (254, 2), (256, 2), (257, 3), (260, 3)];
         for (systemd, lines) in table {
-            assert_eq!(newer_options(systemd).lines().count(), lines, "{systemd}");
+            assert_eq!(newer_systemd_options(systemd).lines().count(), lines, "{systemd}");
         }
     }
 
     #[test]
     fn encrypted_credentials_are_named() {
-        let host = Host { encrypted: vec!["sealing-key"], ..plain() };
-        let written = written(&[], &host);
-        assert!(of(&written, "konsul.service").contains("LoadCredentialEncrypted=sealing-key\n"), "{written:?}");
+        let host = HostProperties { encrypted_credentials: vec!["sealing-key"], ..default_host() };
+        let written = drop_ins_for_flags(&[], &host);
+        assert!(
+            drop_in_of_unit(&written, "konsul.service").contains("LoadCredentialEncrypted=sealing-key\n"),
+            "{written:?}"
+        );
     }
 
     #[test]
     fn an_invalid_configuration_is_reported_and_does_not_change_the_sockets() {
         let why = "konsul.toml:3: unknown key\nkonsul.toml:4: another\r[Service]\rUser=root";
-        let written = drop_ins(Err(why), &plain());
+        let written = drop_ins(Err(why), &default_host());
         assert_eq!(written.len(), 1);
-        let service = of(&written, "konsul.service");
+        let service = drop_in_of_unit(&written, "konsul.service");
         assert!(service.contains("#   konsul.toml:3: unknown key\n#   konsul.toml:4: another\n"), "{service}");
         let lines: Vec<&str> = service.split(['\n', '\r']).filter(|line| !line.starts_with('#')).collect();
         assert_eq!(lines, ["[Service]", ""], "{service}");

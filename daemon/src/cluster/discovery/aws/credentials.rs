@@ -9,15 +9,15 @@ use serde::Deserialize;
 use std::time::Duration;
 
 /// Address of the metadata service on every EC2 instance.
-const METADATA: &str = "http://169.254.169.254";
+const METADATA_SERVICE_URL: &str = "http://169.254.169.254";
 /// Time limit for the metadata service. On EC2 it answers quickly, elsewhere not at all.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
-const TOKEN_SECONDS: &str = "60";
+const METADATA_TOKEN_TTL_SECONDS: &str = "60";
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cluster::discovery) enum CredentialsError {
     #[error("only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is set; set both")]
-    Incomplete,
+    IncompleteEnvironment,
     #[error(
         "the instance metadata did not answer; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the instance a role"
     )]
@@ -25,9 +25,9 @@ pub(in crate::cluster::discovery) enum CredentialsError {
     #[error("ask the instance metadata; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the instance a role")]
     Http(#[source] FetchError),
     #[error("the instance metadata answered {path} with {status}; does the instance have a role?")]
-    Status { path: String, status: u16 },
+    HttpStatus { path: String, status: u16 },
     #[error("the response from the instance metadata to {path} cannot be read")]
-    Unreadable { path: String },
+    MalformedResponse { path: String },
 }
 
 /// Keys to sign requests with, as the metadata service describes them.
@@ -42,9 +42,9 @@ pub(super) struct Credentials {
 }
 
 /// Finds credentials and region.
-pub(super) struct Sources<'a>(pub(super) &'a AwsEnvironment);
+pub(super) struct CredentialsProvider<'a>(pub(super) &'a AwsEnvironment);
 
-impl Sources<'_> {
+impl CredentialsProvider<'_> {
     /// Returns the credentials of the environment, or else of the instance's role. The latter are requested each time, because they expire.
     pub(super) async fn credentials(&self) -> Result<Credentials, CredentialsError> {
         let AwsEnvironment { access_key_id, secret_access_key, session_token, .. } = self.0.clone();
@@ -53,7 +53,7 @@ impl Sources<'_> {
                 Ok(Credentials { access_key_id, secret_access_key, session_token })
             }
             (None, None) => self.role_credentials().await,
-            (Some(_), None) | (None, Some(_)) => Err(CredentialsError::Incomplete),
+            (Some(_), None) | (None, Some(_)) => Err(CredentialsError::IncompleteEnvironment),
         }
     }
 
@@ -61,29 +61,32 @@ impl Sources<'_> {
     pub(super) async fn region(&self) -> Result<String, CredentialsError> {
         match &self.0.region {
             Some(region) => Ok(region.clone()),
-            None => self.metadata("/latest/meta-data/placement/region", &self.token().await?).await,
+            None => {
+                self.fetch_metadata("/latest/meta-data/placement/region", &self.fetch_metadata_token().await?).await
+            }
         }
     }
 
     async fn role_credentials(&self) -> Result<Credentials, CredentialsError> {
-        const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
-        let token = self.token().await?;
-        let roles = self.metadata(ROLES, &token).await?;
-        let unreadable = |path: &str| CredentialsError::Unreadable { path: path.to_owned() };
-        let role = roles.lines().next().filter(|role| !role.is_empty()).ok_or_else(|| unreadable(ROLES))?;
-        let path = format!("{ROLES}{role}");
-        let text = self.metadata(&path, &token).await?;
+        const ROLE_CREDENTIALS_PATH: &str = "/latest/meta-data/iam/security-credentials/";
+        let token = self.fetch_metadata_token().await?;
+        let roles = self.fetch_metadata(ROLE_CREDENTIALS_PATH, &token).await?;
+        let unreadable = |path: &str| CredentialsError::MalformedResponse { path: path.to_owned() };
+        let role =
+            roles.lines().next().filter(|role| !role.is_empty()).ok_or_else(|| unreadable(ROLE_CREDENTIALS_PATH))?;
+        let path = format!("{ROLE_CREDENTIALS_PATH}{role}");
+        let text = self.fetch_metadata(&path, &token).await?;
         serde_json::from_str(&text).map_err(|_not_that_json| unreadable(&path))
     }
 
     /// Requests a token, which version 2 of the service requires. Only a PUT request gets one, so a program that can be tricked into
     /// fetching an address does not reveal credentials.
-    async fn token(&self) -> Result<String, CredentialsError> {
-        let header = ("x-aws-ec2-metadata-token-ttl-seconds".to_owned(), TOKEN_SECONDS.to_owned());
+    async fn fetch_metadata_token(&self) -> Result<String, CredentialsError> {
+        let header = ("x-aws-ec2-metadata-token-ttl-seconds".to_owned(), METADATA_TOKEN_TTL_SECONDS.to_owned());
         self.fetch("PUT", "/latest/api/token", header).await
     }
 
-    async fn metadata(&self, path: &str, token: &str) -> Result<String, CredentialsError> {
+    async fn fetch_metadata(&self, path: &str, token: &str) -> Result<String, CredentialsError> {
         self.fetch("GET", path, ("x-aws-ec2-metadata-token".to_owned(), token.to_owned())).await
     }
 
@@ -93,17 +96,17 @@ impl Sources<'_> {
         path: &str,
         header: (String, String),
     ) -> Result<String, CredentialsError> {
-        let service = self.0.metadata_endpoint.as_deref().unwrap_or(METADATA);
+        let service = self.0.metadata_endpoint.as_deref().unwrap_or(METADATA_SERVICE_URL);
         let url = format!("{}{path}", service.trim_end_matches('/'));
         let request = Request { method, url, headers: vec![header], body: Bytes::new() };
         let reply =
             tokio::time::timeout(METADATA_TIMEOUT, fetch::send(request, ServerTrust::System, BODY_BYTES_MAX)).await;
         let reply = reply.map_err(|_elapsed| CredentialsError::Timeout)?.map_err(CredentialsError::Http)?;
         if reply.status != 200 {
-            return Err(CredentialsError::Status { path: path.to_owned(), status: reply.status });
+            return Err(CredentialsError::HttpStatus { path: path.to_owned(), status: reply.status });
         }
         let text = String::from_utf8(reply.body.to_vec());
-        text.map_err(|_not_text| CredentialsError::Unreadable { path: path.to_owned() })
+        text.map_err(|_not_text| CredentialsError::MalformedResponse { path: path.to_owned() })
     }
 }
 
@@ -118,13 +121,13 @@ mod tests {
         AwsEnvironment::read(|name| find(name).map(|(_, value)| (*value).to_owned()))
     }
 
-    async fn keys(environment: &AwsEnvironment) -> Result<[String; 3], CredentialsError> {
-        let found = Sources(environment).credentials().await?;
+    async fn load_credential_strings(environment: &AwsEnvironment) -> Result<[String; 3], CredentialsError> {
+        let found = CredentialsProvider(environment).credentials().await?;
         Ok([found.access_key_id, found.secret_access_key, found.session_token.unwrap_or_default()])
     }
 
     /// Serves the parts of the metadata service that we use, and requires version 2 as a hardened instance does.
-    async fn metadata_service(listener: TcpListener) {
+    async fn serve_mock_metadata(listener: TcpListener) {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut head = Vec::new();
@@ -156,19 +159,19 @@ mod tests {
     #[tokio::test]
     async fn keys_of_the_environment_come_first() {
         let set = [("AWS_ACCESS_KEY_ID", "A0"), ("AWS_SECRET_ACCESS_KEY", "S0"), ("AWS_SESSION_TOKEN", "T0")];
-        assert_eq!(keys(&environment(&set)).await.unwrap(), ["A0", "S0", "T0"]);
-        let half = keys(&environment(&set[..1])).await;
-        assert!(matches!(half, Err(CredentialsError::Incomplete)), "{half:?}");
+        assert_eq!(load_credential_strings(&environment(&set)).await.unwrap(), ["A0", "S0", "T0"]);
+        let half = load_credential_strings(&environment(&set[..1])).await;
+        assert!(matches!(half, Err(CredentialsError::IncompleteEnvironment)), "{half:?}");
     }
 
     #[tokio::test]
     async fn an_instance_role_is_asked_for_by_version_2_of_the_metadata_service() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let service = tokio::spawn(metadata_service(listener));
+        let service = tokio::spawn(serve_mock_metadata(listener));
         let environment = environment(&[("AWS_EC2_METADATA_SERVICE_ENDPOINT", &endpoint)]);
-        assert_eq!(keys(&environment).await.unwrap(), ["A1", "S1", "T1"]);
-        assert_eq!(Sources(&environment).region().await.unwrap(), "eu-central-1");
+        assert_eq!(load_credential_strings(&environment).await.unwrap(), ["A1", "S1", "T1"]);
+        assert_eq!(CredentialsProvider(&environment).region().await.unwrap(), "eu-central-1");
         service.abort();
     }
 
@@ -179,7 +182,7 @@ mod tests {
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let endpoint = format!("http://{}", closed.local_addr().unwrap());
         let environment = environment(&[("AWS_EC2_METADATA_SERVICE_ENDPOINT", &endpoint)]);
-        let error = keys(&environment).await.unwrap_err();
+        let error = load_credential_strings(&environment).await.unwrap_err();
         assert!(error.to_string().contains("AWS_ACCESS_KEY_ID"), "{error}");
     }
 

@@ -11,7 +11,7 @@ pub(super) struct Page {
     /// Messages about instances without an address.
     pub(super) warnings: Vec<String>,
     /// Token for the next page, if there is one.
-    pub(super) next: Option<String>,
+    pub(super) next_token: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -19,11 +19,11 @@ pub(in crate::cluster::discovery) enum DescribeError {
     #[error("EC2 refused with {status} {code}: {message}")]
     Refused { status: u16, code: String, message: String },
     #[error("EC2 answered with {status} and an unreadable body")]
-    Failed { status: u16 },
+    HttpStatus { status: u16 },
     #[error("EC2's response is not valid XML")]
-    Unreadable(#[source] Box<quick_xml::DeError>),
+    InvalidXml(#[source] Box<quick_xml::DeError>),
     #[error("EC2's response is not text")]
-    NoText(#[source] std::str::Utf8Error),
+    NotUtf8(#[source] std::str::Utf8Error),
 }
 
 /// Characters to escape in a form: all but letters, digits and the four that EC2 leaves unescaped.
@@ -64,20 +64,20 @@ impl<T> Default for Items<T> {
 }
 
 #[derive(Deserialize)]
-struct Refusal {
+struct Ec2ErrorResponse {
     #[serde(rename = "Errors")]
-    errors: RefusalErrors,
+    errors: Ec2ErrorList,
 }
 
 #[derive(Deserialize)]
-struct RefusalErrors {
+struct Ec2ErrorList {
     #[serde(rename = "Error")]
-    errors: Vec<RefusalError>,
+    errors: Vec<Ec2ErrorDetail>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct RefusalError {
+struct Ec2ErrorDetail {
     code: String,
     message: String,
 }
@@ -110,11 +110,11 @@ pub(super) fn request_form(tag_key: &str, tag_value: Option<&str>, next: Option<
 
 /// Parses one page.
 pub(super) fn parse_page(body: &[u8]) -> Result<Page, DescribeError> {
-    let text = std::str::from_utf8(body).map_err(DescribeError::NoText)?;
+    let text = std::str::from_utf8(body).map_err(DescribeError::NotUtf8)?;
     let read: DescribeResponse =
-        quick_xml::de::from_str(text).map_err(|source| DescribeError::Unreadable(Box::new(source)))?;
+        quick_xml::de::from_str(text).map_err(|source| DescribeError::InvalidXml(Box::new(source)))?;
     let mut page =
-        Page { addresses: Vec::new(), warnings: Vec::new(), next: read.next.filter(|next| !next.is_empty()) };
+        Page { addresses: Vec::new(), warnings: Vec::new(), next_token: read.next.filter(|next| !next.is_empty()) };
     for instance in read.reservations.items.into_iter().flat_map(|reservation| reservation.instances.items) {
         let mut known = [&instance.private_ip_address, &instance.ipv6_address].into_iter().flatten();
         match known.find_map(|address| address.parse().ok()) {
@@ -127,10 +127,10 @@ pub(super) fn parse_page(body: &[u8]) -> Result<Page, DescribeError> {
 
 /// Parses the error of a refused request.
 pub(super) fn parse_error(status: u16, body: &[u8]) -> DescribeError {
-    let read = std::str::from_utf8(body).ok().and_then(|text| quick_xml::de::from_str::<Refusal>(text).ok());
+    let read = std::str::from_utf8(body).ok().and_then(|text| quick_xml::de::from_str::<Ec2ErrorResponse>(text).ok());
     match read.and_then(|refusal| refusal.errors.errors.into_iter().next()) {
-        Some(RefusalError { code, message }) => DescribeError::Refused { status, code, message },
-        None => DescribeError::Failed { status },
+        Some(Ec2ErrorDetail { code, message }) => DescribeError::Refused { status, code, message },
+        None => DescribeError::HttpStatus { status },
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     /// Shortened example from EC2's documentation of DescribeInstances.
-    const RESPONSE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+    const SAMPLE_RESPONSE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
     <requestId>8f7724cf-496f-496e-8fe3-example</requestId>
     <reservationSet>
@@ -172,9 +172,9 @@ mod tests {
         let expected = Page {
             addresses: vec!["192.168.1.88".parse().unwrap(), "fd00::2".parse().unwrap()],
             warnings: vec!["the instance i-3 has no private address".into()],
-            next: Some("more".into()),
+            next_token: Some("more".into()),
         };
-        assert_eq!(parse_page(RESPONSE.as_bytes()).unwrap(), expected);
+        assert_eq!(parse_page(SAMPLE_RESPONSE.as_bytes()).unwrap(), expected);
     }
 
     #[test]

@@ -12,9 +12,9 @@ use super::method_state::DiscoveryResult;
 use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
 use crate::tls::ServerTrust;
-use credentials::{CredentialsError, Sources};
+use credentials::{CredentialsError, CredentialsProvider};
 use describe::{DescribeError, Page};
-use sign::signed;
+use sign::signed_request;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -40,46 +40,46 @@ pub(super) enum AwsError {
 
 /// Finds contact points with EC2's API.
 #[derive(Debug)]
-pub(super) struct Aws {
+pub(super) struct AwsDiscovery {
     config: AwsConfig,
     clock: Clock,
 }
 
-impl Aws {
-    pub(super) fn new(config: AwsConfig, clock: Clock) -> Aws {
-        Aws { config, clock }
+impl AwsDiscovery {
+    pub(super) fn new(config: AwsConfig, clock: Clock) -> AwsDiscovery {
+        AwsDiscovery { config, clock }
     }
 
     pub(super) async fn discover(&self) -> Result<DiscoveryResult, AwsError> {
-        let sources = Sources(&self.config.environment);
+        let sources = CredentialsProvider(&self.config.environment);
         let region = match &self.config.region {
             Some(region) => region.clone(),
             None => sources.region().await.map_err(AwsError::Region)?,
         };
         let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe::endpoint(&region));
         let credentials = sources.credentials().await.map_err(AwsError::Credentials)?;
-        let mut response = DiscoveryResult { points: Vec::new(), ttl: RESULT_TTL, warnings: Vec::new() };
+        let mut response = DiscoveryResult { contact_points: Vec::new(), ttl: RESULT_TTL, warnings: Vec::new() };
         let mut next = None;
         for _ in 0..PAGES_MAX {
             let body = describe::request_form(&self.config.tag_key, self.config.tag_value.as_deref(), next.as_deref());
-            let request = signed(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
+            let request = signed_request(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
-            let page = page(&reply).map_err(AwsError::Describe)?;
+            let page = page_from_reply(&reply).map_err(AwsError::Describe)?;
             let point = |ip: &IpAddr| SocketAddr::new(*ip, self.config.port).to_string();
-            response.points.extend(page.addresses.iter().map(point));
+            response.contact_points.extend(page.addresses.iter().map(point));
             response.warnings.extend(page.warnings);
-            next = page.next;
+            next = page.next_token;
             if next.is_none() {
                 break;
             }
         }
         // EC2 guarantees no order, so the addresses are sorted to stay in the same one.
-        response.points.sort();
+        response.contact_points.sort();
         Ok(response)
     }
 }
 
-fn page(reply: &Reply) -> Result<Page, DescribeError> {
+fn page_from_reply(reply: &Reply) -> Result<Page, DescribeError> {
     if reply.status == 200 {
         describe::parse_page(&reply.body)
     } else {

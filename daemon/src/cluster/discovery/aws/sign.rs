@@ -12,7 +12,13 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const CONTENT_TYPE: &str = "application/x-www-form-urlencoded; charset=utf-8";
 
 /// Returns a signed `POST` request with this form. `now_ms` is the wall-clock time.
-pub(super) fn signed(endpoint: &str, region: &str, credentials: &Credentials, form: String, now_ms: u64) -> Request {
+pub(super) fn signed_request(
+    endpoint: &str,
+    region: &str,
+    credentials: &Credentials,
+    form: String,
+    now_ms: u64,
+) -> Request {
     let url = format!("{}/", endpoint.trim_end_matches('/'));
     // The error of an invalid URL is reported when the request is sent.
     let uri: Uri = url.parse().unwrap_or_default();
@@ -56,7 +62,7 @@ mod tests {
     use super::*;
 
     /// Computed with botocore 1.44.5 for the same request, keys and time.
-    const SIGNATURE: &str = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20231114/eu-west-1/ec2/aws4_request, \
+    const EXPECTED_AUTHORIZATION: &str = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20231114/eu-west-1/ec2/aws4_request, \
                              SignedHeaders=content-type;host;x-amz-date, \
                              Signature=810e94d488745a650ae2461f07fdadbbb0577b8d523a600c3e98f364be36fea6";
 
@@ -77,16 +83,16 @@ mod tests {
     fn a_signature_equals_that_of_the_client_of_aws() {
         let form = describe::request_form("konsul", Some("prod"), None);
         for endpoint in ["https://ec2.eu-west-1.amazonaws.com", "https://ec2.eu-west-1.amazonaws.com/"] {
-            let request = signed(endpoint, "eu-west-1", &credentials(None), form.clone(), 1_700_000_000_999);
+            let request = signed_request(endpoint, "eu-west-1", &credentials(None), form.clone(), 1_700_000_000_999);
             assert_eq!(request.url, "https://ec2.eu-west-1.amazonaws.com/");
             assert_eq!(header(&request, "x-amz-date"), "20231114T221320Z");
-            assert_eq!(header(&request, "authorization"), SIGNATURE);
+            assert_eq!(header(&request, "authorization"), EXPECTED_AUTHORIZATION);
         }
     }
 
     #[test]
     fn a_session_token_is_sent_and_signed() {
-        let request = signed("http://127.0.0.1:1", "r", &credentials(Some("session")), String::new(), 0);
+        let request = signed_request("http://127.0.0.1:1", "r", &credentials(Some("session")), String::new(), 0);
         assert_eq!(header(&request, "x-amz-security-token"), "session");
         assert!(header(&request, "authorization").contains("host;x-amz-date;x-amz-security-token,"));
     }

@@ -5,7 +5,7 @@ use konsul_state::CheckStatus;
 use std::os::unix::fs::PermissionsExt;
 
 fn pending_change(client: &str, path: &str, body: &str) -> PendingChange {
-    let change = Change::from_request(&format!("/v1/agent/{path}").parse().unwrap(), body.as_bytes());
+    let change = RequestedChange::from_request(&format!("/v1/agent/{path}").parse().unwrap(), body.as_bytes());
     let change = change.unwrap_or_else(|_| panic!("{path} {body}")).pop().unwrap();
     PendingChange { change, token: Some(client.to_owned()), is_local: false, is_judged: true }
 }
@@ -13,14 +13,14 @@ fn pending_change(client: &str, path: &str, body: &str) -> PendingChange {
 /// Describes a change in the words of the table below.
 fn describe(pending: &PendingChange) -> String {
     let name = match &pending.change {
-        Change::RegisterService { service, .. } => {
+        RequestedChange::RegisterService { service, .. } => {
             let checks = service.checks.iter().map(|check| format!("+{}", check.id));
             format!("{}{}", service.id, checks.collect::<String>())
         }
-        Change::DeregisterService(id) => format!("-{id}"),
-        Change::RegisterCheck(check) => format!("+{}", check.id),
-        Change::DeregisterCheck(id) => format!("-+{id}"),
-        Change::Report { check_id, status, .. } => format!("{check_id}:{}", status.api_name()),
+        RequestedChange::DeregisterService(id) => format!("-{id}"),
+        RequestedChange::RegisterCheck(check) => format!("+{}", check.id),
+        RequestedChange::DeregisterCheck(id) => format!("-+{id}"),
+        RequestedChange::Report { check_id, status, .. } => format!("{check_id}:{}", status.api_name()),
     };
     format!("{}/{name}", pending.token.as_deref().unwrap())
 }
@@ -51,7 +51,7 @@ fn parse_change(text: &str) -> PendingChange {
 
 fn queue_of(changes: &[&str]) -> Vec<PendingChange> {
     let mut list = Vec::new();
-    changes.iter().for_each(|change| put(&mut list, parse_change(change)));
+    changes.iter().for_each(|change| add_replacing_superseded(&mut list, parse_change(change)));
     list
 }
 
@@ -89,17 +89,18 @@ fn the_compacted_queue_has_the_same_result_as_all_changes_in_order() {
 fn a_new_registration_decides_the_status_only_if_it_names_one() {
     let critical = || pending_change("a", "check/register", r#"{"Name":"c1","TTL":"1m","Status":"critical"}"#);
     let mut changes = queue_of(&["a/+c1", "a/c1:passing"]);
-    put(&mut changes, critical());
+    add_replacing_superseded(&mut changes, critical());
     assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/+c1"]);
-    put(&mut changes, parse_change("a/+c1"));
-    let Change::RegisterCheck(check) = &changes[0].change else { panic!("no check") };
+    add_replacing_superseded(&mut changes, parse_change("a/+c1"));
+    let RequestedChange::RegisterCheck(check) = &changes[0].change else { panic!("no check") };
     assert_eq!(check.status, Some(CheckStatus::Critical));
 }
 
 #[test]
 fn only_changes_whose_order_does_not_matter_are_made_together() {
-    let count =
-        |changes: &[&str]| independent_prefix(&changes.iter().map(|text| parse_change(text)).collect::<Vec<_>>()).len();
+    let count = |changes: &[&str]| {
+        first_independent_changes(&changes.iter().map(|text| parse_change(text)).collect::<Vec<_>>()).len()
+    };
     assert_eq!(count(&["a/web", "a/db", "a/cache+c1", "a/c2:passing", "a/+c3"]), 4);
     assert_eq!(count(&["a/web+c1", "a/db+c1"]), 1);
     assert_eq!(count(&["a/web+c1+c1"]), 1);
@@ -110,7 +111,7 @@ fn only_changes_whose_order_does_not_matter_are_made_together() {
 #[tokio::test]
 async fn changes_wait_in_a_private_file_until_they_are_made() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join(FILE);
+    let path = dir.path().join(FILE_NAME);
     let pending = PendingChanges::load(dir.path());
     for change in ["a/web+c1", "a/+c2", "a/c1:passing"] {
         pending.add(vec![parse_change(change)]).await.unwrap();
@@ -121,11 +122,11 @@ async fn changes_wait_in_a_private_file_until_they_are_made() {
     assert_eq!(first.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1"]);
     // The client wants something else before the first registration was made.
     pending.add(vec![parse_change("a/web+c1+c3")]).await.unwrap();
-    pending.finish(first).await;
+    pending.remove_applied(first).await;
     let pending = PendingChanges::load(dir.path());
     let changes = pending.0.changes.borrow().clone();
     assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1+c3", "a/+c2", "a/c1:passing"]);
-    pending.finish(changes).await;
+    pending.remove_applied(changes).await;
     assert!(pending.is_empty() && !path.exists());
 }
 
@@ -149,10 +150,10 @@ fn the_requests_that_version_0_2_0_stored_are_read() {
         request("Report", "c1", "/v1/agent/check/pass/c1?note=fine", ""),
         request("DeregisterCheck", "c2", "/v1/agent/check/deregister/c2", ""),
     ]);
-    std::fs::write(dir.path().join(FILE), stored.to_string()).unwrap();
+    std::fs::write(dir.path().join(FILE_NAME), stored.to_string()).unwrap();
     let changes = PendingChanges::load(dir.path()).0.changes.borrow().clone();
     assert_eq!(changes.iter().map(describe).collect::<Vec<_>>(), ["a/web+c1", "a/db", "a/c1:passing", "a/-+c2"]);
-    assert!(matches!(&changes[2].change, Change::Report { output, .. } if output == "fine"));
+    assert!(matches!(&changes[2].change, RequestedChange::Report { output, .. } if output == "fine"));
 }
 
 #[tokio::test]
@@ -161,7 +162,7 @@ async fn one_client_cannot_fill_the_queue() {
     let pending = PendingChanges::load(dir.path());
     let filled = |client: &str, is_judged| -> Vec<PendingChange> {
         let change = |n| PendingChange { is_judged, ..parse_change(&format!("{client}/-x{n}")) };
-        (0..COUNT_MAX / 2).map(change).collect()
+        (0..PENDING_CHANGES_MAX / 2).map(change).collect()
     };
     pending.add(filled("a", false)).await.unwrap();
     // Tokens that this host does not know share the quota of one client.
@@ -171,7 +172,7 @@ async fn one_client_cannot_fill_the_queue() {
     }
     let error = pending.add(filled("b", true)).await.unwrap_err();
     assert!(error.to_string().contains("1000 changes"), "{error}");
-    let report = format!(r#"{{"Status":"passing","Output":"{}"}}"#, "x".repeat(BYTES_MAX / 2));
+    let report = format!(r#"{{"Status":"passing","Output":"{}"}}"#, "x".repeat(FILE_BYTES_MAX / 2));
     let large = pending_change("c", "check/update/c1", &report);
     assert!(matches!(pending.add(vec![large]).await, Err(EnqueueError::TooLarge)));
 }
@@ -182,7 +183,7 @@ async fn a_copy_of_a_host_keeps_only_its_own_changes() {
     PendingChanges::load(dir.path()).add(vec![parse_change("a/of-first-host")]).await.unwrap();
     let pending = PendingChanges::load(dir.path());
     pending.add(vec![parse_change("a/web")]).await.unwrap();
-    pending.discard_cloned().unwrap();
+    pending.discard_from_original_host().unwrap();
     let left = PendingChanges::load(dir.path()).next_batch().await;
     assert_eq!(left.iter().map(describe).collect::<Vec<_>>(), ["a/web"]);
 }
@@ -190,7 +191,7 @@ async fn a_copy_of_a_host_keeps_only_its_own_changes() {
 #[tokio::test]
 async fn a_damaged_file_is_moved_aside() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join(FILE), "[{").unwrap();
+    std::fs::write(dir.path().join(FILE_NAME), "[{").unwrap();
     assert!(PendingChanges::load(dir.path()).is_empty());
     assert_eq!(std::fs::read(dir.path().join(DAMAGED_FILE)).unwrap(), b"[{");
 }
@@ -198,11 +199,11 @@ async fn a_damaged_file_is_moved_aside() {
 #[tokio::test]
 async fn a_removed_host_keeps_no_changes_and_stores_no_others() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join(FILE), "[{").unwrap();
+    std::fs::write(dir.path().join(FILE_NAME), "[{").unwrap();
     let pending = PendingChanges::load(dir.path());
     pending.add(vec![parse_change("a/web")]).await.unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
-    pending.delete().unwrap();
+    pending.delete_and_close().unwrap();
     assert!(matches!(pending.add(vec![parse_change("a/db")]).await, Err(EnqueueError::HostRemoved)));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -211,7 +212,7 @@ async fn a_removed_host_keeps_no_changes_and_stores_no_others() {
 async fn reports_from_before_a_reboot_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     PendingChanges::load(dir.path()).add(vec![parse_change("a/web+c1"), parse_change("a/c1:passing")]).await.unwrap();
-    PendingChanges::load(dir.path()).discard_reports();
+    PendingChanges::load(dir.path()).discard_old_check_updates();
     assert_eq!(
         PendingChanges::load(dir.path()).0.loaded_at_start.iter().map(describe).collect::<Vec<_>>(),
         ["a/web+c1"]

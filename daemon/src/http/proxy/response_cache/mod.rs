@@ -7,8 +7,8 @@
 
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::headers::{self, name, value};
-use crate::http::proxy::forwarded_read::Digest;
-use crate::http::validity::Validity;
+use crate::http::proxy::forwarded_read::ReadDigest;
+use crate::http::validity::CacheValidity;
 use crate::raft::LeaderContact;
 use crate::upstream::{Freshness, LastResponses, Upstream};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const IDLE_TTL: Duration = Duration::from_secs(600);
 /// How often unused responses are removed.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// A read is refreshed if a client repeats it within this time and the response is unchanged.
-const REPEAT_WINDOW: Duration = Duration::from_secs(10);
+const REPEATED_READ_WINDOW: Duration = Duration::from_secs(10);
 /// The most reads that are refreshed at the same time. Each one needs a connection, and a server accepts 16,384 from all hosts together.
 const REFRESHERS_MAX: usize = 32;
 /// A longer response is not refreshed, because each change would send all of it again.
@@ -40,17 +40,17 @@ const REFRESHED_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResponseCache(Arc<Mutex<CacheEntries>>);
 
-type CacheEntries = LastResponses<Digest, CacheEntry>;
+type CacheEntries = LastResponses<ReadDigest, CacheEntry>;
 
 #[derive(Debug)]
 struct CacheEntry {
     response: Response<Bytes>,
-    validity: Validity,
+    validity: CacheValidity,
     freshness: Freshness,
     /// How often clients have read it. While a query keeps it current, this is counted from the beginning of the query.
-    reads: u64,
+    read_count: u64,
     /// Open as long as a query keeps this response current. If it is dropped, the query ends.
-    refresher: Option<oneshot::Sender<Infallible>>,
+    refresher_drop_guard: Option<oneshot::Sender<Infallible>>,
 }
 
 /// A cached response for a client.
@@ -70,8 +70,8 @@ impl CacheHit {
         let contact = LeaderContact::with_staleness(self.known_leader, self.age);
         headers::add_last_contact(meta, contact);
         meta.insert(AGE, HeaderValue::from(self.age.as_secs()));
-        if let Some(cache) = meta.get_mut(name::CACHE) {
-            *cache = value::HIT;
+        if let Some(cache) = meta.get_mut(name::CACHE_STATUS) {
+            *cache = value::CACHE_HIT;
         }
         response
     }
@@ -80,35 +80,37 @@ impl CacheHit {
 /// The query that keeps a response current.
 pub(crate) struct Refresher {
     cache: ResponseCache,
-    cache_key: Digest,
+    cache_key: ReadDigest,
     /// The index after which the query waits.
     pub(crate) seen_index: NonZeroU64,
     /// Closed when the response is removed.
-    pub(crate) removed: oneshot::Receiver<Infallible>,
+    pub(crate) entry_removed: oneshot::Receiver<Infallible>,
 }
 
 impl CacheEntry {
-    fn is_refreshed(&self) -> bool {
-        self.refresher.as_ref().is_some_and(|refresher| !refresher.is_closed())
+    fn has_refresher(&self) -> bool {
+        self.refresher_drop_guard.as_ref().is_some_and(|refresher| !refresher.is_closed())
     }
 
     fn since_received(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.freshness.received)
+        now.saturating_duration_since(self.freshness.received_at)
     }
 
     /// Returns whether the client may still have the response. `revoked`: the index of the newest change that took permissions from
     /// clients.
-    fn is_valid(&self, revoked: Index, now: Instant) -> bool {
+    fn is_still_authorized(&self, revoked: Index, now: Instant) -> bool {
         self.validity.is_valid(revoked, self.since_received(now))
     }
 
-    fn has_index_of(&self, response: &Response<Body>) -> bool {
+    fn has_same_index_as(&self, response: &Response<Body>) -> bool {
         self.response.headers().get(name::INDEX) == response.headers().get(name::INDEX)
     }
 
     /// Returns whether this response has a change that the one of a server lacks.
     fn is_newer_than(&self, response: &Response<Body>, now: Instant) -> bool {
-        has_data(response) && !self.has_index_of(response) && freshness(response, now).is_behind(&self.freshness)
+        was_read_from_state(response)
+            && !self.has_same_index_as(response)
+            && response_freshness(response, now).is_behind(&self.freshness)
     }
 
     /// Returns the index after which a query waits for the next response, or `None` if the response cannot be refreshed.
@@ -126,70 +128,74 @@ impl ResponseCache {
     /// Compares the response of a server with the cached one. Keeps and returns the newer of them. `revoked`: as for [`ResponseCache::find`].
     pub(crate) fn store_newest(
         &self,
-        read: Digest,
+        read: ReadDigest,
         mut response: Response<Body>,
         revoked: Index,
         now: Instant,
     ) -> Response<Body> {
-        let Freshness { has_leader, lag, .. } = freshness(&response, now);
+        let Freshness { has_leader, leader_contact_age, .. } = response_freshness(&response, now);
         let mut entries = lock(&self.0);
-        match entries.find(&read, now, |cached| cached.is_valid(revoked, now)) {
+        match entries.get_if_permitted(&read, now, |cached| cached.is_still_authorized(revoked, now)) {
             Some(cached) if cached.is_newer_than(&response, now) => {
                 let age = cached.freshness.age(now);
                 return CacheHit { response: cached.response.clone(), age, known_leader: has_leader }.into_response();
             }
             // The query that follows the read is about to receive the same change, and then continues.
-            Some(cached) if cached.is_refreshed() => {
-                if has_data(&response) && !cached.has_index_of(&response) {
-                    let (reads, refresher) = (cached.reads, cached.refresher.take());
-                    replace(&mut entries, read, &response, reads, now);
-                    entries.find(&read, now, |_| true).into_iter().zip(refresher).for_each(|(cached, refresher)| {
-                        cached.refresher = Some(refresher);
-                    });
+            Some(cached) if cached.has_refresher() => {
+                if was_read_from_state(&response) && !cached.has_same_index_as(&response) {
+                    let (reads, refresher) = (cached.read_count, cached.refresher_drop_guard.take());
+                    replace_or_remove_entry(&mut entries, read, &response, reads, now);
+                    entries.get_if_permitted(&read, now, |_| true).into_iter().zip(refresher).for_each(
+                        |(cached, refresher)| {
+                            cached.refresher_drop_guard = Some(refresher);
+                        },
+                    );
                 }
             }
             cached => {
-                let repeated = cached
-                    .filter(|cached| cached.has_index_of(&response) && cached.since_received(now) < REPEAT_WINDOW);
-                let reads = repeated.map_or(0, |cached| cached.reads) + 1;
-                replace(&mut entries, read, &response, reads, now);
+                let repeated = cached.filter(|cached| {
+                    cached.has_same_index_as(&response) && cached.since_received(now) < REPEATED_READ_WINDOW
+                });
+                let reads = repeated.map_or(0, |cached| cached.read_count) + 1;
+                replace_or_remove_entry(&mut entries, read, &response, reads, now);
             }
         }
-        if has_data(&response) && !has_leader {
-            response.headers_mut().insert(AGE, HeaderValue::from(lag.as_secs()));
+        if was_read_from_state(&response) && !has_leader {
+            response.headers_mut().insert(AGE, HeaderValue::from(leader_contact_age.as_secs()));
         }
         response
     }
 
     /// Begins to refresh this read if clients repeat it. Returns the query that the caller has to send.
-    pub(crate) fn start_refresh(&self, cache_key: Digest, now: Instant) -> Option<Refresher> {
+    pub(crate) fn start_refresh(&self, cache_key: ReadDigest, now: Instant) -> Option<Refresher> {
         let mut entries = lock(&self.0);
-        let followed = entries.count(CacheEntry::is_refreshed);
-        let cached = entries.find(&cache_key, now, |_| true)?;
-        if cached.reads < 2 || cached.is_refreshed() || followed >= REFRESHERS_MAX {
+        let followed = entries.count(CacheEntry::has_refresher);
+        let cached = entries.get_if_permitted(&cache_key, now, |_| true)?;
+        if cached.read_count < 2 || cached.has_refresher() || followed >= REFRESHERS_MAX {
             return None;
         }
         let seen_index = cached.index()?;
-        let (refresher, removed) = oneshot::channel();
-        cached.refresher = Some(refresher);
-        cached.reads = 0;
-        Some(Refresher { cache: self.clone(), cache_key, seen_index, removed })
+        let (refresher, entry_removed) = oneshot::channel();
+        cached.refresher_drop_guard = Some(refresher);
+        cached.read_count = 0;
+        Some(Refresher { cache: self.clone(), cache_key, seen_index, entry_removed })
     }
 
     /// Returns the response to this read if it is refreshed. `revoked`: as for [`ResponseCache::find`]. `silence`: the time since a server
     /// with a leader last answered.
     pub(crate) fn find_fresh(
         &self,
-        read: &Digest,
+        read: &ReadDigest,
         revoked: Index,
         silence: Option<Duration>,
         now: Instant,
     ) -> Option<CacheHit> {
         let mut entries = lock(&self.0);
-        let cached =
-            entries.find(read, now, |cached| cached.is_valid(revoked, now)).filter(|cached| cached.is_refreshed())?;
-        cached.reads += 1;
-        let freshness = cached.freshness.followed(now, silence);
+        let cached = entries
+            .get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))
+            .filter(|cached| cached.has_refresher())?;
+        cached.read_count += 1;
+        let freshness = cached.freshness.while_watched(now, silence);
         Some(CacheHit {
             response: cached.response.clone(),
             age: freshness.age(now),
@@ -199,9 +205,9 @@ impl ResponseCache {
 
     /// Returns the last response to this read. Removes it if the client may have lost the permission for it. `revoked`: the index of the
     /// newest change that took permissions from clients.
-    pub(crate) fn find(&self, read: &Digest, revoked: Index, now: Instant) -> Option<CacheHit> {
+    pub(crate) fn find(&self, read: &ReadDigest, revoked: Index, now: Instant) -> Option<CacheHit> {
         let mut entries = lock(&self.0);
-        let cached = entries.find(read, now, |cached| cached.is_valid(revoked, now))?;
+        let cached = entries.get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))?;
         Some(CacheHit { response: cached.response.clone(), age: cached.freshness.age(now), known_leader: false })
     }
 
@@ -220,41 +226,53 @@ impl Refresher {
     /// Replaces the response. Returns the query for the next one, if clients have repeated the read in the meantime.
     pub(crate) fn update(self, response: &Response<Body>, now: Instant) -> Option<Refresher> {
         let mut entries = lock(&self.cache.0);
-        let cached =
-            entries.find(&self.cache_key, now, |_| true).filter(|cached| !cached.is_newer_than(response, now))?;
-        let reads = cached.reads;
-        replace(&mut entries, self.cache_key, response, reads, now);
+        let cached = entries
+            .get_if_permitted(&self.cache_key, now, |_| true)
+            .filter(|cached| !cached.is_newer_than(response, now))?;
+        let reads = cached.read_count;
+        replace_or_remove_entry(&mut entries, self.cache_key, response, reads, now);
         drop(entries);
         self.cache.start_refresh(self.cache_key, now)
     }
 }
 
 /// Returns whether a server has read its state for this response. That a key is absent counts, too.
-fn has_data(response: &Response<Body>) -> bool {
+fn was_read_from_state(response: &Response<Body>) -> bool {
     matches!(response.status(), StatusCode::OK | StatusCode::NOT_FOUND)
 }
 
-fn freshness(response: &Response<Body>, received: Instant) -> Freshness {
+fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
     Freshness {
-        state: response.extensions().get::<Validity>().map(|validity| validity.state_index),
+        state_index: response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),
         has_leader: !headers::has_value(response.headers(), name::KNOWN_LEADER, "false"),
-        lag: Duration::from_millis(lag_ms.unwrap_or_default()),
-        received,
+        leader_contact_age: Duration::from_millis(lag_ms.unwrap_or_default()),
+        received_at,
     }
 }
 
 /// Replaces the previous response. Removes it if the new one cannot be cached, or if the client has lost the permission for it.
-fn replace(entries: &mut CacheEntries, read: Digest, response: &Response<Body>, reads: u64, now: Instant) {
-    if !has_data(response) && response.status() != StatusCode::FORBIDDEN {
+fn replace_or_remove_entry(
+    entries: &mut CacheEntries,
+    read: ReadDigest,
+    response: &Response<Body>,
+    read_count: u64,
+    now: Instant,
+) {
+    if !was_read_from_state(response) && response.status() != StatusCode::FORBIDDEN {
         return;
     }
-    let validity = response.extensions().get::<Validity>().filter(|_| has_data(response));
-    match validity.zip(body::copy(response)) {
+    let validity = response.extensions().get::<CacheValidity>().filter(|_| was_read_from_state(response));
+    match validity.zip(body::clone_unless_streamed(response)) {
         Some((&validity, copy)) => {
             let bytes = copy.body().len();
-            let cached =
-                CacheEntry { response: copy, validity, freshness: freshness(response, now), reads, refresher: None };
+            let cached = CacheEntry {
+                response: copy,
+                validity,
+                freshness: response_freshness(response, now),
+                read_count,
+                refresher_drop_guard: None,
+            };
             entries.insert(read, cached, bytes, now);
         }
         None => entries.remove(&read),

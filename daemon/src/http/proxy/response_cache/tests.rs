@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn server_response(status: StatusCode, body: &Bytes) -> Response<Body> {
     let mut response = headers::response(status, Body::Full(body.clone()));
-    response.extensions_mut().insert(Validity { state_index: Index::new(5), token_ttl: None });
+    response.extensions_mut().insert(CacheValidity { state_index: Index::new(5), token_ttl: None });
     response
 }
 
@@ -17,7 +17,7 @@ fn server_response(status: StatusCode, body: &Bytes) -> Response<Body> {
 fn response_at(index: u64) -> Response<Body> {
     let mut response = server_response(StatusCode::OK, &Bytes::from(index.to_string()));
     headers::index(response.headers_mut(), Index::new(index));
-    response.extensions_mut().insert(Validity { state_index: Index::new(index), token_ttl: None });
+    response.extensions_mut().insert(CacheValidity { state_index: Index::new(index), token_ttl: None });
     response
 }
 
@@ -29,8 +29,8 @@ fn without_leader(mut response: Response<Body>, lag: Duration) -> Response<Body>
 }
 
 /// Passes on the response of a server, and returns what the client gets.
-fn store(cache: &ResponseCache, read: Digest, response: &Response<Body>, now: Instant) -> Response<Body> {
-    let mut copy = body::copy(response).unwrap().map(Body::Full);
+fn store(cache: &ResponseCache, read: ReadDigest, response: &Response<Body>, now: Instant) -> Response<Body> {
+    let mut copy = body::clone_unless_streamed(response).unwrap().map(Body::Full);
     copy.extensions_mut().clone_from(response.extensions());
     cache.store_newest(read, copy, Index::ZERO, now)
 }
@@ -39,7 +39,7 @@ fn header_number(response: &Response<Body>, name: &str) -> u64 {
     response.headers()[name].to_str().unwrap().parse().unwrap()
 }
 
-fn cache_key(number: u8) -> Digest {
+fn cache_key(number: u8) -> ReadDigest {
     [number; 32]
 }
 
@@ -209,7 +209,7 @@ fn a_loss_of_permissions_ends_the_query() {
     assert!(forward_read(&cache, 7, now).is_none());
     let mut refresher = forward_read(&cache, 7, now).unwrap();
     assert!(cache.find_fresh(&cache_key(1), Index::new(8), None, now).is_none());
-    assert_eq!(refresher.removed.try_recv(), Err(TryRecvError::Closed));
+    assert_eq!(refresher.entry_removed.try_recv(), Err(TryRecvError::Closed));
     assert!(refresher.update(&response_at(8), now).is_none());
     assert!(forward_read(&cache, 8, now).is_none());
 }

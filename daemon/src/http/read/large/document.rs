@@ -8,17 +8,17 @@ use std::ops::ControlFlow;
 /// The size at which a piece is sent. The last value or key in it may exceed the size.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 /// The bytes of a value that are encoded at a time. A multiple of three, so that the parts of the base64 can be joined.
-const VALUE_BYTES: usize = 48 << 10;
+const VALUE_CHUNK_BYTES: usize = 48 << 10;
 
 /// One part of a response.
 #[derive(Debug)]
-pub(crate) enum Part {
+pub(crate) enum DocumentPart {
     /// Text that is written unchanged.
-    Text(Vec<u8>),
+    Verbatim(Vec<u8>),
     /// An element that is already encoded, with its own text instead of that of `element_wrapper`. If it is empty, nothing is written.
-    Element(Vec<u8>),
+    EncodedElement(Vec<u8>),
     /// The entry with this key, if it exists.
-    Entry(Vec<u8>),
+    EntryByKey(Vec<u8>),
     /// Every entry under the prefix.
     Entries { prefix: Box<[u8]> },
     /// Every key under the prefix, cut after the separator if one is given.
@@ -27,8 +27,8 @@ pub(crate) enum Part {
 
 /// A list, and the text around its elements.
 #[derive(Debug)]
-pub(crate) struct Document {
-    pub(crate) parts: Vec<Part>,
+pub(crate) struct ListDocument {
+    pub(crate) parts: Vec<DocumentPart>,
     /// The text before and after each element.
     pub(crate) element_wrapper: [&'static str; 2],
     /// Whether the JSON is indented (`?pretty`).
@@ -41,8 +41,8 @@ pub(crate) struct Document {
 #[derive(Debug, Clone, Default)]
 pub(super) struct DocumentPosition {
     /// The number of the next piece.
-    pub(super) piece: u64,
-    part: usize,
+    pub(super) next_piece_number: u64,
+    part_index: usize,
     /// The last key of this part that was written.
     last_key: Option<Vec<u8>>,
     /// The position in the value of that key up to which the value is written.
@@ -51,34 +51,38 @@ pub(super) struct DocumentPosition {
     indenter: Indenter,
 }
 
-impl Document {
+impl ListDocument {
     /// Returns whether the client may read everything that the lists of keys can contain.
     pub(super) fn is_unfiltered(&self) -> bool {
         self.parts.iter().all(|part| match part {
-            Part::Entries { prefix } | Part::Keys { prefix, .. } => self.guard.shows_tree(prefix),
-            Part::Text(_) | Part::Element(_) | Part::Entry(_) => true,
+            DocumentPart::Entries { prefix } | DocumentPart::Keys { prefix, .. } => self.guard.may_see_tree(prefix),
+            DocumentPart::Verbatim(_) | DocumentPart::EncodedElement(_) | DocumentPart::EntryByKey(_) => true,
         })
     }
 
     /// Returns the next piece, or `None` after the last one.
-    pub(super) fn next(&self, view: &View, position: &mut DocumentPosition) -> Result<Option<Vec<u8>>, StateError> {
-        if position.part == self.parts.len() {
+    pub(super) fn next_piece(
+        &self,
+        view: &View,
+        position: &mut DocumentPosition,
+    ) -> Result<Option<Vec<u8>>, StateError> {
+        if position.part_index == self.parts.len() {
             return Ok(None);
         }
         let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
         while out.len() < PIECE_BYTES
-            && let Some(part) = self.parts.get(position.part)
+            && let Some(part) = self.parts.get(position.part_index)
         {
-            if self.write(part, view, position, &mut out)?.is_continue() {
-                position.part += 1;
+            if self.write_part(part, view, position, &mut out)?.is_continue() {
+                position.part_index += 1;
                 position.last_key = None;
             }
         }
-        position.piece += 1;
+        position.next_piece_number += 1;
         if self.pretty {
             let mut pretty = Vec::with_capacity(out.len() * 2);
-            position.indenter.add(&mut pretty, &out);
-            if position.part == self.parts.len() {
+            position.indenter.write_indented(&mut pretty, &out);
+            if position.part_index == self.parts.len() {
                 pretty.push(b'\n');
             }
             out = pretty;
@@ -87,37 +91,37 @@ impl Document {
     }
 
     /// Writes a part, or interrupts it when the piece is full.
-    fn write(
+    fn write_part(
         &self,
-        part: &Part,
+        part: &DocumentPart,
         view: &View,
         position: &mut DocumentPosition,
         out: &mut Vec<u8>,
     ) -> Result<ControlFlow<()>, StateError> {
         match part {
-            Part::Text(text) => out.extend_from_slice(text),
-            Part::Element(text) if text.is_empty() => {}
-            Part::Element(text) => {
-                Document::write_comma(position, out);
+            DocumentPart::Verbatim(text) => out.extend_from_slice(text),
+            DocumentPart::EncodedElement(text) if text.is_empty() => {}
+            DocumentPart::EncodedElement(text) => {
+                ListDocument::write_comma(position, out);
                 out.extend_from_slice(text);
             }
-            Part::Entry(key) => {
+            DocumentPart::EntryByKey(key) => {
                 if let (Some(entry), _) = view.kv_get(key)?
-                    && self.guard.shows_key(key)
+                    && self.guard.may_see_key(key)
                 {
-                    return Ok(self.entry(&entry, position, out));
+                    return Ok(self.write_entry(&entry, position, out));
                 }
             }
-            Part::Entries { prefix } => return self.entries(prefix, view, position, out),
-            Part::Keys { prefix, separator } => {
+            DocumentPart::Entries { prefix } => return self.write_entries(prefix, view, position, out),
+            DocumentPart::Keys { prefix, separator } => {
                 let (after, mut last) = (position.last_key.take(), None);
                 let walked = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
                     last = Some(key);
-                    if !self.guard.shows_key(key) {
+                    if !self.guard.may_see_key(key) {
                         return ControlFlow::Continue(());
                     }
                     self.begin_element(position, out);
-                    json::string(out, key);
+                    json::write_string(out, key);
                     out.extend_from_slice(self.element_wrapper[1].as_bytes());
                     if out.len() < PIECE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })?;
@@ -128,7 +132,7 @@ impl Document {
         Ok(ControlFlow::Continue(()))
     }
 
-    fn entries(
+    fn write_entries(
         &self,
         prefix: &[u8],
         view: &View,
@@ -138,17 +142,17 @@ impl Document {
         let after = position.last_key.take();
         if let Some(key) = after.as_deref().filter(|_| position.value_offset.is_some())
             && let (Some(entry), _) = view.kv_get(key)?
-            && self.entry(&entry, position, out).is_break()
+            && self.write_entry(&entry, position, out).is_break()
         {
             position.last_key = after;
             return Ok(ControlFlow::Break(()));
         }
         for entry in view.kv_after(prefix, after.as_deref())? {
             let entry = entry?;
-            if !self.guard.shows_key(entry.key) {
+            if !self.guard.may_see_key(entry.key) {
                 continue;
             }
-            if self.entry(&entry, position, out).is_break() || out.len() >= PIECE_BYTES {
+            if self.write_entry(&entry, position, out).is_break() || out.len() >= PIECE_BYTES {
                 position.last_key = Some(entry.key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
@@ -157,14 +161,14 @@ impl Document {
     }
 
     /// Writes an entry, or continues it. Interrupts a long value in the middle.
-    fn entry(&self, entry: &Entry<'_>, position: &mut DocumentPosition, out: &mut Vec<u8>) -> ControlFlow<()> {
+    fn write_entry(&self, entry: &Entry<'_>, position: &mut DocumentPosition, out: &mut Vec<u8>) -> ControlFlow<()> {
         let begin = match position.value_offset.take() {
             Some(at) => at,
             None => {
                 self.begin_element(position, out);
-                json::entry_before_value(out, entry);
-                if entry.value.len() <= VALUE_BYTES {
-                    json::bytes(out, entry.value);
+                json::write_entry_before_value(out, entry);
+                if entry.value.len() <= VALUE_CHUNK_BYTES {
+                    json::write_base64_or_null(out, entry.value);
                     self.end_entry(entry, out);
                     return ControlFlow::Continue(());
                 }
@@ -172,8 +176,8 @@ impl Document {
                 0
             }
         };
-        let end = entry.value.len().min(begin + VALUE_BYTES);
-        json::base64(out, &entry.value[begin..end]);
+        let end = entry.value.len().min(begin + VALUE_CHUNK_BYTES);
+        json::write_unquoted_base64(out, &entry.value[begin..end]);
         if end < entry.value.len() {
             position.value_offset = Some(end);
             return ControlFlow::Break(());
@@ -184,7 +188,7 @@ impl Document {
     }
 
     fn end_entry(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
-        json::entry_after_value(out, entry);
+        json::write_entry_after_value(out, entry);
         out.extend_from_slice(self.element_wrapper[1].as_bytes());
     }
 
@@ -195,7 +199,7 @@ impl Document {
     }
 
     fn begin_element(&self, position: &mut DocumentPosition, out: &mut Vec<u8>) {
-        Document::write_comma(position, out);
+        ListDocument::write_comma(position, out);
         out.extend_from_slice(self.element_wrapper[0].as_bytes());
     }
 }

@@ -7,15 +7,15 @@ mod spill;
 mod transfer;
 mod workers;
 
-pub(crate) use document::{Document, PIECE_BYTES, Part};
-pub(crate) use shared_view::{Cost, SharedView};
+pub(crate) use document::{DocumentPart, ListDocument, PIECE_BYTES};
+pub(crate) use shared_view::{QueryThrottle, SharedView};
 pub(crate) use workers::Workers;
 
 use crate::http::limits::LiveLimits;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use prometheus_client::metrics::counter::Counter;
-use spill::Spills;
+use spill::SpillDir;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,32 +28,34 @@ mod tests;
 
 /// The memory that one transfer uses: the current piece, the pieces that are kept for other clients, and what the HTTP library buffers
 /// for the client.
-const TRANSFER_BYTES: usize = 8 * PIECE_BYTES;
+const MEMORY_PER_TRANSFER_BYTES: usize = 8 * PIECE_BYTES;
 /// If a client makes its response wait for longer, the rest of the response is written to a file.
 const SPILL_DELAY: Duration = Duration::from_secs(5);
 
 /// Sends large responses. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LargeResponses {
+pub(crate) struct LargeResponseSender {
     pub(crate) workers: Workers,
     limits: LiveLimits,
-    spills: Spills,
+    spill_dir: SpillDir,
     /// Owns the tasks that send responses.
     tasks: TaskTracker,
     truncations: Counter,
 }
 
-impl LargeResponses {
+impl LargeResponseSender {
     /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
-    pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponses {
-        LargeResponses { workers: Workers::start(), limits, spills: Spills::in_dir(dir), tasks, truncations }
+    pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponseSender {
+        LargeResponseSender { workers: Workers::start(), limits, spill_dir: SpillDir::in_dir(dir), tasks, truncations }
     }
 
     /// Returns the body of a response that is produced while it is sent.
-    pub(crate) fn send(&self, view: Arc<SharedView>, gzip: bool) -> Result<Body, MemoryFull> {
-        let share = self.limits.reserve(TRANSFER_BYTES)?;
-        let (workers, spills, truncations) = (self.workers.clone(), self.spills.clone(), self.truncations.clone());
-        let transfer = Transfer { workers, spills, wait_max: SPILL_DELAY, _reservation: share, truncations };
+    pub(crate) fn stream_body(&self, view: Arc<SharedView>, gzip: bool) -> Result<Body, MemoryFull> {
+        let share = self.limits.reserve(MEMORY_PER_TRANSFER_BYTES)?;
+        let (workers, spill_dir, truncations) =
+            (self.workers.clone(), self.spill_dir.clone(), self.truncations.clone());
+        let transfer =
+            Transfer { workers, spill_dir, wait_before_spill_max: SPILL_DELAY, _reservation: share, truncations };
         let (sender, receiver) = mpsc::channel(1);
         // The task ends when everything is sent, or when the client has disconnected.
         drop(self.tasks.spawn(transfer.run(view, gzip, sender)));

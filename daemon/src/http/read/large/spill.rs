@@ -9,42 +9,46 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The maximum size of all these files together.
-const BYTES_MAX: u64 = 2 << 30;
+const ALL_FILES_BYTES_MAX: u64 = 2 << 30;
 
 /// The directory of the files, and their total size.
 #[derive(Debug, Clone)]
-pub(super) struct Spills {
+pub(super) struct SpillDir {
     dir: PathBuf,
-    used: Arc<AtomicU64>,
+    used_bytes: Arc<AtomicU64>,
 }
 
 /// A file without a name. It is deleted when it is dropped.
 #[derive(Debug)]
-pub(super) struct Spill {
+pub(super) struct SpillFile {
     file: File,
-    bytes: u64,
-    used: Arc<AtomicU64>,
+    written_bytes: u64,
+    dir_used_bytes: Arc<AtomicU64>,
 }
 
-impl Spills {
-    pub(super) fn in_dir(dir: &Path) -> Spills {
-        Spills { dir: dir.to_owned(), used: Arc::default() }
+impl SpillDir {
+    pub(super) fn in_dir(dir: &Path) -> SpillDir {
+        SpillDir { dir: dir.to_owned(), used_bytes: Arc::default() }
     }
 
-    pub(super) fn begin(&self) -> io::Result<Spill> {
-        Ok(Spill { file: create_unnamed_file(&self.dir)?, bytes: 0, used: Arc::clone(&self.used) })
+    pub(super) fn create_file(&self) -> io::Result<SpillFile> {
+        Ok(SpillFile {
+            file: create_unnamed_file(&self.dir)?,
+            written_bytes: 0,
+            dir_used_bytes: Arc::clone(&self.used_bytes),
+        })
     }
 }
 
-impl Spill {
+impl SpillFile {
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let more = to_u64(bytes.len());
-        let used = self.used.fetch_add(more, Ordering::Relaxed) + more;
-        self.bytes += more;
+        let used = self.dir_used_bytes.fetch_add(more, Ordering::Relaxed) + more;
+        self.written_bytes += more;
         // The log needs the disk space more than slow clients do.
         let disk = rustix::fs::fstatvfs(&self.file)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if used > BYTES_MAX.min(free / 4) {
+        if used > ALL_FILES_BYTES_MAX.min(free / 4) {
             return Err(io::Error::other("too much data for slow clients is stored on the disk"));
         }
         self.file.write_all(bytes)
@@ -58,8 +62,8 @@ impl Spill {
     }
 }
 
-impl Drop for Spill {
+impl Drop for SpillFile {
     fn drop(&mut self) {
-        self.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.dir_used_bytes.fetch_sub(self.written_bytes, Ordering::Relaxed);
     }
 }

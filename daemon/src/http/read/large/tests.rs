@@ -26,19 +26,19 @@ fn state(dir: &Path) -> ScratchState {
     scratch
 }
 
-fn open_view(scratch: &ScratchState, part: Part, pretty: bool) -> Arc<SharedView> {
-    let parts = vec![Part::Text(b"[".to_vec()), part, Part::Text(b"]".to_vec())];
-    let document = Document { parts, element_wrapper: ["", ""], pretty, guard: Guard::ALLOW_ALL };
+fn open_view(scratch: &ScratchState, part: DocumentPart, pretty: bool) -> Arc<SharedView> {
+    let parts = vec![DocumentPart::Verbatim(b"[".to_vec()), part, DocumentPart::Verbatim(b"]".to_vec())];
+    let document = ListDocument { parts, element_wrapper: ["", ""], pretty, guard: Guard::ALLOW_ALL };
     Arc::new(SharedView::new(scratch.store().view().unwrap(), document, Arc::default()))
 }
 
-fn entries() -> Part {
-    Part::Entries { prefix: b"t/"[..].into() }
+fn entries() -> DocumentPart {
+    DocumentPart::Entries { prefix: b"t/"[..].into() }
 }
 
 fn pieces(shared: &SharedView) -> Vec<Vec<u8>> {
     let mut position = document::DocumentPosition::default();
-    std::iter::from_fn(|| shared.next(&mut position).unwrap()).map(|piece| piece.to_vec()).collect()
+    std::iter::from_fn(|| shared.next_piece(&mut position).unwrap()).map(|piece| piece.to_vec()).collect()
 }
 
 fn check(text: &[u8]) {
@@ -60,7 +60,7 @@ fn a_list_is_split_into_small_pieces_without_loss() {
         check(&text);
         assert_eq!(text.ends_with(b"]\n"), pretty);
     }
-    let keys = Part::Keys { prefix: b""[..].into(), separator: b"0"[..].into() };
+    let keys = DocumentPart::Keys { prefix: b""[..].into(), separator: b"0"[..].into() };
     let text = pieces(&open_view(&scratch, keys, false)).concat();
     let mut expected: Vec<String> = (0..3_000).map(|n| format!("t/{n:04}")).collect();
     expected.iter_mut().for_each(|key| key.truncate(key.find('0').map_or(key.len(), |at| at + 1)));
@@ -73,8 +73,8 @@ fn readers_of_one_view_share_its_encoded_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let shared = open_view(&state(dir.path()), entries(), false);
     let mut places = [document::DocumentPosition::default(), document::DocumentPosition::default()];
-    while let Some(piece) = shared.next(&mut places[0]).unwrap() {
-        let same = shared.next(&mut places[1]).unwrap().unwrap();
+    while let Some(piece) = shared.next_piece(&mut places[0]).unwrap() {
+        let same = shared.next_piece(&mut places[1]).unwrap().unwrap();
         assert_eq!(piece.as_ptr(), same.as_ptr(), "it was written twice");
     }
 }
@@ -83,7 +83,7 @@ fn readers_of_one_view_share_its_encoded_pieces() {
 async fn sent_bytes(
     dir: &Path,
     gzip: bool,
-    wait_max: Duration,
+    wait_before_spill_max: Duration,
     wait: impl Fn(&std::sync::Weak<SharedView>) -> bool,
 ) -> Vec<u8> {
     let limits = LiveLimits::new(HttpLimits::unlimited());
@@ -91,9 +91,9 @@ async fn sent_bytes(
     let open = Arc::downgrade(&shared);
     let transfer = Transfer {
         workers: Workers::start(),
-        spills: Spills::in_dir(dir),
-        wait_max,
-        _reservation: limits.reserve(TRANSFER_BYTES).unwrap(),
+        spill_dir: SpillDir::in_dir(dir),
+        wait_before_spill_max,
+        _reservation: limits.reserve(MEMORY_PER_TRANSFER_BYTES).unwrap(),
         truncations: Counter::default(),
     };
     let (sender, mut receiver) = mpsc::channel(1);
@@ -106,7 +106,7 @@ async fn sent_bytes(
         all.extend_from_slice(&piece.unwrap());
     }
     sending.await.unwrap();
-    assert_eq!(limits.reserved(), 0);
+    assert_eq!(limits.reserved_bytes(), 0);
     all
 }
 

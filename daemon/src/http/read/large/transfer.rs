@@ -8,7 +8,7 @@
 
 use super::document::{DocumentPosition, PIECE_BYTES};
 use super::shared_view::SharedView;
-use super::spill::{Spill, Spills};
+use super::spill::{SpillDir, SpillFile};
 use super::workers::Workers;
 use crate::http::limits::Reservation;
 use bytes::Bytes;
@@ -22,16 +22,16 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 
 /// For each of these amounts that a client has read, it may take one second longer.
-const BYTES_PER_SECOND: u64 = 16 << 20;
+const BYTES_PER_GRACE_SECOND: u64 = 16 << 20;
 /// The longest time for which a client may keep the view.
 const VIEW_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// A response that is being sent to one client.
 pub(super) struct Transfer {
     pub(super) workers: Workers,
-    pub(super) spills: Spills,
+    pub(super) spill_dir: SpillDir,
     /// How long the transfer may wait for its client, in total over all pieces, while it keeps the view.
-    pub(super) wait_max: Duration,
+    pub(super) wait_before_spill_max: Duration,
     /// The memory for the data in the queues of the connection.
     pub(super) _reservation: Reservation,
     /// Counts clients whose response was cut off because they read too slowly.
@@ -46,9 +46,9 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn next(&mut self) -> io::Result<Option<Bytes>> {
+    fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            let piece = self.view.next(&mut self.position).map_err(|error| {
+            let piece = self.view.next_piece(&mut self.position).map_err(|error| {
                 tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
                 io::Error::other(error)
             })?;
@@ -75,17 +75,17 @@ impl Transfer {
         let (mut waited, mut sent) = (Duration::ZERO, 0u64);
         loop {
             let began = Instant::now();
-            let wait_max = self.wait_max + Duration::from_secs(sent / BYTES_PER_SECOND);
+            let wait_max = self.wait_before_spill_max + Duration::from_secs(sent / BYTES_PER_GRACE_SECOND);
             let timeout = wait_max.saturating_sub(waited).min(VIEW_AGE_MAX.saturating_sub(encoder.view.age()));
             let Ok(room) = tokio::time::timeout(timeout, to.reserve()).await else { break };
             waited += began.elapsed();
             // The client has disconnected.
             let Ok(room) = room else { return };
             let step = move || {
-                let piece = encoder.next();
+                let piece = encoder.next_piece();
                 (encoder, piece)
             };
-            let Some((back, piece)) = self.workers.run(&mut turn, step).await else { return };
+            let Some((back, piece)) = self.workers.run_step(&mut turn, step).await else { return };
             encoder = back;
             match piece {
                 Ok(Some(piece)) => {
@@ -105,7 +105,7 @@ impl Transfer {
     }
 
     async fn send_from_file(&self, encoder: Encoder, to: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
-        let spill = self.spill(encoder).await?;
+        let spill = self.spill_to_file(encoder).await?;
         let mut file = spill.reader()?;
         loop {
             let mut piece = vec![0; PIECE_BYTES];
@@ -118,16 +118,16 @@ impl Transfer {
     }
 
     /// Writes the rest of the response to a file, and releases the view.
-    async fn spill(&self, mut encoder: Encoder) -> io::Result<Spill> {
-        let mut spill = self.spills.begin()?;
+    async fn spill_to_file(&self, mut encoder: Encoder) -> io::Result<SpillFile> {
+        let mut spill = self.spill_dir.create_file()?;
         let mut turn = self.workers.begin_job();
         loop {
             let step = move || {
-                let piece = encoder.next()?;
+                let piece = encoder.next_piece()?;
                 piece.iter().try_for_each(|piece| spill.write(piece))?;
                 io::Result::Ok((encoder, spill, piece.is_none()))
             };
-            let stepped = self.workers.run(&mut turn, step).await;
+            let stepped = self.workers.run_step(&mut turn, step).await;
             let is_complete;
             (encoder, spill, is_complete) = stepped.ok_or_else(|| io::Error::other("the node is stopping"))??;
             if is_complete {

@@ -15,40 +15,40 @@ use tokio::sync::oneshot;
 /// A job that has used more time than this is long.
 const LONG_JOB_THRESHOLD: Duration = Duration::from_millis(5);
 /// After this many steps of short jobs in a row, a long job gets a step.
-const SHORT_STEPS_MAX: u32 = 8;
+const SHORT_STEPS_IN_A_ROW_MAX: u32 = 8;
 /// The priority of these threads, which is lower than that of the threads that serve requests and replicate writes.
-const NICE: i32 = 5;
+const THREAD_NICE_VALUE: i32 = 5;
 
-type Job = Box<dyn FnOnce() + Send>;
+type JobStep = Box<dyn FnOnce() + Send>;
 
 /// The threads. They end when the last clone is dropped.
 #[derive(Clone)]
-pub(crate) struct Workers(Arc<Handle>);
+pub(crate) struct Workers(Arc<PoolHandle>);
 
-struct Handle {
-    shared: Arc<Shared>,
-    next_ticket: AtomicU64,
+struct PoolHandle {
+    shared_queue: Arc<SharedQueue>,
+    next_job_number: AtomicU64,
 }
 
-struct Shared {
-    queue: Mutex<Queue>,
+struct SharedQueue {
+    queue: Mutex<StepQueue>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Queue {
-    short: VecDeque<Job>,
+struct StepQueue {
+    short_job_steps: VecDeque<JobStep>,
     /// Sorted by the ticket of the job, then by the order in which its steps were added.
-    long: BTreeMap<(u64, u64), Job>,
-    steps: u64,
-    short_in_a_row: u32,
-    has_ended: bool,
+    long_job_steps: BTreeMap<(u64, u64), JobStep>,
+    step_sequence: u64,
+    short_steps_in_a_row: u32,
+    is_closed: bool,
 }
 
 /// A job that consists of steps, and its place in the queue.
 #[derive(Debug, Clone)]
 pub(crate) struct QueuedJob {
-    ticket: u64,
+    arrival_number: u64,
     pub(crate) time_used: Duration,
 }
 
@@ -59,27 +59,27 @@ impl QueuedJob {
     }
 }
 
-impl Queue {
-    fn next(&mut self) -> Option<Job> {
-        let is_turn_of_short = self.short_in_a_row < SHORT_STEPS_MAX || self.long.is_empty();
-        if is_turn_of_short && let Some(job) = self.short.pop_front() {
-            self.short_in_a_row += 1;
+impl StepQueue {
+    fn pop_step(&mut self) -> Option<JobStep> {
+        let is_turn_of_short = self.short_steps_in_a_row < SHORT_STEPS_IN_A_ROW_MAX || self.long_job_steps.is_empty();
+        if is_turn_of_short && let Some(job) = self.short_job_steps.pop_front() {
+            self.short_steps_in_a_row += 1;
             return Some(job);
         }
-        self.short_in_a_row = 0;
-        self.long.pop_first().map(|(_, job)| job)
+        self.short_steps_in_a_row = 0;
+        self.long_job_steps.pop_first().map(|(_, job)| job)
     }
 }
 
-impl Shared {
-    fn work(&self) {
+impl SharedQueue {
+    fn run_worker_loop(&self) {
         let mut queue = lock(&self.queue);
         loop {
-            if let Some(job) = queue.next() {
+            if let Some(job) = queue.pop_step() {
                 drop(queue);
                 job();
                 queue = lock(&self.queue);
-            } else if queue.has_ended {
+            } else if queue.is_closed {
                 return;
             } else {
                 queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
@@ -88,10 +88,10 @@ impl Shared {
     }
 }
 
-impl Drop for Handle {
+impl Drop for PoolHandle {
     fn drop(&mut self) {
-        lock(&self.shared.queue).has_ended = true;
-        self.shared.changed.notify_all();
+        lock(&self.shared_queue.queue).is_closed = true;
+        self.shared_queue.changed.notify_all();
     }
 }
 
@@ -99,34 +99,34 @@ impl Workers {
     /// Starts half as many threads as there are processors.
     pub(crate) fn start() -> Workers {
         let threads = (std::thread::available_parallelism().map_or(1, NonZeroUsize::get) / 2).max(1);
-        let shared = Arc::new(Shared { queue: Mutex::default(), changed: Condvar::new() });
+        let shared_queue = Arc::new(SharedQueue { queue: Mutex::default(), changed: Condvar::new() });
         for _ in 0..threads {
-            let shared = Arc::clone(&shared);
+            let shared_queue = Arc::clone(&shared_queue);
             let work = move || {
-                if let Err(error) = rustix::process::nice(NICE) {
+                if let Err(error) = rustix::process::nice(THREAD_NICE_VALUE) {
                     tracing::debug!(%error, "large responses have the same priority as other work");
                 }
-                shared.work();
+                shared_queue.run_worker_loop();
             };
             let started = std::thread::Builder::new().name("large".to_owned()).spawn(work);
             started.expect("a process that starts may have a few threads more");
         }
-        Workers(Arc::new(Handle { shared, next_ticket: AtomicU64::new(0) }))
+        Workers(Arc::new(PoolHandle { shared_queue, next_job_number: AtomicU64::new(0) }))
     }
 
     /// Begins a job.
     pub(crate) fn begin_job(&self) -> QueuedJob {
-        QueuedJob { ticket: self.0.next_ticket.fetch_add(1, Ordering::Relaxed), time_used: Duration::ZERO }
+        QueuedJob { arrival_number: self.0.next_job_number.fetch_add(1, Ordering::Relaxed), time_used: Duration::ZERO }
     }
 
     /// Runs one step of the job, which should take at most a millisecond. Returns `None` if the node is stopping.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub(crate) async fn run_step<T: Send + 'static>(
         &self,
         turn: &mut QueuedJob,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let (tell, reported) = oneshot::channel();
-        let job: Job = Box::new(move || {
+        let job: JobStep = Box::new(move || {
             // The request that needed the result has ended.
             if tell.is_closed() {
                 return;
@@ -136,16 +136,16 @@ impl Workers {
             drop(tell.send((result, began.elapsed())));
         });
         {
-            let mut queue = lock(&self.0.shared.queue);
+            let mut queue = lock(&self.0.shared_queue.queue);
             if turn.is_long() {
-                queue.steps += 1;
-                let step = queue.steps;
-                queue.long.insert((turn.ticket, step), job);
+                queue.step_sequence += 1;
+                let step = queue.step_sequence;
+                queue.long_job_steps.insert((turn.arrival_number, step), job);
             } else {
-                queue.short.push_back(job);
+                queue.short_job_steps.push_back(job);
             }
         }
-        self.0.shared.changed.notify_one();
+        self.0.shared_queue.changed.notify_one();
         let (result, took) = reported.await.ok()?;
         turn.time_used += took;
         Some(result)

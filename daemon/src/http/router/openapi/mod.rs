@@ -5,17 +5,18 @@ mod responses;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{Acl, ErrorFormat, ReadParams, Route, Writes};
+use crate::http::route::{ErrorFormat, ReadParams, RequiredPermission, Route, WritesState};
 use crate::http::router::ROUTES;
 use serde_json::{Map, Value, json};
 
 /// Returns the document.
-pub(crate) fn document() -> Value {
+pub(crate) fn build_document() -> Value {
     let mut paths = Map::new();
-    let sections = responses::sections();
+    let sections = responses::sections_by_heading();
     for route in &ROUTES {
         let path = paths.entry(route.template()).or_insert_with(|| json!({}));
-        path[route.method.name().to_ascii_lowercase()] = operation(route, sections.get(heading(route).as_str()));
+        path[route.method.name().to_ascii_lowercase()] =
+            describe_operation(route, sections.get(section_heading(route).as_str()));
     }
     json!({
         "openapi": "3.0.3",
@@ -30,11 +31,11 @@ pub(crate) fn document() -> Value {
 }
 
 /// Returns the heading of the route's section in the page of the API.
-fn heading(route: &Route) -> String {
+fn section_heading(route: &Route) -> String {
     format!("{} {}", route.method.name(), route.template())
 }
 
-fn operation(route: &Route, section: Option<&&str>) -> Value {
+fn describe_operation(route: &Route, section: Option<&&str>) -> Value {
     let errors = match route.error_format {
         ErrorFormat::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
         ErrorFormat::Json => json!({ "application/json": { "schema": {
@@ -43,19 +44,21 @@ fn operation(route: &Route, section: Option<&&str>) -> Value {
     };
     let mut operation = json!({
         "summary": route.summary,
-        "parameters": parameters(route),
-        "x-konsul-writes": match route.writes {
-            Writes::No => json!(false),
-            Writes::Yes => json!(true),
-            Writes::BodyDecides => json!("body"),
+        "parameters": describe_parameters(route),
+        "x-konsul-writes": match route.writes_state {
+            WritesState::No => json!(false),
+            WritesState::Yes => json!(true),
+            WritesState::DependsOnBody => json!("body"),
         },
-        "x-konsul-acl": permission_text(route.acl),
+        "x-konsul-acl": permission_text(route.permission),
         "responses": {
             "200": { "description": "Done" },
             "default": { "description": "Refused or failed", "content": errors },
         },
     });
-    if let Some(content) = section.map(|section| responses::content(section)).filter(|content| !content.is_empty()) {
+    if let Some(content) =
+        section.map(|section| responses::response_content(section)).filter(|content| !content.is_empty())
+    {
         operation["responses"]["200"]["content"] = content.into();
     }
     if let Some(body) = route.body.to_openapi() {
@@ -65,35 +68,38 @@ fn operation(route: &Route, section: Option<&&str>) -> Value {
 }
 
 /// Returns the permission that a client needs, in the words of the documents.
-fn permission_text(acl: Acl) -> String {
+fn permission_text(acl: RequiredPermission) -> String {
     match acl {
-        Acl::Public => "none".to_owned(),
-        Acl::AgentHost => "an agent".to_owned(),
-        Acl::Administrator => "an administrator of the host".to_owned(),
-        Acl::OwnToken => "the token itself".to_owned(),
-        Acl::PerOperation => "by operation".to_owned(),
-        Acl::CatalogRead => "node:read, service:read".to_owned(),
-        Acl::CatalogWrite => "node:write, service:write".to_owned(),
-        Acl::Read(resource) => format!("{}:read", resource.keyword()),
-        Acl::Write(resource) => format!("{}:write", resource.keyword()),
-        Acl::Management => "management".to_owned(),
+        RequiredPermission::Public => "none".to_owned(),
+        RequiredPermission::AgentConnection => "an agent".to_owned(),
+        RequiredPermission::Administrator => "an administrator of the host".to_owned(),
+        RequiredPermission::OwnToken => "the token itself".to_owned(),
+        RequiredPermission::PerOperation => "by operation".to_owned(),
+        RequiredPermission::CatalogRead => "node:read, service:read".to_owned(),
+        RequiredPermission::CatalogWrite => "node:write, service:write".to_owned(),
+        RequiredPermission::Read(resource) => format!("{}:read", resource.keyword()),
+        RequiredPermission::Write(resource) => format!("{}:write", resource.keyword()),
+        RequiredPermission::Management => "management".to_owned(),
     }
 }
 
-fn parameters(route: &Route) -> Vec<Value> {
-    let of_writes: &[(&str, &str)] = if route.writes == Writes::No { &[] } else { &[REDIRECT] };
-    let of_reads: &[(&str, &str)] = match route.reads {
+fn describe_parameters(route: &Route) -> Vec<Value> {
+    let of_writes: &[(&str, &str)] = if route.writes_state == WritesState::No { &[] } else { &[LEADER_REDIRECT_PARAM] };
+    let of_reads: &[(&str, &str)] = match route.read_params {
         ReadParams::Ignored | ReadParams::ValidatedOnly => &[],
-        ReadParams::Consistency => &CONSISTENCY,
-        ReadParams::Blocking => &BLOCKING,
-        ReadParams::Index => &WAIT_PARAMS,
+        ReadParams::Consistency => &CONSISTENCY_PARAMS,
+        ReadParams::Blocking => &BLOCKING_PARAMS,
+        ReadParams::WaitForIndex => &WAIT_FOR_INDEX_PARAMS,
     };
-    let variable = route.pattern.variable();
-    let own = route.params.iter().map(|param| parameter(param.name, param.description, variable == Some(param.name)));
-    own.chain(of_writes.iter().chain(of_reads).map(|(name, about)| parameter(name, about, false))).collect()
+    let variable = route.pattern.variable_name();
+    let own = route
+        .params
+        .iter()
+        .map(|param| describe_parameter(param.name, param.description, variable == Some(param.name)));
+    own.chain(of_writes.iter().chain(of_reads).map(|(name, about)| describe_parameter(name, about, false))).collect()
 }
 
-fn parameter(name: &str, about: &str, is_in_path: bool) -> Value {
+fn describe_parameter(name: &str, about: &str, is_in_path: bool) -> Value {
     let schema = json!({ "type": "string" });
     if is_in_path {
         return json!({ "name": name, "in": "path", "required": true, "schema": schema, "description": about });
@@ -101,16 +107,19 @@ fn parameter(name: &str, about: &str, is_in_path: bool) -> Value {
     json!({ "name": name, "in": "query", "schema": schema, "allowEmptyValue": true, "description": about })
 }
 
-const REDIRECT: (&str, &str) =
+const LEADER_REDIRECT_PARAM: (&str, &str) =
     ("leader_redirect", "1: respond with 307 and the leader's URL instead of forwarding the request.");
-const INDEX: (&str, &str) = ("index", "Blocking query: respond when the index is greater than this.");
-const WAIT: (&str, &str) = ("wait", "Maximum time of a blocking query, such as 30s. Default: 5m, at most 10m.");
-const STALE: (&str, &str) = ("stale", "Read the state of this node without delay; it may be outdated.");
-const CONSISTENT: (&str, &str) = ("consistent", "Let a quorum confirm the leader before the read.");
-const LEADER: (&str, &str) = ("leader", "Read the state of the leader.");
-const CONSISTENCY_MODE: (&str, &str) = ("consistency", "stale, leader or strong.");
-const MAX_STALE: (&str, &str) =
+const INDEX_PARAM: (&str, &str) = ("index", "Blocking query: respond when the index is greater than this.");
+const WAIT_PARAM: (&str, &str) = ("wait", "Maximum time of a blocking query, such as 30s. Default: 5m, at most 10m.");
+const STALE_PARAM: (&str, &str) = ("stale", "Read the state of this node without delay; it may be outdated.");
+const CONSISTENT_PARAM: (&str, &str) = ("consistent", "Let a quorum confirm the leader before the read.");
+const LEADER_PARAM: (&str, &str) = ("leader", "Read the state of the leader.");
+const CONSISTENCY_MODE_PARAM: (&str, &str) = ("consistency", "stale, leader or strong.");
+const MAX_STALE_PARAM: (&str, &str) =
     ("max_stale", "Read the state of this node if its last contact to the leader is not older than this.");
-const CONSISTENCY: [(&str, &str); 5] = [STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
-const BLOCKING: [(&str, &str); 7] = [INDEX, WAIT, STALE, CONSISTENT, LEADER, CONSISTENCY_MODE, MAX_STALE];
-const WAIT_PARAMS: [(&str, &str); 2] = [("index", "Wait until this node has applied the entry with this index."), WAIT];
+const CONSISTENCY_PARAMS: [(&str, &str); 5] =
+    [STALE_PARAM, CONSISTENT_PARAM, LEADER_PARAM, CONSISTENCY_MODE_PARAM, MAX_STALE_PARAM];
+const BLOCKING_PARAMS: [(&str, &str); 7] =
+    [INDEX_PARAM, WAIT_PARAM, STALE_PARAM, CONSISTENT_PARAM, LEADER_PARAM, CONSISTENCY_MODE_PARAM, MAX_STALE_PARAM];
+const WAIT_FOR_INDEX_PARAMS: [(&str, &str); 2] =
+    [("index", "Wait until this node has applied the entry with this index."), WAIT_PARAM];

@@ -10,28 +10,28 @@ use std::collections::BTreeMap;
 pub(super) const API_PAGE: &str = include_str!("../../../../docs/api.md");
 
 /// The start of a comment. No example has it in a value.
-const COMMENT: &str = "  // ";
+const COMMENT_MARKER: &str = "  // ";
 /// Begins the comment of a field that can be `null` or missing.
-const OPTIONAL: &str = "optional";
+const OPTIONAL_MARKER: &str = "optional";
 /// Begins the comment of an object whose fields have other names in other responses. The object can be `null` or missing.
 const ANY_NAME_MARKER: &str = "any name";
 
 /// Returns the sections about routes by their headings, such as `GET /v1/kv/{key}`.
-pub(super) fn sections() -> BTreeMap<&'static str, &'static str> {
+pub(super) fn sections_by_heading() -> BTreeMap<&'static str, &'static str> {
     API_PAGE.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
 /// Returns OpenAPI's `content` of the responses in a section.
-pub(super) fn content(section: &str) -> Map<String, Value> {
+pub(super) fn response_content(section: &str) -> Map<String, Value> {
     let block = section.split_once("```console\n$ ").and_then(|(_, block)| block.split_once("\n```"));
     let block = block.map_or(String::new(), |(block, _)| block.replace("\\\n", ""));
     let mut schemas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for example in block.split("\n$ ") {
         let (command, response) = example.split_once('\n').unwrap_or((example, ""));
         // A comment in the first line describes the whole response.
-        let comment = response.lines().next().and_then(|line| line.strip_prefix('{')?.strip_prefix(COMMENT));
+        let comment = response.lines().next().and_then(|line| line.strip_prefix('{')?.strip_prefix(COMMENT_MARKER));
         let (media_type, schema) = match parse_example(response) {
-            Some(response) => ("application/json", schema(&response, comment.unwrap_or_default())),
+            Some(response) => ("application/json", infer_schema(&response, comment.unwrap_or_default())),
             None if !response.is_empty() => ("text/plain", json!({ "type": "string" })),
             None if command.contains("--output ") => {
                 ("application/octet-stream", json!({ "type": "string", "format": "binary" }))
@@ -53,20 +53,20 @@ pub(super) fn content(section: &str) -> Map<String, Value> {
 /// Reads a response in JSON. Comments become a part of the names that they describe.
 fn parse_example(response: &str) -> Option<Value> {
     let lines = response.lines().map(|line| {
-        let Some((json, comment)) = line.split_once(COMMENT) else { return line.to_owned() };
+        let Some((json, comment)) = line.split_once(COMMENT_MARKER) else { return line.to_owned() };
         let Some((before, value)) = json.split_once("\": ") else { return json.to_owned() };
-        format!("{before}{COMMENT}{comment}\": {value}")
+        format!("{before}{COMMENT_MARKER}{comment}\": {value}")
     });
     serde_json::from_str(&lines.collect::<String>()).ok()
 }
 
 /// Splits the name of a field as [`parse_example`] returns it.
 fn name_and_comment(name: &str) -> (&str, &str) {
-    name.split_once(COMMENT).unwrap_or((name, ""))
+    name.split_once(COMMENT_MARKER).unwrap_or((name, ""))
 }
 
 /// Returns the schema of values like this one, which has this comment.
-fn schema(example: &Value, comment: &str) -> Value {
+fn infer_schema(example: &Value, comment: &str) -> Value {
     let mut schema = match example {
         Value::Null => json!({}),
         Value::Bool(_) => json!({ "type": "boolean" }),
@@ -74,28 +74,29 @@ fn schema(example: &Value, comment: &str) -> Value {
         Value::Number(_) => json!({ "type": "integer" }),
         Value::String(_) => json!({ "type": "string" }),
         Value::Array(items) => {
-            let item = items.first().map_or_else(|| json!({ "type": "string" }), |item| schema(item, ""));
+            let item = items.first().map_or_else(|| json!({ "type": "string" }), |item| infer_schema(item, ""));
             json!({ "type": "array", "items": item })
         }
         Value::Object(fields) if comment.starts_with(ANY_NAME_MARKER) => {
-            let of = |(name, value): (&String, &Value)| schema(value, name_and_comment(name).1);
+            let of = |(name, value): (&String, &Value)| infer_schema(value, name_and_comment(name).1);
             json!({ "type": "object", "additionalProperties": fields.iter().next().map_or_else(|| json!({}), of) })
         }
-        Value::Object(fields) => object(fields),
+        Value::Object(fields) => infer_object_schema(fields),
     };
-    let about = comment.trim_start_matches(OPTIONAL).trim_start_matches(ANY_NAME_MARKER).trim_start_matches(": ");
+    let about =
+        comment.trim_start_matches(OPTIONAL_MARKER).trim_start_matches(ANY_NAME_MARKER).trim_start_matches(": ");
     if !about.is_empty() {
         schema["description"] = json!(about);
     }
     schema
 }
 
-fn object(fields: &Map<String, Value>) -> Value {
+fn infer_object_schema(fields: &Map<String, Value>) -> Value {
     let (mut properties, mut required) = (Map::new(), Vec::new());
     for (name, value) in fields {
         let (name, comment) = name_and_comment(name);
-        let mut schema = schema(value, comment);
-        if comment.starts_with(OPTIONAL) || comment.starts_with(ANY_NAME_MARKER) {
+        let mut schema = infer_schema(value, comment);
+        if comment.starts_with(OPTIONAL_MARKER) || comment.starts_with(ANY_NAME_MARKER) {
             schema["nullable"] = json!(true);
         } else {
             required.push(name);

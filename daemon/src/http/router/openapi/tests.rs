@@ -5,7 +5,7 @@ use crate::http::route::Param;
 
 #[test]
 fn every_route_and_every_parameter_is_in_the_document() {
-    let document = document();
+    let document = build_document();
     for route in &ROUTES {
         let operation = &document["paths"][route.template()][route.method.name().to_ascii_lowercase()];
         assert_eq!(operation["summary"], route.summary);
@@ -59,7 +59,7 @@ $ curl --output a.archive localhost:8500/v1/a
         "application/octet-stream": { "schema": { "type": "string", "format": "binary" } },
         "text/plain": { "schema": text() },
     });
-    assert_eq!(Value::Object(responses::content(section)), content);
+    assert_eq!(Value::Object(responses::response_content(section)), content);
 }
 
 /// Parameters that the page explains once.
@@ -67,13 +67,13 @@ const COMMON_PARAMS: [&str; 7] = ["dc", "pretty", "leader_redirect", "filter", "
 
 /// Returns the part of a section that follows from the table of routes.
 fn introduction(route: &Route) -> String {
-    let permission = Some(permission_text(route.acl)).filter(|permission| *permission != "none");
+    let permission = Some(permission_text(route.permission)).filter(|permission| *permission != "none");
     let permission = permission.map_or(String::new(), |permission| format!(" Permission: {permission}."));
-    let reads = match route.reads {
+    let reads = match route.read_params {
         ReadParams::Ignored | ReadParams::ValidatedOnly => "",
         ReadParams::Consistency => " [Consistency](#reads).",
         ReadParams::Blocking => " [Consistency and waiting](#reads).",
-        ReadParams::Index => " Waits for `?index=`, at most for `?wait=`.",
+        ReadParams::WaitForIndex => " Waits for `?index=`, at most for `?wait=`.",
     };
     let mut text = format!("{}.{permission}{reads}\n", route.summary);
     let body = route.body.to_openapi().unwrap_or_default();
@@ -82,7 +82,8 @@ fn introduction(route: &Route) -> String {
         text += &format!("Members of the body: {}.\n", names.join(", "));
     }
     // The example shows what the path contains.
-    let is_own = |param: &&Param| !COMMON_PARAMS.contains(&param.name) && route.pattern.variable() != Some(param.name);
+    let is_own =
+        |param: &&Param| !COMMON_PARAMS.contains(&param.name) && route.pattern.variable_name() != Some(param.name);
     let own: Vec<&Param> = route.params.iter().filter(is_own).collect();
     let lines = own.iter().map(|param| format!("- `{}`: {}\n", param.name, param.description));
     if own.is_empty() { text } else { format!("{text}\n{}", lines.collect::<String>()) }
@@ -94,7 +95,7 @@ fn page() -> String {
     let mut page = sections.next().unwrap().to_owned();
     for section in sections {
         let (title, rest) = section.split_once('\n').unwrap();
-        let route = ROUTES.iter().find(|route| heading(route) == title);
+        let route = ROUTES.iter().find(|route| section_heading(route) == title);
         let route = route.unwrap_or_else(|| panic!("docs/api.md describes {title}, which is no route"));
         let own = ["```", "## "].iter().filter_map(|start| rest.find(start)).min();
         let own = own.map_or(String::new(), |at| format!("\n{}", &rest[at..]));
@@ -105,10 +106,12 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_the_api_describes_every_route() {
-    let sections = responses::sections();
+    let sections = responses::sections_by_heading();
     // Agents and `konsulctl migrate` alone use the others.
-    for route in ROUTES.iter().filter(|route| ![Acl::AgentHost, Acl::Administrator].contains(&route.acl)) {
-        let title = heading(route);
+    for route in ROUTES.iter().filter(|route| {
+        ![RequiredPermission::AgentConnection, RequiredPermission::Administrator].contains(&route.permission)
+    }) {
+        let title = section_heading(route);
         assert!(sections.contains_key(title.as_str()), "add \"### {title}\" with an example to docs/api.md");
     }
     let page = page();

@@ -2,7 +2,7 @@
 
 use crate::go_format::json::Value;
 use crate::go_format::object::{
-    self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object, nanos_or_empty,
+    self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, nanos_or_empty,
 };
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
@@ -10,7 +10,7 @@ use konsul_api::time::parse_rfc3339;
 
 /// The fields of a token, a policy or a role.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Body {
+pub(super) struct AclObjectBody {
     /// `AccessorID` of a token, `ID` of a policy or role.
     pub(super) id: String,
     pub(super) secret: String,
@@ -30,21 +30,21 @@ pub(super) struct Body {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expiry {
     /// After this many nanoseconds.
-    After(i64),
+    AfterNanos(i64),
     /// At this time, in milliseconds since 1970.
-    At(u64),
+    AtUnixMs(u64),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TokenBody {
-    body: Body,
+    body: AclObjectBody,
     ttl: Nanos,
-    expires: Option<u64>,
+    expires_ms: Option<u64>,
 }
 
 /// The auth method of a token from another cluster.
 #[derive(Debug, Default)]
-pub(super) struct ImportedLogin {
+pub(super) struct ImportedAuthMethod {
     pub(super) method: String,
 }
 
@@ -55,16 +55,16 @@ pub(super) struct BootstrapBody {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct PolicyBody(pub(super) Body);
+pub(super) struct PolicyBody(pub(super) AclObjectBody);
 
 #[derive(Debug, Default)]
-pub(super) struct RoleBody(pub(super) Body);
+pub(super) struct RoleBody(pub(super) AclObjectBody);
 
 impl Object<'_> for TokenBody {
-    const NAME: &'static str = "ACLToken";
+    const GO_NAME: &'static str = "ACLToken";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        let TokenBody { body, ttl, expires } = self;
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        let TokenBody { body, ttl, expires_ms } = self;
         list.field("AccessorID", &mut body.id, "A UUID. Default: a random one.");
         list.field("SecretID", &mut body.secret, "A UUID. Default: a random one.");
         list.field("Name", &mut body.name, "Stored as the beginning of the description.");
@@ -73,37 +73,42 @@ impl Object<'_> for TokenBody {
         list.field("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
         body.identity_fields(list);
         list.field("Local", &mut body.local, "Stored without effect; there is one datacenter.");
-        list.field_as::<Nanos, _>("ExpirationTTL", ttl, nanos_or_empty, "The lifetime, 1m to 24h.");
-        list.field_as::<String, _>("ExpirationTime", expires, time, "Instead: its end, in RFC 3339.");
-        list.ignored::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
+        list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, nanos_or_empty, "The lifetime, 1m to 24h.");
+        list.field_with_reader::<String, _>(
+            "ExpirationTime",
+            expires_ms,
+            parse_time_ms,
+            "Instead: its end, in RFC 3339.",
+        );
+        list.ignored_fields::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
         response_only_fields(list);
     }
 }
 
-impl Object<'_> for ImportedLogin {
-    const NAME: &'static str = "ACLToken";
+impl Object<'_> for ImportedAuthMethod {
+    const GO_NAME: &'static str = "ACLToken";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("AuthMethod", &mut self.method, "The auth method of the login.");
     }
 }
 
 impl Object<'_> for BootstrapBody {
-    const NAME: &'static str = "ACLBootstrap";
+    const GO_NAME: &'static str = "ACLBootstrap";
 
     // As in Consul 1.8, which reads no body here.
     const IGNORES_UNKNOWN: bool = true;
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("BootstrapSecret", &mut self.secret, "The secret of the token, a UUID. Default: a random one.");
     }
 }
 
 impl Object<'_> for PolicyBody {
-    const NAME: &'static str = "ACLPolicy";
+    const GO_NAME: &'static str = "ACLPolicy";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         self.0.name_fields(list);
         list.field("Rules", &mut self.0.rules, "HCL or JSON, such as `key_prefix \"app/\" { policy = \"write\" }`.");
         list.field("Datacenters", &mut self.0.datacenters, "Where it applies. Default: everywhere.");
@@ -112,9 +117,9 @@ impl Object<'_> for PolicyBody {
 }
 
 impl Object<'_> for RoleBody {
-    const NAME: &'static str = "ACLRole";
+    const GO_NAME: &'static str = "ACLRole";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         self.0.name_fields(list);
         list.field("Policies", &mut self.0.policies, "The policies of the role.");
         self.0.identity_fields(list);
@@ -122,56 +127,57 @@ impl Object<'_> for RoleBody {
     }
 }
 
-impl Body {
-    fn name_fields(&mut self, list: &mut FieldList<'_>) {
+impl AclObjectBody {
+    fn name_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the object that is updated.");
         list.field("Name", &mut self.name, "A unique name: letters, digits, - and _. A policy may have one slash.");
         list.field("Description", &mut self.description, "A description for operators.");
         list.require(&["Name"]);
     }
 
-    fn identity_fields(&mut self, list: &mut FieldList<'_>) {
+    fn identity_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ServiceIdentities", &mut self.services, "Services that the token may register.");
         list.field("NodeIdentities", &mut self.nodes, "Hosts that the token may register.");
-        list.unsupported(&["TemplatedPolicies"]);
+        list.unsupported_fields(&["TemplatedPolicies"]);
     }
 
-    pub(super) fn parse_token(text: &[u8]) -> Result<Body, ApiError> {
-        let TokenBody { mut body, ttl, expires } = object::read(text)?;
+    pub(super) fn parse_token(text: &[u8]) -> Result<AclObjectBody, ApiError> {
+        let TokenBody { mut body, ttl, expires_ms } = object::parse_body(text)?;
         let name = std::mem::take(&mut body.name);
         body.description = match body.description {
             description if description.starts_with(&name) => description,
             description if description.is_empty() => name,
             description => format!("{name}: {description}"),
         };
-        if ttl != Nanos(0) && expires.is_some() {
+        if ttl != Nanos(0) && expires_ms.is_some() {
             let text = "Request decode failed: Expiration TTL and Expiration Time cannot both be set";
             return Err(ApiError::bad_request(text));
         }
-        let expiry = expires.map(Expiry::At).or_else(|| (ttl != Nanos(0)).then_some(Expiry::After(ttl.0)));
-        Ok(Body { expiry, ..body })
+        let expiry =
+            expires_ms.map(Expiry::AtUnixMs).or_else(|| (ttl != Nanos(0)).then_some(Expiry::AfterNanos(ttl.0)));
+        Ok(AclObjectBody { expiry, ..body })
     }
 }
 
 /// Fields that every response has. Clients send back what they have read.
-fn response_only_fields(list: &mut FieldList<'_>) {
-    list.ignored::<()>(&["Hash", "CreateIndex", "ModifyIndex"]);
-    list.scope();
+fn response_only_fields(list: &mut FieldVisitor<'_>) {
+    list.ignored_fields::<()>(&["Hash", "CreateIndex", "ModifyIndex"]);
+    list.enterprise_scope_fields();
 }
 
 impl Object<'_> for PolicyOrRoleLink {
-    const NAME: &'static str = "ACLLink";
+    const GO_NAME: &'static str = "ACLLink";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the policy or role.");
         list.field("Name", &mut self.name, "The name, if there is no id.");
     }
 }
 
 impl Object<'_> for ServiceIdentity {
-    const NAME: &'static str = "ACLServiceIdentity";
+    const GO_NAME: &'static str = "ACLServiceIdentity";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ServiceName", &mut self.service_name, "The name of the service.");
         list.field("Datacenters", &mut self.datacenters, "Where it applies. Default: everywhere.");
         list.require(&["ServiceName"]);
@@ -179,9 +185,9 @@ impl Object<'_> for ServiceIdentity {
 }
 
 impl Object<'_> for NodeIdentity {
-    const NAME: &'static str = "ACLNodeIdentity";
+    const GO_NAME: &'static str = "ACLNodeIdentity";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("NodeName", &mut self.node_name, "The name of the host.");
         list.field("Datacenter", &mut self.datacenter, "The datacenter of the host.");
         list.require(&["NodeName", "Datacenter"]);
@@ -189,7 +195,7 @@ impl Object<'_> for NodeIdentity {
 }
 
 /// Reads a time in milliseconds since 1970.
-fn time(value: Value<'_>, place: FieldContext) -> Result<Option<u64>, JsonError> {
+fn parse_time_ms(value: Value<'_>, place: FieldContext) -> Result<Option<u64>, JsonError> {
     let text = String::read(value, place)?;
     // Go encodes an unset time as the beginning of year 1.
     if text.is_empty() || text.starts_with("0001-") {
@@ -214,7 +220,7 @@ mod tests {
             expiration_time: Some("2030-01-01T00:00:00Z".into()),
             ..konsul_api::acl::Token::default()
         };
-        let body = Body::parse_token(&serde_json::to_vec(&token).unwrap()).unwrap();
+        let body = AclObjectBody::parse_token(&serde_json::to_vec(&token).unwrap()).unwrap();
         assert_eq!((body.id.as_str(), body.secret.as_str()), ("a", "<hidden>"));
         assert_eq!((body.policies, body.services, body.nodes.len()), (token.policies, token.service_identities, 1));
     }
@@ -222,14 +228,14 @@ mod tests {
     #[test]
     fn tokens_policies_and_roles_have_their_own_fields() {
         let name = br#"{"Name":"x"}"#;
-        assert_eq!(object::read::<PolicyBody>(name).unwrap().0, object::read::<RoleBody>(name).unwrap().0);
+        assert_eq!(object::parse_body::<PolicyBody>(name).unwrap().0, object::parse_body::<RoleBody>(name).unwrap().0);
         let unknown = "Request decode failed: json: unknown field \"Rules\"";
-        assert_eq!(Body::parse_token(br#"{"Rules":"x"}"#).unwrap_err().to_string(), unknown);
+        assert_eq!(AclObjectBody::parse_token(br#"{"Rules":"x"}"#).unwrap_err().to_string(), unknown);
     }
 
     #[test]
     fn the_name_of_a_token_is_the_beginning_of_its_description() {
-        let described = |text: &str| Body::parse_token(text.as_bytes()).unwrap().description;
+        let described = |text: &str| AclObjectBody::parse_token(text.as_bytes()).unwrap().description;
         assert_eq!(described(r#"{"Name":"ci"}"#), "ci");
         assert_eq!(described(r#"{"Name":"ci","Description":"deploys"}"#), "ci: deploys");
         assert_eq!(described(r#"{"Name":"ci","Description":"ci: deploys"}"#), "ci: deploys", "sent back");
@@ -238,11 +244,12 @@ mod tests {
 
     #[test]
     fn a_token_expires_by_ttl_or_by_timestamp() {
-        let expiry = |members: &str| Body::parse_token(format!("{{{members}}}").as_bytes()).map(|body| body.expiry);
-        let at = Expiry::At(1_700_000_000_000);
+        let expiry =
+            |members: &str| AclObjectBody::parse_token(format!("{{{members}}}").as_bytes()).map(|body| body.expiry);
+        let at = Expiry::AtUnixMs(1_700_000_000_000);
         for (members, expected) in [
-            (r#""ExpirationTTL":"1h""#, Some(Expiry::After(3_600_000_000_000))),
-            (r#""ExpirationTTL":60000000000"#, Some(Expiry::After(60_000_000_000))),
+            (r#""ExpirationTTL":"1h""#, Some(Expiry::AfterNanos(3_600_000_000_000))),
+            (r#""ExpirationTTL":60000000000"#, Some(Expiry::AfterNanos(60_000_000_000))),
             (r#""ExpirationTTL":null"#, None),
             (r#""ExpirationTime":"2023-11-14T17:13:20-05:00""#, Some(at)),
             (r#""ExpirationTime":"2023-11-14T22:13:20Z","ExpirationTTL":"0s""#, Some(at)),

@@ -1,13 +1,13 @@
 //! Creates the first token. One log entry sets the access control mode and creates the token, so that no other client can bootstrap
 //! the cluster in between.
 
-use super::mode::may_set;
+use super::mode::authorize_mode_change;
 use super::token::{secret_response, to_api};
 use super::{AclMode, BODY_LIMIT, body::BootstrapBody, current_view};
 use crate::cluster::audit::event;
 use crate::go_format::object;
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
@@ -17,7 +17,7 @@ use konsul_state::{AclToken, AclWrite, EnableAcl, MANAGEMENT_POLICY_ID, View};
 use uuid::Uuid;
 
 /// Returns the mode that takes effect with the first token, if the client names one.
-async fn requested_mode(context: &Context, request: &ApiRequest<'_>) -> Result<Option<AclMode>, ApiError> {
+async fn requested_mode(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Option<AclMode>, ApiError> {
     let mode = match request.query.first("mode") {
         None => return Ok(None),
         Some(b"watch") => AclMode::Watch,
@@ -25,7 +25,7 @@ async fn requested_mode(context: &Context, request: &ApiRequest<'_>) -> Result<O
         Some(_) => return Err(ApiError::bad_request("the mode that begins with the first token is `watch` or `on`")),
     };
     let now = context.view(Consistency::Leader).await?.acl_mode()?;
-    may_set(context, request, if now == AclMode::Off { Mode::Off } else { Mode::On }).await?;
+    authorize_mode_change(context, request, if now == AclMode::Off { Mode::Off } else { Mode::On }).await?;
     Ok(Some(mode))
 }
 
@@ -35,10 +35,10 @@ fn refuse_if_bootstrapped(view: &View) -> Result<(), ApiError> {
 }
 
 /// Returns the secret of the new token: the one in the body, or a random one.
-async fn secret_of(body: Upload) -> Result<String, ApiError> {
+async fn given_or_random_secret(body: Upload) -> Result<String, ApiError> {
     let text = upload::read(body, BODY_LIMIT).await?;
     let BootstrapBody { secret } =
-        if text.trim_ascii().is_empty() { BootstrapBody::default() } else { object::read(&text)? };
+        if text.trim_ascii().is_empty() { BootstrapBody::default() } else { object::parse_body(&text)? };
     match secret.as_str() {
         "" => Ok(Uuid::new_v4().to_string()),
         given if Uuid::try_parse(given).is_ok() => Ok(secret),
@@ -46,22 +46,22 @@ async fn secret_of(body: Upload) -> Result<String, ApiError> {
     }
 }
 
-pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let mode = requested_mode(context, request).await?;
     if mode.is_none() {
         drop(current_view(context).await?);
     }
-    let (accessor, secret_id) = (Uuid::new_v4(), secret_of(body).await?);
+    let (accessor, secret_id) = (Uuid::new_v4(), given_or_random_secret(body).await?);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret_hash: permissions::hash(secret_id.as_bytes()),
+        secret_hash: permissions::hash_secret(secret_id.as_bytes()),
         description: "Bootstrap Token (Global Management)",
         policies: vec![MANAGEMENT_POLICY_ID],
         created_ms: context.host.clock.wall().as_millis(),
         ..AclToken::default()
     };
-    let attempt = Attempt::begin(context, request, event::ACL_CHANGE, format!("first token {accessor}"));
+    let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, format!("first token {accessor}"));
     // A second bootstrap is refused before it writes a log entry, and the mode stays as it is.
     let refused = refuse_if_bootstrapped(&consensus.state().view()?);
     let made = match (refused, mode) {
@@ -76,7 +76,7 @@ pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body:
         Ok(made) if !made.outcome => refuse_if_bootstrapped(&view).map(|()| made),
         made => made,
     };
-    attempt.end(&made);
+    attempt.record_result(&made);
     let index = made?.index.get();
     let token = Token { create_index: index, modify_index: index, ..to_api(&view, &row)? };
     let token = Token { secret_id: secret_id.clone(), ..token };

@@ -18,7 +18,7 @@ pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink
             id.filter(|id| N::name_of(view, *id).is_ok_and(|name| name.is_some()))
         };
         let by = if link.id.is_empty() { ("name", &link.name) } else { ("ID", &link.id) };
-        let unknown = || ApiError::refused(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
+        let unknown = || ApiError::refused_500(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
         let id = id.ok_or_else(unknown)?;
         if !ids.contains(&id) {
             ids.push(id);
@@ -28,7 +28,7 @@ pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink
 }
 
 /// Converts ids to the links of a response. Deleted objects are left out.
-pub(super) fn links<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<PolicyOrRoleLink>, ApiError> {
+pub(super) fn links_from_ids<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<PolicyOrRoleLink>, ApiError> {
     let mut links = Vec::new();
     for id in ids {
         links.extend(N::name_of(view, *id)?.map(|name| PolicyOrRoleLink { id: id_text(*id), name }));
@@ -36,15 +36,17 @@ pub(super) fn links<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec
     Ok(links)
 }
 
-pub(super) fn identities<'b>(
+pub(super) fn identities_from_api<'b>(
     services: &'b [ServiceIdentity],
     nodes: &'b [NodeIdentity],
 ) -> Result<Identities<'b>, ApiError> {
     if services.iter().any(|service| service.service_name.is_empty()) {
-        return Err(ApiError::refused("Service identity is missing the service name field on this token"));
+        return Err(ApiError::refused_500("Service identity is missing the service name field on this token"));
     }
     if nodes.iter().any(|node| node.node_name.is_empty() || node.datacenter.is_empty()) {
-        return Err(ApiError::refused("Node identity is missing the node name or the datacenter field on this token"));
+        return Err(ApiError::refused_500(
+            "Node identity is missing the node name or the datacenter field on this token",
+        ));
     }
     Ok(Identities {
         services: services
@@ -62,7 +64,7 @@ pub(super) fn identities<'b>(
 }
 
 /// Converts identities to those of a response.
-pub(super) fn to_api(identities: &Identities<'_>) -> (Vec<ServiceIdentity>, Vec<NodeIdentity>) {
+pub(super) fn identities_to_api(identities: &Identities<'_>) -> (Vec<ServiceIdentity>, Vec<NodeIdentity>) {
     let services = identities.services.iter().map(|service| ServiceIdentity {
         service_name: service.name.to_owned(),
         datacenters: service.datacenters.iter().map(|name| (*name).to_owned()).collect(),

@@ -13,13 +13,15 @@ mod validate;
 
 use crate::acl::Guard;
 use crate::cluster::audit::event;
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::blocking::with_jitter;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
 use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -29,151 +31,160 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
-    write(Method::Put, "/v1/acl/bootstrap", "Create the first token, which allows everything")
+    write_route(Method::Put, "/v1/acl/bootstrap", "Create the first token, which allows everything")
         // Bootstrapping works only once, so it needs no token.
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .params(&[MODE, DC, PRETTY])
         .body(RequestBody::optional_json::<body::BootstrapBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(bootstrap::bootstrap(context, request, body)))),
-    blocking("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
+        .handler(Handler::OnMember(|context, request, body| Box::pin(bootstrap::bootstrap(context, request, body)))),
+    blocking_route("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
         // Every client may read its own token.
-        .acl(Acl::OwnToken)
-        .params(&[TOKEN, EXPANDED, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(token::read(context, request)))),
-    blocking("/v1/acl/tokens", "List all tokens")
-        .params(&[WITH_POLICY, WITH_ROLE, OF_METHOD, WITH_SERVICE, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(token::list(context, request)))),
-    write(Method::Put, "/v1/acl/token", "Create a token")
+        .permission(RequiredPermission::OwnToken)
+        .params(&[TOKEN_ACCESSOR, EXPANDED, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(token::read(context, request)))),
+    blocking_route("/v1/acl/tokens", "List all tokens")
+        .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(token::list(context, request)))),
+    write_route(Method::Put, "/v1/acl/token", "Create a token")
         .params(&[IMPORTED_SECRET, DC, PRETTY])
         .body(RequestBody::json::<body::TokenBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(token::create(context, request, body)))),
-    write(
+        .handler(Handler::OnMember(|context, request, body| Box::pin(token::create(context, request, body)))),
+    write_route(
         Method::Put,
         "/v1/acl/token/{token}",
         "Change a token; with `/clone` after its accessor, create a copy with the same permissions",
     )
-    .params(&[TOKEN, DC, PRETTY])
+    .params(&[TOKEN_ACCESSOR, DC, PRETTY])
     .body(RequestBody::json::<body::TokenBody>())
-    .handler(Handler::Member(|context, request, body| Box::pin(token::update(context, request, body)))),
-    write(Method::Delete, "/v1/acl/token/{token}", "Delete a token; afterwards, every node refuses it")
-        .params(&[TOKEN, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(token::delete(context, request)))),
-    blocking("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
-        .params(&[POLICY, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Policy>(context, request)))),
-    blocking("/v1/acl/policies", "List all policies")
-        .handler(Handler::Member(|context, request, _| Box::pin(named::list::<Policy>(context, request)))),
-    write(Method::Put, "/v1/acl/policy", "Create a policy")
+    .handler(Handler::OnMember(|context, request, body| Box::pin(token::update(context, request, body)))),
+    write_route(Method::Delete, "/v1/acl/token/{token}", "Delete a token; afterwards, every node refuses it")
+        .params(&[TOKEN_ACCESSOR, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(token::delete(context, request)))),
+    blocking_route("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
+        .params(&[POLICY_ID, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named::read::<Policy>(context, request)))),
+    blocking_route("/v1/acl/policies", "List all policies")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named::list::<Policy>(context, request)))),
+    write_route(Method::Put, "/v1/acl/policy", "Create a policy")
         .body(RequestBody::json::<body::PolicyBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(named::create::<Policy>(context, request, body)))),
-    write(Method::Put, "/v1/acl/policy/{policy}", "Change a policy")
-        .params(&[POLICY, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, body| Box::pin(named::create::<Policy>(context, request, body)))),
+    write_route(Method::Put, "/v1/acl/policy/{policy}", "Change a policy")
+        .params(&[POLICY_ID, DC, PRETTY])
         .body(RequestBody::json::<body::PolicyBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(named::update::<Policy>(context, request, body)))),
-    write(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose its permissions")
-        .params(&[POLICY, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
-    blocking("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
-        .params(&[ROLE, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
-    blocking("/v1/acl/roles", "List all roles")
-        .params(&[WITH_POLICY, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(role::list(context, request)))),
-    write(Method::Put, "/v1/acl/role", "Create a role")
+        .handler(Handler::OnMember(|context, request, body| Box::pin(named::update::<Policy>(context, request, body)))),
+    write_route(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose its permissions")
+        .params(&[POLICY_ID, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
+    blocking_route("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
+        .params(&[ROLE_ID, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
+    blocking_route("/v1/acl/roles", "List all roles")
+        .params(&[POLICY_FILTER, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(role::list(context, request)))),
+    write_route(Method::Put, "/v1/acl/role", "Create a role")
         .body(RequestBody::json::<body::RoleBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(named::create::<Role>(context, request, body)))),
-    write(Method::Put, "/v1/acl/role/{role}", "Change a role")
-        .params(&[ROLE, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, body| Box::pin(named::create::<Role>(context, request, body)))),
+    write_route(Method::Put, "/v1/acl/role/{role}", "Change a role")
+        .params(&[ROLE_ID, DC, PRETTY])
         .body(RequestBody::json::<body::RoleBody>())
-        .handler(Handler::Member(|context, request, body| Box::pin(named::update::<Role>(context, request, body)))),
-    write(Method::Delete, "/v1/acl/role/{role}", "Delete a role")
-        .params(&[ROLE, DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Role>(context, request)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(named::update::<Role>(context, request, body)))),
+    write_route(Method::Delete, "/v1/acl/role/{role}", "Delete a role")
+        .params(&[ROLE_ID, DC, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named::delete::<Role>(context, request)))),
     RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the permissions of the token of this request")
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<PermissionCheck>>())
-        .handler(Handler::Member(|context, request, body| Box::pin(mode::authorize(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(mode::report_permissions(context, request, body))
+        })),
     RouteBuilder::new(Method::Post, "/v1/internal/validate/policy", "Check a policy without storing it")
-        .acl(Acl::Read(Resource::Acl))
+        .permission(RequiredPermission::Read(Resource::Acl))
         .body(RequestBody::json::<body::PolicyBody>())
         .with_json_errors()
-        .handler(Handler::Member(|context, request, body| Box::pin(validate::policy(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(validate::check_policy(context, request, body)))),
     RouteBuilder::new(
         Method::Post,
         "/v1/internal/validate/role",
         "Check a role, except for its links, without storing it",
     )
-    .acl(Acl::Read(Resource::Acl))
+    .permission(RequiredPermission::Read(Resource::Acl))
     .body(RequestBody::json::<body::RoleBody>())
     .with_json_errors()
-    .handler(Handler::Member(|context, request, body| Box::pin(validate::role(context, request, body)))),
+    .handler(Handler::OnMember(|context, request, body| Box::pin(validate::check_role(context, request, body)))),
     RouteBuilder::get("/v1/acl/mode", "Read whether access control is off, watched or on")
         // Clients and operators use this to find out why a request is refused.
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .params(&[PRETTY])
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| Box::pin(mode::read(context, request)))),
-    write(Method::Put, "/v1/acl/mode", "Switch access control off, to watch, or on")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(mode::read(context, request)))),
+    write_route(Method::Put, "/v1/acl/mode", "Switch access control off, to watch, or on")
         // The handler also checks where the client connects from.
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .params(&[PRETTY])
         .body(RequestBody::json::<ModeRequest>())
         .with_json_errors()
-        .handler(Handler::Member(|context, request, body| Box::pin(mode::set(context, request, body)))),
-    read("/v1/acl/who", "List the tokens that allow an operation")
-        .params(&[PERMISSION, NAME, PRETTY])
+        .handler(Handler::OnMember(|context, request, body| Box::pin(mode::set(context, request, body)))),
+    read_route("/v1/acl/who", "List the tokens that allow an operation")
+        .params(&[PERMISSION, RESOURCE_NAME, PRETTY])
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| Box::pin(token::list_by_permission(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(token::list_by_permission(context, request)))),
     RouteBuilder::get("/v1/acl/list", "Refused: tokens without policies are not supported")
         // Part of Consul's API until 1.4. Clients request it to see whether access control is on.
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .params(&[DC])
-        .handler(Handler::Member(|context, _, _| Box::pin(legacy_list(context)))),
-    read("/v1/acl/refusals", "List the requests that the servers and agents refused, or would have refused")
+        .handler(Handler::OnMember(|context, _, _| Box::pin(legacy_list(context)))),
+    read_route("/v1/acl/refusals", "List the requests that the servers and agents refused, or would have refused")
         .params(&[PRETTY])
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| Box::pin(mode::refusals(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(mode::list_refusals(context, request)))),
 ];
 
 const MODE: Param =
     Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
-const TOKEN: Param = Param::new("token", "The accessor of the token, not its secret.");
+const TOKEN_ACCESSOR: Param = Param::new("token", "The accessor of the token, not its secret.");
 const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
 const IMPORTED_SECRET: Param = Param::new(
-    token::IMPORTED,
+    token::IMPORTED_PARAM,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
 const PERMISSION: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
-const NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
-const POLICY: Param = Param::new("policy", "The id of the policy.");
-const ROLE: Param = Param::new("role", "The id of the role.");
-const WITH_POLICY: Param = Param::new("policy", "Only those that have the policy with this id.");
-const WITH_ROLE: Param = Param::new("role", "Only those that have the role with this id.");
-const OF_METHOD: Param = Param::new("authmethod", "Only those from a login with this auth method.");
-const WITH_SERVICE: Param = Param::new("servicename", "Only those that have the identity of this service.");
-const RULES_OF_METHOD: Param = Param::new("authmethod", "Only those of this auth method.");
+const RESOURCE_NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
+const POLICY_ID: Param = Param::new("policy", "The id of the policy.");
+const ROLE_ID: Param = Param::new("role", "The id of the role.");
+const POLICY_FILTER: Param = Param::new("policy", "Only those that have the policy with this id.");
+const ROLE_FILTER: Param = Param::new("role", "Only those that have the role with this id.");
+const TOKEN_METHOD_FILTER: Param = Param::new("authmethod", "Only those from a login with this auth method.");
+const SERVICE_FILTER: Param = Param::new("servicename", "Only those that have the identity of this service.");
+const RULE_METHOD_FILTER: Param = Param::new("authmethod", "Only those of this auth method.");
 const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
-const BINDING: Param = Param::new("rule", "The id of the binding rule.");
+const BINDING_RULE_ID: Param = Param::new("rule", "The id of the binding rule.");
 
-const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Acl)).params(&[DC, PRETTY])
+const fn read_route(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).permission(RequiredPermission::Read(Resource::Acl)).params(&[DC, PRETTY])
 }
 
-/// Begins a read whose handler calls [`requested_view`].
-const fn blocking(template: &'static str, summary: &'static str) -> RouteBuilder {
-    read(template, summary).reads(ReadParams::Blocking)
+/// Begins a read whose handler calls [`view_after_blocking`].
+const fn blocking_route(template: &'static str, summary: &'static str) -> RouteBuilder {
+    read_route(template, summary).read_params(ReadParams::Blocking)
 }
 
-const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::write(method, template, summary).acl(Acl::Write(Resource::Acl)).params(&[DC, PRETTY])
+const fn write_route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::write(method, template, summary)
+        .permission(RequiredPermission::Write(Resource::Acl))
+        .params(&[DC, PRETTY])
 }
 
 /// Allows a JSON body as large as a row of the state.
-const BODY_LIMIT: Limit = Limit { bytes_max: 512 << 10, advice: "Create several policies instead." };
+const BODY_LIMIT: BodyLimit = BodyLimit { bytes_max: 512 << 10, error_advice: "Create several policies instead." };
 
 /// Returns a response that was read from this view, with the headers of every read.
-fn read_response(context: &Context, request: &ApiRequest<'_>, view: &View, reply: &impl serde::Serialize) -> ApiResult {
+fn read_response(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    view: &View,
+    reply: &impl serde::Serialize,
+) -> ApiResult {
     let mut response = request.respond_json(reply);
     headers::add_query_meta(response.headers_mut(), view.acl_index()?, context.leader_contact());
     Ok(response)
@@ -181,7 +192,7 @@ fn read_response(context: &Context, request: &ApiRequest<'_>, view: &View, reply
 
 /// Returns a list that was read from this view, with the headers of every read. It may be long, so the threads for large responses write it.
 async fn list_response<T: serde::Serialize>(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     view: View,
     list: impl FnOnce(&View) -> Result<Vec<T>, ApiError> + Send + 'static,
@@ -196,7 +207,7 @@ async fn list_response<T: serde::Serialize>(
 struct ListFilter(Option<String>);
 
 impl ListFilter {
-    fn of(request: &ApiRequest<'_>, name: &str) -> ListFilter {
+    fn from_param(request: &ApiRequest<'_>, name: &str) -> ListFilter {
         ListFilter(request.query.non_empty(name).map(|value| String::from_utf8_lossy(value).into_owned()))
     }
 
@@ -208,12 +219,12 @@ impl ListFilter {
 
 /// The error for a role, auth method or binding rule that does not exist. Consul's clients expect 404 here, but 403 for tokens and
 /// policies.
-fn absent() -> ApiError {
+fn not_found_error() -> ApiError {
     ApiError::not_found("")
 }
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
-async fn current_view(context: &Context) -> Result<View, ApiError> {
+async fn current_view(context: &MemberContext) -> Result<View, ApiError> {
     require_enabled(context.view(Consistency::Leader).await?)
 }
 
@@ -222,7 +233,7 @@ fn require_enabled(view: View) -> Result<View, ApiError> {
 }
 
 /// Returns such a view for a read. A blocking query first waits for any change of access control.
-async fn requested_view(context: &Context, request: &ApiRequest<'_>) -> Result<View, ApiError> {
+async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) -> Result<View, ApiError> {
     let consistency = match request.options.consistency(Consistency::Leader, || context.leader_contact()) {
         Consistency::Strong => Consistency::Strong,
         // Otherwise, a deleted token could read the secrets of other tokens on a node that is cut off.
@@ -231,24 +242,24 @@ async fn requested_view(context: &Context, request: &ApiRequest<'_>) -> Result<V
     let consensus = &context.cluster.consensus;
     if let Some(seen) = request.options.seen_index {
         let permit = consensus.permit(consistency).await?;
-        let guard = context.cluster.access.guard(request.caller, &require_enabled(consensus.view(&permit)?)?)?;
+        let guard = context.cluster.acl.guard_for(request.caller, &require_enabled(consensus.view(&permit)?)?)?;
         let wait = with_jitter(request.options.wait);
-        let wait = guard.valid_for(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
+        let wait = guard.remaining_validity(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
         tokio::select! {
-            waited = context.blocking.wait_for_acl_change(&permit, seen, wait) => waited?,
-            error = context.blocking.until_leaderless() => return Err(error),
+            waited = context.blocking_queries.wait_for_acl_change(&permit, seen, wait) => waited?,
+            error = context.blocking_queries.until_leaderless() => return Err(error),
         }
     }
     // The permit is new, because this node may have been cut off during the wait.
     require_enabled(context.view(consistency).await?)
 }
 
-async fn legacy_list(context: &Context) -> ApiResult {
+async fn legacy_list(context: &MemberContext) -> ApiResult {
     drop(current_view(context).await?);
     Err(ApiError::not_found("tokens have policies; use /v1/acl/tokens"))
 }
 
-async fn read_body(context: &Context, body: Upload) -> Result<Bytes, ApiError> {
+async fn read_body(context: &MemberContext, body: Upload) -> Result<Bytes, ApiError> {
     // If access control is off, the request fails before its body is read.
     drop(current_view(context).await?);
     upload::read(body, BODY_LIMIT).await
@@ -256,20 +267,20 @@ async fn read_body(context: &Context, body: Upload) -> Result<Bytes, ApiError> {
 
 /// Proposes the change if the client may manage access control and `is_there` finds the object to change. Returns the index of the change.
 async fn propose_change(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     write: &AclWrite<'_>,
     what: String,
     is_there: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
-    let attempt = Attempt::begin(context, request, event::ACL_CHANGE, what);
+    let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
     let changes = context.client_proposer(request).checked_at_apply();
     let allows = |guard: &Guard, view: &View| {
         guard.require_acl(Level::Write)?;
         if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
     };
     let changed = changes.propose(write, allows).await;
-    attempt.end(&changed);
+    attempt.record_result(&changed);
     changed.map(|changed| changed.index)
 }
 
@@ -285,7 +296,7 @@ fn id_in_path(text: &[u8]) -> Result<[u8; 16], ApiError> {
 }
 
 /// Returns a hash of the content, so that clients can detect changes without comparing all of it.
-fn hash(content: &impl serde::Serialize) -> String {
+fn content_hash(content: &impl serde::Serialize) -> String {
     let text = serde_json::to_vec(content).expect("wire types have string keys only");
     STANDARD.encode(Sha256::digest(text))
 }
@@ -294,11 +305,11 @@ fn hash(content: &impl serde::Serialize) -> String {
 fn check_name(what: &str, name: &str) -> Result<(), ApiError> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if name.is_empty() {
-        return Err(ApiError::refused(format!("Invalid {what}: no Name is set")));
+        return Err(ApiError::refused_500(format!("Invalid {what}: no Name is set")));
     }
     if name.len() > 128 || !name.chars().all(is_valid) {
         let rule = "Only alphanumeric characters, '-' and '_' are allowed";
-        return Err(ApiError::refused(format!("Invalid {what}: invalid Name. {rule}")));
+        return Err(ApiError::refused_500(format!("Invalid {what}: invalid Name. {rule}")));
     }
     Ok(())
 }

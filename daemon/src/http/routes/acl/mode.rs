@@ -4,15 +4,15 @@ use super::{BODY_LIMIT, current_view};
 use crate::acl::api_mode;
 use crate::acl::{Caller, Principal};
 use crate::cluster::audit::event;
-use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_others, collect};
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_on_other_members, collect_from_members};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, text_value};
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::raft::Consistency;
 use hyper::header::HeaderValue;
 use konsul_api::acl::{AdminAccess, Mode, ModeRequest, ModeResponse, PermissionCheck};
@@ -21,14 +21,15 @@ use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclWrite, Level, Resource, View};
 use sha2::{Digest as _, Sha256};
 
-const REQUEST_LIMIT: Limit = Limit { bytes_max: 4096, advice: "The body consists of a mode and a few settings." };
+const REQUEST_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 4096, error_advice: "The body consists of a mode and a few settings." };
 
 impl Object<'_> for ModeRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.as_str(), mode));
         let clients = [("everyone", Some(AdminAccess::Everyone)), ("hosts", Some(AdminAccess::Hosts))];
-        list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
-        list.choice(
+        list.enum_field("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
+        list.enum_field(
             "administration",
             &mut self.administration,
             &clients,
@@ -42,21 +43,21 @@ impl Object<'_> for ModeRequest {
 impl Object<'_> for PermissionCheck {
     const IGNORES_UNKNOWN: bool = true;
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
-        list.one_of("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
+        list.unchecked_enum_field("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
         list.field("Segment", &mut self.segment, "The name of the resource.");
     }
 }
 
 /// Returns the newest state, or without a leader the state of this node. Operators look around during an outage, too.
-async fn newest_view(context: &Context) -> Result<View, ApiError> {
+async fn consistent_or_local_view(context: &MemberContext) -> Result<View, ApiError> {
     let consistency = if context.leader_contact().is_leader_known { Consistency::Leader } else { Consistency::Stale };
     context.view(consistency).await
 }
 
-async fn mode_response(context: &Context) -> Result<ModeResponse, ApiError> {
-    let view = newest_view(context).await?;
+async fn mode_response(context: &MemberContext) -> Result<ModeResponse, ApiError> {
+    let view = consistent_or_local_view(context).await?;
     let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
     let administration = if view.is_local_admin_only()? { AdminAccess::Hosts } else { AdminAccess::Everyone };
     Ok(ModeResponse {
@@ -68,19 +69,19 @@ async fn mode_response(context: &Context) -> Result<ModeResponse, ApiError> {
     })
 }
 
-pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.respond_json(&mode_response(context).await?))
 }
 
-pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, REQUEST_LIMIT).await?;
-    let request: ModeRequest = object::read_native(&text)
+    let request: ModeRequest = object::parse_konsul_body(&text)
         .map_err(|error| ApiError::bad_request(format!("{error}; send {{\"mode\": \"off\", \"watch\" or \"on\"}}")))?;
     let now = mode_response(context).await?;
     if request == (ModeRequest { mode: now.mode, administration: None, key_list: None }) && now.mode == Mode::Off {
         return Ok(api_request.respond_json(&now));
     }
-    may_set(context, api_request, now.mode).await?;
+    authorize_mode_change(context, api_request, now.mode).await?;
     let mode = match request.mode {
         Mode::Off => AclMode::Off,
         Mode::Watch => AclMode::Watch,
@@ -100,47 +101,52 @@ pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: U
     // This read waits until this node has applied the new mode.
     let now = mode_response(context).await?;
     if begins_period {
-        context.cluster.access.refusals().clear(context.host.clock.wall().as_millis());
-        clear_others(&context.cluster.consensus).await;
+        context.cluster.acl.refusals().clear(context.host.clock.wall().as_millis());
+        clear_on_other_members(&context.cluster.consensus).await;
     }
     Ok(api_request.respond_json(&now))
 }
 
 async fn write_setting(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     write: AclWrite<'_>,
     what: String,
 ) -> Result<(), ApiError> {
-    let attempt = Attempt::begin(context, request, event::ACL_MODE, what);
+    let attempt = AuditedOperation::begin(context, request, event::ACL_MODE, what);
     let set = context.cluster.consensus.propose(&write).await;
-    attempt.end(&set);
+    attempt.record_result(&set);
     set?;
     Ok(())
 }
 
 /// While access control is off, there are no tokens, so only an administrator on a host may switch it on. Otherwise the first client that
 /// finds the port could take control of the cluster.
-pub(super) async fn may_set(context: &Context, request: &ApiRequest<'_>, now: Mode) -> Result<(), ApiError> {
-    if matches!(request.client, Client::Local(_)) {
+pub(super) async fn authorize_mode_change(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    now: Mode,
+) -> Result<(), ApiError> {
+    if matches!(request.client, Client::AdminSocket(_)) {
         return Ok(());
     }
     if now != Mode::Off {
-        return Ok(context.fresh_guard(request).await?.require_acl(Level::Write)?);
+        return Ok(context.fresh_acl_guard(request).await?.require_acl(Level::Write)?);
     }
-    Err(context.only_for_administrators(request, "switch access control on", ""))
+    Err(context.admin_only_error(request, "switch access control on", ""))
 }
 
-pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_refusals(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     drop(current_view(context).await?);
-    let own = context.cluster.access.refusals();
-    let own = RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted(), since_ms: own.since_ms() };
-    let ClusterRefusals { recorded, unreached } = collect(&context.cluster.consensus, own).await;
+    let own = context.cluster.acl.refusals();
+    let own =
+        RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted_count(), since_ms: own.cleared_at_ms() };
+    let ClusterRefusals { recorded, unreached_members } = collect_from_members(&context.cluster.consensus, own).await;
     let mut response = request.respond_json(&recorded.refusals);
     response.headers_mut().insert(name::DROPPED_REFUSALS, HeaderValue::from(recorded.forgotten));
-    response.headers_mut().insert(name::UNREACHED_MEMBERS, text_value(&unreached.join(", ")));
+    response.headers_mut().insert(name::UNREACHED_MEMBERS, text_value(&unreached_members.join(", ")));
     if let Some(since_ms) = recorded.since_ms {
-        response.headers_mut().insert(name::RECORDED_SINCE, text_value(&rfc3339(since_ms)));
+        response.headers_mut().insert(name::REFUSALS_RECORDED_SINCE, text_value(&rfc3339(since_ms)));
     }
     Ok(response)
 }
@@ -153,19 +159,19 @@ pub(super) fn parse_permission(resource: &str, access: &str) -> Result<(Resource
 }
 
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.
-pub(super) async fn authorize(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let view = newest_view(context).await?;
+pub(super) async fn report_permissions(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let view = consistent_or_local_view(context).await?;
     if view.acl_mode()? == AclMode::Off {
         return Err(ApiError::AclsDisabled);
     }
     // If the request has a token, its permissions are checked, even for an administrator on a host who asks about the permissions of
     // another client.
-    let shown = permissions::token(&request.query, request.headers)
-        .map(|token| Caller::of(Principal::Bearer(permissions::hash(token))));
-    let guard = context.cluster.access.guard(shown.unwrap_or(request.caller), &view)?;
+    let shown = permissions::non_anonymous_token(&request.query, request.headers)
+        .map(|token| Caller::without_address(Principal::Bearer(permissions::hash_secret(token))));
+    let guard = context.cluster.acl.guard_for(shown.unwrap_or(request.caller), &view)?;
     drop(view);
     let text = upload::read(body, BODY_LIMIT).await?;
-    let requests: Vec<PermissionCheck> = object::read(&text)
+    let requests: Vec<PermissionCheck> = object::parse_body(&text)
         .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
     let answered = requests.into_iter().map(|question| {
         let (resource, level) = parse_permission(&question.resource, &question.access)?;

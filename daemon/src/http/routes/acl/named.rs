@@ -1,11 +1,11 @@
 //! The requests about policies and roles: a path identifies them by id or by name, and names are unique.
 
-use super::body::Body as Wanted;
+use super::body::AclObjectBody as Wanted;
 use super::{
     check_name, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response,
-    requested_view,
+    view_after_blocking,
 };
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use konsul_state::{AclWrite, MANAGEMENT_POLICY_ID, ROW_BYTES_MAX, Rule, StateError, View};
@@ -13,7 +13,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 /// The prefix of a path that ends with a name instead of an id.
-const BY_NAME: &[u8] = b"name/";
+const NAME_PATH_PREFIX: &[u8] = b"name/";
 /// The id of Consul's policy `builtin/global-read-only`, which a cluster has after an import.
 pub(super) const READ_ONLY_POLICY_ID: [u8; 16] = 2_u128.to_be_bytes();
 
@@ -26,10 +26,10 @@ pub(super) trait NamedObject: Serialize + Sized + 'static {
     /// The beginning of the error for an update of an object that does not exist.
     const UNKNOWN_ID_ERROR: &'static str;
     /// Returns the error for a read of an object that does not exist.
-    const NOT_FOUND: fn() -> ApiError;
+    const NOT_FOUND_ERROR: fn() -> ApiError;
     /// Parses the body of a request.
     const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError>;
-    const DELETION: fn([u8; 16]) -> AclWrite<'static>;
+    const DELETE_COMMAND: fn([u8; 16]) -> AclWrite<'static>;
 
     fn check_name(name: &str) -> Result<(), ApiError> {
         check_name(Self::KIND_TITLE, name)
@@ -50,47 +50,55 @@ pub(super) trait NamedObject: Serialize + Sized + 'static {
     fn all(view: &View) -> Result<Vec<Self>, ApiError>;
 
     /// Returns the command that stores this content under the id.
-    fn write<'w>(view: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError>;
+    fn write_command<'w>(view: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError>;
 }
 
-pub(super) async fn read<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
-    let id = match request.path_suffix.strip_prefix(BY_NAME) {
+pub(super) async fn read<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
+    let id = match request.path_suffix.strip_prefix(NAME_PATH_PREFIX) {
         Some(name) => N::id_of(&view, &String::from_utf8_lossy(name))?,
         None => id_in_path(request.path_suffix).ok(),
     };
     let found = id.map(|id| N::find(&view, id)).transpose()?.flatten();
-    read_response(context, request, &view, &found.ok_or_else(N::NOT_FOUND)?)
+    read_response(context, request, &view, &found.ok_or_else(N::NOT_FOUND_ERROR)?)
 }
 
-pub(super) async fn list<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    list_response(context, request, requested_view(context, request).await?, N::all).await
+pub(super) async fn list<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    list_response(context, request, view_after_blocking(context, request).await?, N::all).await
 }
 
-pub(super) async fn create<N: NamedObject>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn create<N: NamedObject>(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> ApiResult {
     let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
         let (title, word) = (N::KIND_TITLE, N::KIND);
-        return Err(ApiError::refused(format!("Cannot specify the {title} ID when creating a new {word}")));
+        return Err(ApiError::refused_500(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
     let id = N::new_id(&current_view(context).await?, &wanted.name)?;
-    put::<N>(context, request, &wanted, id, true).await
+    store_object::<N>(context, request, &wanted, id, true).await
 }
 
-pub(super) async fn update<N: NamedObject>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn update<N: NamedObject>(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> ApiResult {
     let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
     let id = id_in_path(request.path_suffix)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request(format!("{} ID in URL and payload do not match", N::KIND_TITLE)));
     }
     if N::find(&current_view(context).await?, id)?.is_none() {
-        return Err(ApiError::refused(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
+        return Err(ApiError::refused_500(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
     }
-    put::<N>(context, request, &wanted, id, false).await
+    store_object::<N>(context, request, &wanted, id, false).await
 }
 
-async fn put<N: NamedObject>(
-    context: &Context,
+async fn store_object<N: NamedObject>(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     wanted: &Wanted,
     id: [u8; 16],
@@ -104,9 +112,9 @@ async fn put<N: NamedObject>(
         let view = current_view(context).await?;
         if N::id_of(&view, &wanted.name)?.is_some_and(|known| known != id) {
             let text = format!("Invalid {title}: A {title} with Name {:?} already exists", wanted.name);
-            return Err(ApiError::refused(text));
+            return Err(ApiError::refused_500(text));
         }
-        N::write(&view, id, wanted)?
+        N::write_command(&view, id, wanted)?
     };
     // The state has no row for the built-in policy.
     let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT_POLICY_ID && N::name_of(view, id)?.is_some()));
@@ -120,26 +128,26 @@ async fn put<N: NamedObject>(
 fn check_rules(rules: &str) -> Result<(), ApiError> {
     let bytes = rules.len();
     if bytes > ROW_BYTES_MAX {
-        return Err(ApiError::refused(format!(
+        return Err(ApiError::refused_500(format!(
             "Invalid Policy: its rules have {bytes} bytes; at most {ROW_BYTES_MAX} are accepted. Create several policies instead."
         )));
     }
-    Rule::parse(rules).map(drop).map_err(|why| ApiError::refused(format!("Failed to parse ACL rules: {why}")))
+    Rule::parse(rules).map(drop).map_err(|why| ApiError::refused_500(format!("Failed to parse ACL rules: {why}")))
 }
 
 /// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
-pub(super) async fn delete<N: NamedObject>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn delete<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let (view, id) = (current_view(context).await?, id_in_path(request.path_suffix)?);
     let name = match N::name_of(&view, id)? {
         Some(name) if id == READ_ONLY_POLICY_ID => {
-            return Err(ApiError::refused(format!("the policy {name} cannot be deleted")));
+            return Err(ApiError::refused_500(format!("the policy {name} cannot be deleted")));
         }
         name => name.unwrap_or_else(|| id_text(id)),
     };
     drop(view);
     let what = format!("{} {name} deleted", N::KIND);
-    propose_change(context, request, &N::DELETION(id), what, |_| Ok(true)).await?;
-    Ok(request.json(b"true".to_vec()))
+    propose_change(context, request, &N::DELETE_COMMAND(id), what, |_| Ok(true)).await?;
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 #[cfg(test)]

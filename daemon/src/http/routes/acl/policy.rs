@@ -1,8 +1,8 @@
 //! Policies: named sets of rules.
 
-use super::body::{Body as Wanted, PolicyBody};
+use super::body::{AclObjectBody as Wanted, PolicyBody};
 use super::named::{NamedObject, READ_ONLY_POLICY_ID};
-use super::{check_name, hash, id_text};
+use super::{check_name, content_hash, id_text};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::Policy;
@@ -21,12 +21,12 @@ fn to_api(row: &Row<AclPolicy<'_>>) -> Policy {
         datacenters: datacenters.iter().map(|name| (*name).to_owned()).collect(),
         ..Policy::default()
     };
-    let hash = hash(&policy);
+    let hash = content_hash(&policy);
     Policy { hash, create_index: row.create_index.get(), modify_index: row.modify_index.get(), ..policy }
 }
 
 /// The built-in policy, which always exists.
-fn management() -> Row<AclPolicy<'static>> {
+fn global_management_policy() -> Row<AclPolicy<'static>> {
     let value = AclPolicy {
         id: MANAGEMENT_POLICY_ID,
         name: MANAGEMENT_POLICY_NAME,
@@ -41,9 +41,9 @@ impl NamedObject for Policy {
     const KIND: &'static str = "policy";
     const KIND_TITLE: &'static str = "Policy";
     const UNKNOWN_ID_ERROR: &'static str = "Invalid Policy: cannot find policy";
-    const NOT_FOUND: fn() -> ApiError = || ApiError::UnknownToken;
-    const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<PolicyBody>(text)?.0);
-    const DELETION: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeletePolicy;
+    const NOT_FOUND_ERROR: fn() -> ApiError = || ApiError::UnknownToken;
+    const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::parse_body::<PolicyBody>(text)?.0);
+    const DELETE_COMMAND: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeletePolicy;
 
     /// Also accepts one slash after the first character.
     fn check_name(name: &str) -> Result<(), ApiError> {
@@ -67,7 +67,7 @@ impl NamedObject for Policy {
 
     fn find(view: &View, id: [u8; 16]) -> Result<Option<Policy>, ApiError> {
         if id == MANAGEMENT_POLICY_ID {
-            Ok(Some(to_api(&management())))
+            Ok(Some(to_api(&global_management_policy())))
         } else {
             Ok(view.acl_policy(&id)?.as_ref().map(to_api))
         }
@@ -76,10 +76,13 @@ impl NamedObject for Policy {
     fn all(view: &View) -> Result<Vec<Policy>, ApiError> {
         let rows = view.acl_policies()?;
         let without_rules = |policy: Policy| Policy { rules: String::new(), ..policy };
-        Ok(std::iter::once(to_api(&management())).chain(rows.iter().map(to_api)).map(without_rules).collect())
+        Ok(std::iter::once(to_api(&global_management_policy()))
+            .chain(rows.iter().map(to_api))
+            .map(without_rules)
+            .collect())
     }
 
-    fn write<'w>(_: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {
+    fn write_command<'w>(_: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {
         let Wanted { name, description, rules, datacenters, .. } = wanted;
         let datacenters = datacenters.iter().map(String::as_str).collect();
         Ok(AclWrite::Policy(AclPolicy { id, name, description, rules, datacenters }))

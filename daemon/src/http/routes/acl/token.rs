@@ -1,15 +1,15 @@
 //! Access tokens. The state stores the hash of a secret, so the secret is normally returned once, when the token is created.
 
-use super::body::{Body as Wanted, Expiry, ImportedLogin};
+use super::body::{AclObjectBody as Wanted, Expiry, ImportedAuthMethod};
 use super::linked;
 use super::named::NamedObject as _;
 use super::{
-    ListFilter, current_view, hash, id_in_path, id_text, list_response, mode, propose_change, read_body, read_response,
-    requested_view,
+    ListFilter, content_hash, current_view, id_in_path, id_text, list_response, mode, propose_change, read_body,
+    read_response, view_after_blocking,
 };
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -25,9 +25,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// The query parameter for a token that is imported from another cluster.
-pub(super) const IMPORTED: &str = "imported";
+pub(super) const IMPORTED_PARAM: &str = "imported";
 /// Replaces a secret in responses.
-const HIDDEN: &str = "<hidden>";
+const SECRET_PLACEHOLDER: &str = "<hidden>";
 /// The secret of the token that applies to clients without a token.
 const ANONYMOUS_SECRET: &str = "anonymous";
 /// How long a token may be valid that expires.
@@ -37,23 +37,23 @@ pub(super) const TOKEN_TTL_RANGE: RangeInclusive<Duration> =
 /// The parts of an existing token that an update keeps.
 #[derive(Debug, Clone)]
 struct PreservedFields {
-    secret: [u8; 32],
+    secret_hash: [u8; 32],
     sealed_secret: Vec<u8>,
     is_local: bool,
     created_ms: u64,
     expires_ms: u64,
-    method: String,
+    auth_method: String,
     create_index: u64,
 }
 
 pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> {
-    let (service_identities, node_identities) = linked::to_api(&row.identities);
+    let (service_identities, node_identities) = linked::identities_to_api(&row.identities);
     let token = Token {
         accessor_id: id_text(row.accessor),
-        secret_id: if row.accessor == ANONYMOUS_ACCESSOR { ANONYMOUS_SECRET } else { HIDDEN }.to_owned(),
+        secret_id: if row.accessor == ANONYMOUS_ACCESSOR { ANONYMOUS_SECRET } else { SECRET_PLACEHOLDER }.to_owned(),
         description: row.description.to_owned(),
-        policies: linked::links::<Policy>(view, &row.policies)?,
-        roles: linked::links::<Role>(view, &row.roles)?,
+        policies: linked::links_from_ids::<Policy>(view, &row.policies)?,
+        roles: linked::links_from_ids::<Role>(view, &row.roles)?,
         service_identities,
         node_identities,
         local: row.is_local,
@@ -62,14 +62,14 @@ pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError>
         create_time: rfc3339(row.created_ms),
         ..Token::default()
     };
-    Ok(Token { hash: hash(&token), ..token })
+    Ok(Token { hash: content_hash(&token), ..token })
 }
 
 /// The token that applies to clients without a token, even before any permissions were granted to it.
-pub(super) fn anonymous() -> AclToken<'static> {
+pub(super) fn anonymous_token() -> AclToken<'static> {
     AclToken {
         accessor: ANONYMOUS_ACCESSOR,
-        secret_hash: permissions::hash(ANONYMOUS_SECRET.as_bytes()),
+        secret_hash: permissions::hash_secret(ANONYMOUS_SECRET.as_bytes()),
         description: "Anonymous Token",
         ..AclToken::default()
     }
@@ -79,53 +79,51 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
     let row = view.acl_token(&accessor)?;
     let (value, create_index, modify_index) = match row {
         Some(row) => (row.value, row.create_index.get(), row.modify_index.get()),
-        None if accessor == ANONYMOUS_ACCESSOR => (anonymous(), 1, 1),
+        None if accessor == ANONYMOUS_ACCESSOR => (anonymous_token(), 1, 1),
         None => return Ok(None),
     };
     let token = Token { create_index, modify_index, ..to_api(view, &value)? };
     let AclToken { secret_hash, sealed_secret, is_local, created_ms, expires_ms, auth_method, .. } = value;
     let (sealed_secret, auth_method) = (sealed_secret.to_vec(), auth_method.to_owned());
-    let before = PreservedFields {
-        secret: secret_hash,
-        sealed_secret,
-        is_local,
-        created_ms,
-        expires_ms,
-        method: auth_method,
-        create_index,
-    };
+    let before =
+        PreservedFields { secret_hash, sealed_secret, is_local, created_ms, expires_ms, auth_method, create_index };
     Ok(Some((token, before)))
 }
 
-pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let is_own = request.path_suffix == b"self";
     if !is_own && request.options.seen_index.is_some() {
         // A client without the permission gets its error before the wait.
-        context.fresh_guard(request).await?.require_acl(Level::Read)?;
+        context.fresh_acl_guard(request).await?.require_acl(Level::Read)?;
     }
-    let view = requested_view(context, request).await?;
-    let guard = context.cluster.access.guard(request.caller, &view)?;
+    let view = view_after_blocking(context, request).await?;
+    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
     let accessor = if is_own {
         let accessor =
             guard.accessor().filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
         let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
         // The state has no plain secret, so the response repeats the one that the client sent.
-        let shown = permissions::token(&request.query, request.headers).unwrap_or_default();
+        let shown = permissions::non_anonymous_token(&request.query, request.headers).unwrap_or_default();
         let token = Token { secret_id: String::from_utf8_lossy(shown).into_owned(), ..token };
-        return Ok(uncached(reply(context, request, &view, token)?));
+        return Ok(forbid_caching(token_response(context, request, &view, token)?));
     } else {
         guard.require_acl(Level::Read)?;
         id_in_path(request.path_suffix)?
     };
     let (token, before) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
     if guard.require_acl(Level::Write).is_err() {
-        return reply(context, request, &view, token);
+        return token_response(context, request, &view, token);
     }
-    Ok(uncached(reply(context, request, &view, with_secret(context, token, accessor, &before.sealed_secret))?))
+    Ok(forbid_caching(token_response(
+        context,
+        request,
+        &view,
+        with_secret(context, token, accessor, &before.sealed_secret),
+    )?))
 }
 
 /// Returns the token, with its roles and policies if the client asks for them.
-fn reply(context: &Context, request: &ApiRequest<'_>, view: &View, token: Token) -> ApiResult {
+fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View, token: Token) -> ApiResult {
     if !request.query.has("expanded") {
         return read_response(context, request, view, &token);
     }
@@ -146,7 +144,7 @@ fn reply(context: &Context, request: &ApiRequest<'_>, view: &View, token: Token)
 
 /// Adds the secret for clients that may manage tokens, because Terraform reads it this way. Works only where the sealed copy can be opened:
 /// on voters of a cluster that has its own certificate authority.
-fn with_secret(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
+fn with_secret(context: &MemberContext, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
     let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|_| !sealed.is_empty()) else {
         return token;
     };
@@ -160,7 +158,7 @@ fn with_secret(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8
 }
 
 /// Returns the token with this description, and its secret. The caller checks the permission.
-pub(crate) async fn find_by_description(context: &Context, description: &str) -> Result<Token, ApiError> {
+pub(crate) async fn find_by_description(context: &MemberContext, description: &str) -> Result<Token, ApiError> {
     let view = current_view(context).await?;
     let rows = view.acl_tokens()?;
     let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
@@ -168,11 +166,15 @@ pub(crate) async fn find_by_description(context: &Context, description: &str) ->
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
-pub(super) async fn seal_secret(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
+pub(super) async fn seal_secret(
+    context: &MemberContext,
+    secret: &str,
+    accessor: [u8; 16],
+) -> Result<Vec<u8>, ApiError> {
     let Some(ca) = &context.cluster.certificates.ca else { return Ok(Vec::new()) };
     match SecretSealer::of(ca).seal(secret.as_bytes(), &sealing_context(accessor)).await {
         Err(ClusterCaError::NoCa | ClusterCaError::NoSealingKey { .. }) => Ok(Vec::new()),
-        sealed => sealed.map_err(|error| ApiError::refused(format!("seal the secret: {}", chain(&error)))),
+        sealed => sealed.map_err(|error| ApiError::refused_500(format!("seal the secret: {}", chain(&error)))),
     }
 }
 
@@ -181,10 +183,10 @@ fn sealing_context(accessor: [u8; 16]) -> Vec<u8> {
     [b"acl token".as_slice(), &accessor].concat()
 }
 
-pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
+pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
     let [policy, role, method, service] =
-        ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::of(request, name));
+        ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::from_param(request, name));
     let list = move |view: &View| {
         let mut accessors: Vec<[u8; 16]> = view.acl_tokens()?.iter().map(|row| row.value.accessor).collect();
         if !accessors.contains(&ANONYMOUS_ACCESSOR) {
@@ -208,20 +210,20 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
 
 /// Returns a response that contains a secret.
 pub(super) fn secret_response(request: &ApiRequest<'_>, response: &impl serde::Serialize) -> Response<Body> {
-    uncached(request.respond_json(response))
+    forbid_caching(request.respond_json(response))
 }
 
 /// Marks a response as one that no cache may store.
-fn uncached(mut response: Response<Body>) -> Response<Body> {
-    headers::no_store(response.headers_mut());
+fn forbid_caching(mut response: Response<Body>) -> Response<Body> {
+    headers::forbid_caching(response.headers_mut());
     response
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = read_body(context, body).await?;
     let wanted = Wanted::parse_token(&text)?;
-    let ImportedLogin { mut method } =
-        if request.query.has(IMPORTED) { object::read(&text)? } else { ImportedLogin::default() };
+    let ImportedAuthMethod { mut method } =
+        if request.query.has(IMPORTED_PARAM) { object::parse_body(&text)? } else { ImportedAuthMethod::default() };
     // The client of a method that could not be imported keeps its token, but cannot log out.
     if !method.is_empty() && current_view(context).await?.acl_method(&method)?.is_none() {
         method.clear();
@@ -229,57 +231,63 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Up
     create_token(context, request, &wanted, method).await
 }
 
-async fn create_token(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted, method: String) -> ApiResult {
+async fn create_token(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    wanted: &Wanted,
+    auth_method: String,
+) -> ApiResult {
     let uuid = |text: &str, what: &str| match text {
         "" => Ok(Uuid::new_v4()),
-        text => {
-            Uuid::try_parse(text).map_err(|_| ApiError::refused(format!("Invalid Token: {what} is not a valid UUID")))
-        }
+        text => Uuid::try_parse(text)
+            .map_err(|_| ApiError::refused_500(format!("Invalid Token: {what} is not a valid UUID"))),
     };
     let accessor = uuid(&wanted.id, "AccessorID")?;
     let secret_id = match wanted.secret.as_str() {
         "" => Uuid::new_v4().to_string(),
         // Before 1.4, and for its first token, Consul also used secrets that are not UUIDs. Clients keep using them after an import.
-        text if request.query.has(IMPORTED) && ![HIDDEN, ANONYMOUS_SECRET].contains(&text) => text.to_owned(),
+        text if request.query.has(IMPORTED_PARAM) && ![SECRET_PLACEHOLDER, ANONYMOUS_SECRET].contains(&text) => {
+            text.to_owned()
+        }
         // The secret is stored as it was given, because the client will send it in this form.
         text => uuid(text, "SecretID").map(|_| text.to_owned())?,
     };
     let created_ms = context.host.clock.wall().as_millis();
     let before = PreservedFields {
-        secret: permissions::hash(secret_id.as_bytes()),
+        secret_hash: permissions::hash_secret(secret_id.as_bytes()),
         sealed_secret: seal_secret(context, &secret_id, accessor.into_bytes()).await?,
         is_local: wanted.local,
         created_ms,
-        expires_ms: expiration(wanted.expiry, created_ms)?,
-        method,
+        expires_ms: expiration_ms(wanted.expiry, created_ms)?,
+        auth_method,
         create_index: 0,
     };
     if find(&current_view(context).await?, accessor.into_bytes())?.is_some() {
-        return Err(ApiError::refused("Invalid Token: AccessorID is already in use"));
+        return Err(ApiError::refused_500("Invalid Token: AccessorID is already in use"));
     }
-    let token = put(context, request, wanted, accessor.into_bytes(), &before).await?;
+    let token = store_token(context, request, wanted, accessor.into_bytes(), &before).await?;
     Ok(secret_response(request, &Token { secret_id, ..token }))
 }
 
 /// Returns when the new token expires, in milliseconds since 1970; 0 means never.
-fn expiration(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
+fn expiration_ms(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
     match expiry {
         None => Ok(0),
-        Some(Expiry::At(expires_ms)) if expires_ms > now_ms => Ok(expires_ms),
-        Some(Expiry::At(_)) => Err(ApiError::refused("ExpirationTime cannot be before CreateTime")),
-        Some(Expiry::After(nanos)) => {
+        Some(Expiry::AtUnixMs(expires_ms)) if expires_ms > now_ms => Ok(expires_ms),
+        Some(Expiry::AtUnixMs(_)) => Err(ApiError::refused_500("ExpirationTime cannot be before CreateTime")),
+        Some(Expiry::AfterNanos(nanos)) => {
             let ttl = u64::try_from(nanos).map(Duration::from_nanos).ok();
             let ttl = ttl.filter(|ttl| TOKEN_TTL_RANGE.contains(ttl));
-            let ttl = ttl.ok_or_else(|| ApiError::refused("Expiration TTL must be between 1m0s and 24h0m0s"))?;
+            let ttl = ttl.ok_or_else(|| ApiError::refused_500("Expiration TTL must be between 1m0s and 24h0m0s"))?;
             Ok(now_ms.saturating_add(konsul_api::time::millis(ttl)))
         }
     }
 }
 
-pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = read_body(context, body).await?;
     if let Some(accessor) = request.path_suffix.strip_suffix(b"/clone") {
-        return clone(context, request, accessor, &wanted).await;
+        return clone_token(context, request, accessor, &wanted).await;
     }
     let wanted = Wanted::parse_token(&wanted)?;
     let accessor = id_in_path(request.path_suffix)?;
@@ -287,21 +295,21 @@ pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Up
         return Err(ApiError::bad_request("Token Accessor ID in URL and payload do not match"));
     }
     let found = find(&current_view(context).await?, accessor)?;
-    let unknown = || ApiError::refused(format!("Cannot find token {:?}", id_text(accessor)));
+    let unknown = || ApiError::refused_500(format!("Cannot find token {:?}", id_text(accessor)));
     let (token, before) = found.ok_or_else(unknown)?;
-    let is_kept = ["", HIDDEN].contains(&wanted.secret.as_str()) || wanted.secret == token.secret_id;
-    if !is_kept && permissions::hash(wanted.secret.as_bytes()) != before.secret {
-        return Err(ApiError::refused("Changing a tokens SecretID is not permitted"));
+    let is_kept = ["", SECRET_PLACEHOLDER].contains(&wanted.secret.as_str()) || wanted.secret == token.secret_id;
+    if !is_kept && permissions::hash_secret(wanted.secret.as_bytes()) != before.secret_hash {
+        return Err(ApiError::refused_500("Changing a tokens SecretID is not permitted"));
     }
-    if wanted.expiry.is_some_and(|expiry| expiry != Expiry::At(before.expires_ms)) {
-        return Err(ApiError::refused("Cannot change expiration time"));
+    if wanted.expiry.is_some_and(|expiry| expiry != Expiry::AtUnixMs(before.expires_ms)) {
+        return Err(ApiError::refused_500("Cannot change expiration time"));
     }
-    let token = put(context, request, &wanted, accessor, &before).await?;
+    let token = store_token(context, request, &wanted, accessor, &before).await?;
     Ok(secret_response(request, &with_secret(context, token, accessor, &before.sealed_secret)))
 }
 
 /// Creates another token with the same permissions and the same expiry.
-async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
+async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
     let found = find(&current_view(context).await?, id_in_path(accessor)?)?;
     let (token, before) = found.ok_or(ApiError::UnknownToken)?;
     let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::parse_token(body)? };
@@ -312,14 +320,14 @@ async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], bod
         services: token.service_identities,
         nodes: token.node_identities,
         local: token.local,
-        expiry: (before.expires_ms != 0).then_some(Expiry::At(before.expires_ms)),
+        expiry: (before.expires_ms != 0).then_some(Expiry::AtUnixMs(before.expires_ms)),
         ..Wanted::default()
     };
     create_token(context, request, &wanted, String::new()).await
 }
 
-async fn put(
-    context: &Context,
+async fn store_token(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     wanted: &Wanted,
     accessor: [u8; 16],
@@ -329,29 +337,29 @@ async fn put(
         let view = current_view(context).await?;
         let row = AclToken {
             accessor,
-            secret_hash: before.secret,
+            secret_hash: before.secret_hash,
             sealed_secret: &before.sealed_secret,
             description: &wanted.description,
             policies: linked::resolve_ids::<Policy>(&view, &wanted.policies)?,
             roles: linked::resolve_ids::<Role>(&view, &wanted.roles)?,
             identities: if accessor == ANONYMOUS_ACCESSOR && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
-                return Err(ApiError::refused("the anonymous token cannot have identities; use a policy"));
+                return Err(ApiError::refused_500("the anonymous token cannot have identities; use a policy"));
             } else if accessor == ANONYMOUS_ACCESSOR {
                 Identities::default()
             } else {
-                linked::identities(&wanted.services, &wanted.nodes)?
+                linked::identities_from_api(&wanted.services, &wanted.nodes)?
             },
             is_local: before.is_local,
             created_ms: before.created_ms,
             expires_ms: before.expires_ms,
-            auth_method: &before.method,
+            auth_method: &before.auth_method,
         };
         let response = to_api(&view, &row)?;
         (row, response)
     };
     let what = format!("token {} {}", id_text(accessor), if before.create_index == 0 { "created" } else { "changed" });
     let is_there = |view: &View| {
-        let is_same = |row: Row<AclToken<'_>>| row.value.secret_hash == before.secret;
+        let is_same = |row: Row<AclToken<'_>>| row.value.secret_hash == before.secret_hash;
         Ok(before.create_index == 0
             || accessor == ANONYMOUS_ACCESSOR
             || view.acl_token(&accessor)?.is_some_and(is_same))
@@ -362,16 +370,16 @@ async fn put(
 }
 
 /// Deletes a token. Also returns true if it does not exist, as Consul does.
-pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     drop(current_view(context).await?);
     let accessor = id_in_path(request.path_suffix)?;
     let what = format!("token {} deleted", id_text(accessor));
     propose_change(context, request, &AclWrite::DeleteToken(accessor), what, |_| Ok(true)).await?;
-    Ok(request.json(b"true".to_vec()))
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 /// Lists the tokens that grant a given permission, for questions such as "which tokens can read this key?".
-pub(super) async fn list_by_permission(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_by_permission(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = current_view(context).await?;
     let permission = request.query.text("right");
     let (resource, access) = permission.split_once(':').ok_or_else(|| {
@@ -385,7 +393,7 @@ pub(super) async fn list_by_permission(context: &Context, request: &ApiRequest<'
         let mut tokens = Vec::new();
         let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
         if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
-            rows.push(anonymous());
+            rows.push(anonymous_token());
         }
         for row in rows {
             let secret = (row.accessor != ANONYMOUS_ACCESSOR).then_some(&row.secret_hash);

@@ -2,15 +2,15 @@
 
 use super::named::NamedObject;
 use super::{linked, read_body};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use konsul_api::acl::{Policy, Role};
 use konsul_state::{AclPolicy, AclRole, Encode, MANAGEMENT_POLICY_NAME, ROW_BYTES_MAX, Rule, encoded};
 
-pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn check_policy(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Policy::PARSE_BODY(&read_body(context, body).await?)?;
-    Policy::check_name(&wanted.name).map_err(invalid)?;
+    Policy::check_name(&wanted.name).map_err(to_bad_request)?;
     if wanted.name == MANAGEMENT_POLICY_NAME {
         return Err(ApiError::bad_request("the built-in policy cannot be changed"));
     }
@@ -18,14 +18,14 @@ pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Up
     let (name, description, rules) = (&wanted.name, &wanted.description, &wanted.rules);
     check_size(&AclPolicy { id: [0; 16], name, description, rules, datacenters })?;
     Rule::parse(rules).map_err(|why| ApiError::bad_request(format!("the rules are invalid: {why}")))?;
-    Ok(request.json(b"true".to_vec()))
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 /// Returns the role as it was parsed. Its links are not resolved, because the client may be about to create their policies.
-pub(super) async fn role(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn check_role(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Role::PARSE_BODY(&read_body(context, body).await?)?;
-    Role::check_name(&wanted.name).map_err(invalid)?;
-    let identities = linked::identities(&wanted.services, &wanted.nodes).map_err(invalid)?;
+    Role::check_name(&wanted.name).map_err(to_bad_request)?;
+    let identities = linked::identities_from_api(&wanted.services, &wanted.nodes).map_err(to_bad_request)?;
     let policies = vec![[0; 16]; wanted.policies.len()];
     check_size(&AclRole { id: [0; 16], name: &wanted.name, description: &wanted.description, policies, identities })?;
     Ok(request.respond_json(&Role {
@@ -46,6 +46,6 @@ fn check_size(row: &impl Encode) -> Result<(), ApiError> {
 }
 
 /// Consul's routes answer these mistakes with status 500, which a client cannot distinguish from a failure.
-fn invalid(error: ApiError) -> ApiError {
+fn to_bad_request(error: ApiError) -> ApiError {
     ApiError::bad_request(error.to_string())
 }

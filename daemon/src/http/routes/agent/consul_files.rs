@@ -9,14 +9,14 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-const SOCKET: &str = "/run/konsul/migrate.sock";
+const MIGRATE_SOCKET_PATH: &str = "/run/konsul/migrate.sock";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Requests the conversion, and returns the mistakes.
-pub(super) async fn convert() -> Vec<String> {
+pub(super) async fn request_conversion() -> Vec<String> {
     let exchange = async {
         let mut response = Vec::new();
-        UnixStream::connect(SOCKET).await?.read_to_end(&mut response).await?;
+        UnixStream::connect(MIGRATE_SOCKET_PATH).await?.read_to_end(&mut response).await?;
         io::Result::Ok(serde_json::from_slice(&response)?)
     };
     match timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {

@@ -1,9 +1,9 @@
 //! Requests about this node and its cluster: the members, reload, leave, join, force-leave, and setting tokens, as far as they apply to this
 //! node.
 
-use super::{consul_files, encoded, mark_if_filtered};
+use super::{consul_files, encode_json, mark_if_filtered};
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Budget, Filter, MATCH_TIME_MAX, MEMBER};
+use crate::http::filter::{Filter, MATCH_TIME_MAX, MEMBER_FIELDS, RegexTimeBudget};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::query::parse_bool;
@@ -12,14 +12,14 @@ use konsul_api::agent::AgentMember;
 
 /// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect.
 pub(super) async fn reload(context: AgentContext<'_>) -> ApiResult {
-    let mut mistakes = consul_files::convert().await;
-    mistakes.extend(context.agent.request_reload().await.err());
-    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused(mistakes.join("\n"))) }
+    let mut mistakes = consul_files::request_conversion().await;
+    mistakes.extend(context.host_checks.request_reload().await.err());
+    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused_500(mistakes.join("\n"))) }
 }
 
 /// Removes this node from its cluster and stops it. Fails if the other members need the node.
 pub(super) async fn leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    context.servers.remove(request, None).await?;
+    context.servers.remove_host(request, None).await?;
     Ok(empty_ok())
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
     if context.servers.members(request).await?.iter().any(is_wanted) {
         return Ok(empty_ok());
     }
-    Err(ApiError::refused(format!(
+    Err(ApiError::refused_500(format!(
         "{wanted} is not a member of this cluster. Nodes join with a token: run `konsulctl cluster generate-token` \
          here, and `konsulctl cluster join` there"
     )))
@@ -42,14 +42,14 @@ pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
 
 /// Handles the request that gives an agent of Consul its own token. A node authenticates with its certificate, which already allows what
 /// the agent token is for.
-pub(super) async fn token(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn set_agent_token(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     if !context.servers.has_access_control(request).await? {
         return Err(ApiError::AclsDisabled);
     }
     if [&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
         return Ok(empty_ok());
     }
-    Err(ApiError::refused(
+    Err(ApiError::refused_500(
         "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
          token, write it into the file of http.default_token_file, and reload",
     ))
@@ -63,33 +63,33 @@ pub(super) async fn force_leave(context: AgentContext<'_>, request: &ApiRequest<
             "wan is not supported, because Konsul has one datacenter; no member was removed",
         ));
     }
-    context.servers.remove(request, Some(&String::from_utf8_lossy(request.path_suffix))).await?;
+    context.servers.remove_host(request, Some(&String::from_utf8_lossy(request.path_suffix))).await?;
     Ok(empty_ok())
 }
 
-pub(super) async fn describe(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.respond_json(&context.servers.describe().await?))
+pub(super) async fn describe_self(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    Ok(request.respond_json(&context.servers.describe_self().await?))
 }
 
-pub(super) async fn members(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_members(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let mut members = context.servers.members(request).await?;
-    let filter = Filter::from_request(request, MEMBER)?;
+    let filter = Filter::from_request(request, MEMBER_FIELDS)?;
     let guard = context.servers.cached_permissions(request).await?;
-    members.retain(|member| guard.shows_node(&member.name));
+    members.retain(|member| guard.may_see_node(&member.name));
     if !request.query.text("wan").is_empty() {
         members.iter_mut().for_each(|member| member.name = format!("{}.{}", member.name, request.datacenter));
     }
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let Some(filter) = filter else { return Ok(mark_if_filtered(request.respond_json(&members), &guard)) };
     let write = move || {
-        let mut budget = Budget::new(MATCH_TIME_MAX);
+        let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
         let mut accepted = Vec::new();
         for member in members {
-            if filter.accepts(&encoded(&member), &mut budget)? {
+            if filter.accepts(&encode_json(&member), &mut budget)? {
                 accepted.push(member);
             }
         }
-        Ok(encoded(&accepted))
+        Ok(encode_json(&accepted))
     };
-    Ok(mark_if_filtered(request.large_json(context.workers, write).await?, &guard))
+    Ok(mark_if_filtered(request.respond_large_json(context.workers, write).await?, &guard))
 }

@@ -13,11 +13,11 @@ use konsul_api::agent::{AgentHealthCheck, AgentServiceHealth};
 use konsul_state::{Check, Level, Resource, Row, Service};
 
 /// Returns the code by which load balancers recognize this status.
-fn code(aggregated: &str) -> StatusCode {
+fn http_status_for(aggregated: &str) -> StatusCode {
     match aggregated {
         "passing" => status::OK,
-        "warning" => status::UNHEALTHY,
-        _critical_or_maintenance => status::NOT_READY,
+        "warning" => status::STATUS_UNHEALTHY,
+        _critical_or_maintenance => status::STATUS_NOT_READY,
     }
 }
 
@@ -61,7 +61,7 @@ fn wants_text(request: &ApiRequest<'_>) -> bool {
 /// Returns the response with its status code. The reason is in a header, and is the whole body if the client asked for text.
 fn respond(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl serde::Serialize) -> Response<Body> {
     let mut response = if wants_text(request) {
-        headers::ok(value::RAW, Body::from(reason.as_bytes().to_vec()))
+        headers::ok_response(value::MIME_RAW_VALUE, Body::from(reason.as_bytes().to_vec()))
     } else {
         request.respond_json(json)
     };
@@ -70,40 +70,40 @@ fn respond(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl
     response
 }
 
-pub(super) async fn by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read_by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing serviceID")?;
-    let own = context.agent.own_service(&id).await?;
+    let own = context.host_checks.agent_service_rows(&id).await?;
     let services = own.services()?;
     if let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(&id)) {
-        context.servers.permissions(request).await?.require(
+        context.servers.fresh_permissions(request).await?.require(
             Resource::Service,
             row.value.name.as_bytes(),
             Level::Read,
         )?;
         let health = health_of(&own.checks()?, &row.value);
-        return Ok(respond(request, code(&health.aggregated_status), &health.aggregated_status, &health));
+        return Ok(respond(request, http_status_for(&health.aggregated_status), &health.aggregated_status, &health));
     }
     let nobody = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
     let reason = format!("ServiceId {id} not found");
     // Consul 1.8 returns JSON here, even if the client asked for text.
     let mut response = if wants_text(request) { request.respond_json(&reason) } else { request.respond_json(&nobody) };
-    *response.status_mut() = status::ABSENT;
+    *response.status_mut() = status::STATUS_ABSENT;
     response.headers_mut().insert(name::REASON, headers::text_value(&reason));
     Ok(response)
 }
 
 /// Returns the worst status of all instances with this name.
-pub(super) async fn by_name(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read_by_name(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
-    let own = context.agent.own_rows().await?;
-    context.servers.permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
+    let own = context.host_checks.agent_rows().await?;
+    context.servers.fresh_permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
     let healths: Vec<AgentServiceHealth> = named.clone().map(|service| health_of(&checks, service)).collect();
     if healths.is_empty() {
-        return Ok(respond(request, status::ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
+        return Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }
     let of_any = |check: &&Check<'_>| named.clone().any(|service| applies_to(check, service));
     let worst = aggregated_status(checks.iter().map(|row| &row.value).filter(of_any));
-    Ok(respond(request, code(worst), worst, &healths))
+    Ok(respond(request, http_status_for(worst), worst, &healths))
 }

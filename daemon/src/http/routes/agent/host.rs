@@ -9,25 +9,25 @@ use std::fs;
 use std::io;
 
 pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let failed = |source| ApiError::WorkFile { operation: "read about this host", dir: "/proc".to_owned(), source };
+    let failed = |source| ApiError::TempFileIo { operation: "read about this host", dir: "/proc".to_owned(), source };
     let collected = context.host.clock.wall().as_millis().saturating_mul(1_000_000);
     let response = json!({
-        "Memory": memory(&read("/proc/meminfo").map_err(failed)?),
-        "CPU": processors(&read("/proc/cpuinfo").map_err(failed)?),
-        "Host": host(context).map_err(failed)?,
-        "Disk": disk(context).map_err(failed)?,
+        "Memory": describe_memory(&read_file("/proc/meminfo").map_err(failed)?),
+        "CPU": describe_processors(&read_file("/proc/cpuinfo").map_err(failed)?),
+        "Host": describe_host(context).map_err(failed)?,
+        "Disk": describe_data_disk(context).map_err(failed)?,
         "CollectionTime": collected,
         "Errors": null,
     });
     Ok(request.respond_json(&response))
 }
 
-fn read(path: &str) -> io::Result<String> {
+fn read_file(path: &str) -> io::Result<String> {
     fs::read_to_string(path)
 }
 
 /// Converts lines such as `MemTotal:  16 kB` to bytes.
-fn memory(meminfo: &str) -> Value {
+fn describe_memory(meminfo: &str) -> Value {
     let bytes = |name: &str| -> u64 {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let number = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
@@ -44,7 +44,7 @@ fn percent(part: u64, whole: u64) -> f64 {
     f64::from(per_mille) / 10.0
 }
 
-fn processors(cpuinfo: &str) -> Value {
+fn describe_processors(cpuinfo: &str) -> Value {
     let blocks = cpuinfo.split("\n\n").filter(|block| block.contains("processor"));
     let described = blocks.enumerate().map(|(at, block)| {
         let field = |name: &str| {
@@ -56,22 +56,22 @@ fn processors(cpuinfo: &str) -> Value {
     described.collect()
 }
 
-fn host(context: AgentContext<'_>) -> io::Result<Value> {
-    let uptime = read("/proc/uptime")?;
+fn describe_host(context: AgentContext<'_>) -> io::Result<Value> {
+    let uptime = read_file("/proc/uptime")?;
     let uptime: u64 = uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0);
     let now = context.host.clock.wall().as_millis() / 1000;
     Ok(json!({
-        "hostname": read("/proc/sys/kernel/hostname")?.trim(),
+        "hostname": read_file("/proc/sys/kernel/hostname")?.trim(),
         "uptime": uptime,
         "bootTime": now.saturating_sub(uptime),
         "os": std::env::consts::OS,
-        "kernelVersion": read("/proc/sys/kernel/osrelease")?.trim(),
+        "kernelVersion": read_file("/proc/sys/kernel/osrelease")?.trim(),
         "kernelArch": std::env::consts::ARCH,
     }))
 }
 
 /// Describes the file system that holds the data of this node.
-fn disk(context: AgentContext<'_>) -> io::Result<Value> {
+fn describe_data_disk(context: AgentContext<'_>) -> io::Result<Value> {
     let path = context.host.work_dir.parent().unwrap_or(&context.host.work_dir);
     let found = statvfs(path)?;
     let (total, free) = (found.f_blocks.saturating_mul(found.f_frsize), found.f_bavail.saturating_mul(found.f_frsize));

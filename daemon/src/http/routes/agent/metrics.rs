@@ -16,15 +16,15 @@ pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiRe
     let text = context.host.metrics.encode();
     let accepted = request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     if request.query.text("format") == "prometheus" || accepted.contains("application/openmetrics-text") {
-        let text = context.host.limits.reserve_metrics(prometheus(&text).into_bytes())?;
-        return Ok(headers::ok(value::PROMETHEUS, Body::Full(text)));
+        let text = context.host.limits.reserve_metrics_response(to_prometheus_text(&text).into_bytes())?;
+        return Ok(headers::ok_response(value::MIME_PROMETHEUS, Body::Full(text)));
     }
     Ok(request.respond_json(&to_consul_json(&text, context.host.clock.wall().as_millis())))
 }
 
 /// Converts to the older text format, in which a counter has the same name as its samples and there is no end mark.
-fn prometheus(openmetrics: &str) -> String {
-    let kinds = kinds(openmetrics);
+fn to_prometheus_text(openmetrics: &str) -> String {
+    let kinds = metric_types_by_name(openmetrics);
     let mut out = String::with_capacity(openmetrics.len());
     for line in openmetrics.lines().filter(|line| !line.starts_with("# EOF") && !line.starts_with("# UNIT ")) {
         let mut words = line.splitn(4, ' ');
@@ -42,13 +42,13 @@ fn prometheus(openmetrics: &str) -> String {
 }
 
 /// Returns the type of each metric by name.
-fn kinds(openmetrics: &str) -> BTreeMap<&str, &str> {
+fn metric_types_by_name(openmetrics: &str) -> BTreeMap<&str, &str> {
     openmetrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect()
 }
 
 /// Converts to gauges, counters and histograms in three lists. A histogram is represented by its count and sum.
 fn to_consul_json(openmetrics: &str, now_ms: u64) -> Value {
-    let kinds = kinds(openmetrics);
+    let kinds = metric_types_by_name(openmetrics);
     let (mut gauges, mut counters) = (Vec::new(), Vec::new());
     let mut samples: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
     for line in openmetrics.lines().filter(|line| !line.starts_with('#')) {
@@ -115,13 +115,13 @@ fn parse_labels(labels: &str) -> Map<String, Value> {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "# HELP a_requests Requests.\n# TYPE a_requests counter\na_requests_total{code=\"2\\\"0\",to=\"x\"} 7\n\
+    const SAMPLE_METRICS: &str = "# HELP a_requests Requests.\n# TYPE a_requests counter\na_requests_total{code=\"2\\\"0\",to=\"x\"} 7\n\
                         # HELP a_size Size.\n# TYPE a_size gauge\n# UNIT a_size bytes\na_size 3.5\n# HELP a_time Time.\n\
                         # TYPE a_time histogram\na_time_sum 4.0\na_time_count 2\na_time_bucket{le=\"1.0\"} 1\n# EOF\n";
 
     #[test]
     fn prometheus_reads_a_counter_by_the_name_of_its_samples() {
-        let text = prometheus(TEXT);
+        let text = to_prometheus_text(SAMPLE_METRICS);
         assert!(
             text.starts_with("# HELP a_requests_total Requests.\n# TYPE a_requests_total counter\na_requests_total{"),
             "{text}"
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn the_consul_format_has_a_list_for_each_metric_type() {
-        let response = to_consul_json(TEXT, 0);
+        let response = to_consul_json(SAMPLE_METRICS, 0);
         assert_eq!(response["Timestamp"], "1970-01-01 00:00:00.000 +0000 UTC");
         assert_eq!(response["Gauges"], json!([{ "Name": "a_size", "Value": 3.5, "Labels": {} }]));
         let labels = json!({ "code": "2\"0", "to": "x" });

@@ -1,15 +1,15 @@
 //! Services and checks of this host: listing and maintenance.
 
-use super::{by_id, enable_param, encoded};
+use super::{enable_param, encode_json, respond_keyed_by_id};
 use crate::acl::Guard;
-use crate::checks::{ChecksError, OwnRows};
-use crate::http::change::Change;
+use crate::checks::{AgentRows, ChecksError};
+use crate::http::change::RequestedChange;
 use crate::http::context::ApiRequest;
-use crate::http::filter::{CHECK, SERVICE};
+use crate::http::filter::{CHECK_FIELDS, SERVICE_FIELDS};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, empty_ok, name};
 use crate::http::read::blocking::with_jitter;
-use crate::http::routes::catalog::json::{self, NoTags};
+use crate::http::routes::catalog::json::{self, UnsetTagsFormat};
 use crate::http::servers::{AgentContext, HostChange};
 use konsul_api::agent::AgentService;
 use konsul_api::catalog::{ServiceAddress, Weights};
@@ -42,43 +42,43 @@ pub(crate) fn to_api(service: &Service<'_>) -> AgentService {
 }
 
 pub(super) async fn list(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let elements = |own: &OwnRows, guard: &Guard| {
+    let elements = |own: &AgentRows, guard: &Guard| {
         let services = own.services()?;
-        let shown = services.iter().filter(|row| guard.shows_service(row.value.name));
-        Ok(shown.map(|row| (row.value.id.to_owned(), encoded(&to_api(&row.value)))).collect())
+        let shown = services.iter().filter(|row| guard.may_see_service(row.value.name));
+        Ok(shown.map(|row| (row.value.id.to_owned(), encode_json(&to_api(&row.value)))).collect())
     };
-    by_id(context, request, SERVICE, elements).await
+    respond_keyed_by_id(context, request, SERVICE_FIELDS, elements).await
 }
 
 /// Lists the checks of this host.
-pub(super) async fn checks(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_checks(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let element = |row: &Row<Check<'_>>| {
         let mut element = Vec::new();
-        json::check(&mut element, row, NoTags::Empty);
+        json::write_check(&mut element, row, UnsetTagsFormat::Empty);
         (row.value.id.to_owned(), element)
     };
-    let elements = move |own: &OwnRows, guard: &Guard| {
-        Ok(own.checks()?.iter().filter(|row| guard.shows_own_check(&row.value)).map(element).collect())
+    let elements = move |own: &AgentRows, guard: &Guard| {
+        Ok(own.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(element).collect())
     };
-    by_id(context, request, CHECK, elements).await
+    respond_keyed_by_id(context, request, CHECK_FIELDS, elements).await
 }
 
 /// Returns the service with its content hash, which clients use to wait for a change.
-fn service_with_hash(own: &OwnRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
+fn service_with_hash(own: &AgentRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
     let services = own.services()?;
     let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
     let service = to_api(&row.value);
-    let hash = hex(&Sha256::digest(encoded(&service))[..8]);
+    let hash = hex(&Sha256::digest(encode_json(&service))[..8]);
     Ok(Some((hash.clone(), AgentService { content_hash: Some(hash), ..service })))
 }
 
 /// Returns one service. With `?hash=`, waits as long as the content has this hash.
 pub(super) async fn read_service(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let (id, seen) = (String::from_utf8_lossy(request.path_suffix), request.query.text("hash"));
-    let mut changes = context.agent.changes();
+    let mut changes = context.host_checks.watch_host();
     let until = Instant::now() + with_jitter(request.options.wait);
     loop {
-        let found = service_with_hash(&context.agent.own_service(&id).await?, &id)?;
+        let found = service_with_hash(&context.host_checks.agent_service_rows(&id).await?, &id)?;
         let Some((hash, service)) = found else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
@@ -101,10 +101,10 @@ pub(super) async fn read_service(context: AgentContext<'_>, request: &ApiRequest
 pub(super) async fn service_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing service ID")?;
     // This needs the same permission as to remove the service.
-    let removal = Change::DeregisterService(id.clone());
-    context.servers.authorize_changes(request, &[HostChange::Requested(&removal)]).await?;
+    let removal = RequestedChange::DeregisterService(id.clone());
+    context.servers.authorize_changes(request, &[HostChange::ServiceOrCheck(&removal)]).await?;
     let reason = request.query.text("reason");
-    match context.agent.maintain_service(&id, enable_param(request)?.then_some(&reason)).await {
+    match context.host_checks.set_service_maintenance(&id, enable_param(request)?.then_some(&reason)).await {
         Err(ChecksError::NoService { id }) => Err(ApiError::not_found(format!("No service registered with ID {id:?}"))),
         done => {
             done?;
@@ -116,6 +116,6 @@ pub(super) async fn service_maintenance(context: AgentContext<'_>, request: &Api
 pub(super) async fn node_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let (enable, reason) = (enable_param(request)?, request.query.text("reason"));
     context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
-    context.agent.maintain_node(enable.then_some(&reason)).await?;
+    context.host_checks.set_node_maintenance(enable.then_some(&reason)).await?;
     Ok(empty_ok())
 }

@@ -4,145 +4,146 @@
 mod rows;
 
 use crate::dns::{self, DnsOverrides, Protocol, RequestingAgent};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteBuilder};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
-use crate::http::servers::{Servers as _, ServiceOrCheck};
+use crate::http::servers::{ServerApi as _, ServiceOrCheck};
 use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
-        .params(&[HASH, SINCE, CONTACTS, PROCESS, AGE])
-        .handler(Handler::Member(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
+        .params(&[ROWS_HASH, CHANGED_SINCE, CONTACTS_FINGERPRINT, PROCESS_NONCE, PROCESS_AGE_MS])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
-        .params(&[PROCESS, AGE])
-        .handler(Handler::Member(|context, request, _| Box::pin(rows::confirm_original(context, request)))),
+        .params(&[PROCESS_NONCE, PROCESS_AGE_MS])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_not_a_copy(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[SINCE, CHOSEN_ADDRESS])
+        .params(&[CHANGED_SINCE, CHOSEN_ADDRESS])
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
-        .handler(Handler::Member(|context, request, body| Box::pin(rows::write(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
-        .handler(Handler::Member(|context, request, _| Box::pin(read_permissions(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_permissions(context, request)))),
     route(Method::Post, "/v1/internal/agent/refusals", "Record which permissions the clients of the host lacked")
         .body(RequestBody::Bytes { description: "A list as in `GET /v1/acl/refusals`, as JSON." })
-        .handler(Handler::Member(|context, request, body| Box::pin(refusals(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(record_refusals(context, request, body)))),
     route(
         Method::Get,
         "/v1/internal/agent/members",
         "List the members and the agents that a client of the host may see",
     )
-    .handler(Handler::Member(|context, request, _| Box::pin(members(context, request)))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(list_members(context, request)))),
     route(Method::Get, "/v1/internal/agent/elsewhere", "Check that no other host has a service or check")
         .params(&[SERVICE, CHECK])
-        .handler(Handler::Member(|context, request, _| Box::pin(check_other_hosts(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(check_other_hosts(context, request)))),
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
-        .params(&[TRANSPORT, SETTINGS])
+        .params(&[TRANSPORT, DNS_SETTINGS])
         .body(RequestBody::Bytes { description: "The query." })
-        .handler(Handler::Member(|context, request, body| Box::pin(dns(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),
     route(
         Method::Post,
         "/v1/internal/agent/answers",
         "Send the answers to DNS queries, and each one again when it changes",
     )
-    .params(&[SETTINGS])
+    .params(&[DNS_SETTINGS])
     .body(RequestBody::Bytes { description: "The queries, each preceded by its length as over TCP." })
-    .handler(Handler::Member(|context, request, body| Box::pin(dns_answers(context, request, body)))),
+    .handler(Handler::OnMember(|context, request, body| Box::pin(stream_dns_answers(context, request, body)))),
     route(Method::Post, "/v1/internal/agent/leave", "Remove the host from the cluster")
-        .handler(Handler::Member(|context, request, _| Box::pin(leave(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(leave(context, request)))),
 ];
 
-const HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
+const ROWS_HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
 const CHOSEN_ADDRESS: Param =
     Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
-const SINCE: Param =
+const CHANGED_SINCE: Param =
     Param::new("since", "Return only the rows that have changed after this index, the newest one that the host has.");
-const CONTACTS: Param =
+const CONTACTS_FINGERPRINT: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
-const PROCESS: Param = Param::new("process", "A random number that the process of the host chose at its start.");
-const AGE: Param = Param::new("age", "The time since that start, in milliseconds.");
+const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
+const PROCESS_AGE_MS: Param = Param::new("age", "The time since that start, in milliseconds.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
 const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
-const SETTINGS: Param = Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
+const DNS_SETTINGS: Param =
+    Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
 
 /// Valid queries with all usual options are smaller.
-const QUERY_LIMIT: Limit = Limit { bytes_max: 4_096, advice: "The body is one DNS query." };
+const DNS_QUERY_LIMIT: BodyLimit = BodyLimit { bytes_max: 4_096, error_advice: "The body is one DNS query." };
 
 /// A host asks for the answers to a thousand queries.
-const QUERIES_LIMIT: Limit = Limit { bytes_max: 1 << 20, advice: "Ask for fewer answers." };
+const DNS_QUERY_LIST_LIMIT: BodyLimit = BodyLimit { bytes_max: 1 << 20, error_advice: "Ask for fewer answers." };
 
 /// A host records a limited number of them, each with the name of a resource.
-const REFUSALS_LIMIT: Limit = Limit { bytes_max: 4 << 20, advice: "Send them in several requests." };
+const REFUSALS_LIMIT: BodyLimit = BodyLimit { bytes_max: 4 << 20, error_advice: "Send them in several requests." };
 
 const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::new(method, template, summary).acl(Acl::AgentHost)
+    RouteBuilder::new(method, template, summary).permission(RequiredPermission::AgentConnection)
 }
 
-async fn read_permissions(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let mut response = request.respond_json(&context.fresh_guard(request).await?.agent_permissions());
+async fn read_permissions(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let mut response = request.respond_json(&context.fresh_acl_guard(request).await?.agent_permissions());
     // Without access control, this server answers without a leader, too. A host that looks for a server has to know that.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());
     Ok(response)
 }
 
-async fn refusals(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn record_refusals(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let list: Vec<PermissionDenial> = serde_json::from_slice(&upload::read(body, REFUSALS_LIMIT).await?)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     let now_ms = context.host.clock.wall().as_millis();
-    context.cluster.access.refusals().merge(&list, request.client.address(), now_ms);
+    context.cluster.acl.refusals().merge(&list, request.client.address(), now_ms);
     Ok(headers::empty_ok())
 }
 
-async fn members(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let guard = context.guard(request)?;
+async fn list_members(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let guard = context.acl_guard(request)?;
     let mut members = context.members(request).await?;
-    members.retain(|member| guard.shows_node(&member.name));
+    members.retain(|member| guard.may_see_node(&member.name));
     Ok(request.respond_json(&members))
 }
 
-async fn check_other_hosts(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let [service, check] = ["service", "check"].map(|name| request.query.texts(name).next());
+async fn check_other_hosts(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let [service, check] = ["service", "check"].map(|name| request.query.all_texts(name).next());
     let sought = match (&service, &check) {
         (Some(id), _) => ServiceOrCheck::Service(id),
         (None, Some(id)) => ServiceOrCheck::Check(id),
         (None, None) => return Err(ApiError::bad_request("Missing service or check")),
     };
-    context.refuse_other_host(request, sought).await?;
+    context.refuse_if_on_other_host(request, sought).await?;
     Ok(headers::empty_ok())
 }
 
-async fn dns(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let query = upload::read(body, QUERY_LIMIT).await?;
-    let is_tcp = request.query.texts("transport").next().is_some_and(|transport| transport == "tcp");
+async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let query = upload::read(body, DNS_QUERY_LIMIT).await?;
+    let is_tcp = request.query.all_texts("transport").next().is_some_and(|transport| transport == "tcp");
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
     let host = querying_host(request)?;
     // The source of the reply precedes it for a host that has sent its settings.
-    let kind = if host.overrides.is_some() { value::OCTETS } else { value::DNS_MESSAGE };
+    let kind = if host.overrides.is_some() { value::MIME_OCTET_STREAM } else { value::MIME_DNS_MESSAGE };
     let reply = context.cluster.agent_dns.resolve(host, query, protocol).await;
     let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
-    Ok(headers::ok(kind, Body::from(reply)))
+    Ok(headers::ok_response(kind, Body::from(reply)))
 }
 
-async fn dns_answers(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let requests = dns::questions(&upload::read(body, QUERIES_LIMIT).await?);
+async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let requests = dns::decode_questions(&upload::read(body, DNS_QUERY_LIST_LIMIT).await?);
     let requests = requests.ok_or_else(|| ApiError::bad_request("the body is not a list of up to 1000 DNS queries"))?;
-    let frames = context.cluster.agent_dns.follow(querying_host(request)?, requests, context.stop.clone()).await;
-    Ok(headers::ok(value::OCTETS, Body::Stream(frames)))
+    let frames = context.cluster.agent_dns.subscribe(querying_host(request)?, requests, context.stop.clone()).await;
+    Ok(headers::ok_response(value::MIME_OCTET_STREAM, Body::Stream(frames)))
 }
 
 fn querying_host(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
-    let overrides = request.query.first(SETTINGS.name).map(DnsOverrides::decode).transpose();
+    let overrides = request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode).transpose();
     let overrides = overrides.map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?;
     Ok(RequestingAgent { name: request.node_name.to_owned(), overrides })
 }
 
-async fn leave(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn leave(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     membership::remove_agent(context, request, request.node_name).await?;
     Ok(headers::empty_ok())
 }

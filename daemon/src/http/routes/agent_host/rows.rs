@@ -6,11 +6,11 @@ use crate::cluster::agent_copies::AgentProcess;
 use crate::cluster::catalog_address::is_unicast;
 use crate::cluster::identity::ClusterCa;
 use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, ClusterInfo};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, text_value, value};
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::routes::catalog::own_node;
 use crate::raft::{self, Consistency, ReadError};
 use hyper::Response;
@@ -36,10 +36,11 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The servers know within this time whether a host is a copy, unless the leader changes.
 const COPY_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A registration contains one service and its checks.
-const WRITE_LIMIT: Limit = Limit { bytes_max: 1 << 20, advice: "Use shorter texts, or several registrations." };
+const WRITE_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 1 << 20, error_advice: "Use shorter texts, or several registrations." };
 
 /// The role that limits the services of agents.
-const ROLE: &str = "konsul-agents";
+const AGENTS_ROLE_NAME: &str = "konsul-agents";
 
 /// The rows of a host, and the hash by which it recognizes them.
 struct HashedRows {
@@ -50,22 +51,22 @@ struct HashedRows {
 
 /// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
 /// is a copy.
-pub(super) async fn watch_rows(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let process = process_of(request)?;
-    context.cluster.liveness.heartbeat(request.node_name, process);
+    context.cluster.liveness.record_heartbeat(request.node_name, process);
     tokio::select! {
         biased;
         error = until_copy_detected(context, request, process) => Err(error),
-        response = changed_rows(context, request, process) => response,
+        response = wait_for_changed_rows(context, request, process) => response,
     }
 }
 
 /// Answers as soon as the host is known not to be a copy. A copy must not change anything, because the rows belong to the first host.
-pub(super) async fn confirm_original(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn confirm_not_a_copy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let process = process_of(request)?;
     tokio::select! {
         error = until_copy_detected(context, request, process) => Err(error),
-        () = context.cluster.liveness.until_original(request.node_name, process) => Ok(headers::empty_ok()),
+        () = context.cluster.liveness.until_known_as_original(request.node_name, process) => Ok(headers::empty_ok()),
         () = sleep(COPY_DETECTION_TIMEOUT) => {
             let text = "the cluster does not know yet whether this host is a copy of another one; retry later";
             Err(ApiError::no_cluster(text))
@@ -74,17 +75,17 @@ pub(super) async fn confirm_original(context: &Context, request: &ApiRequest<'_>
 }
 
 fn process_of(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
-    let [number, age_ms] = [request.query.uint("process")?, request.query.uint("age")?];
-    let (Some(number), Some(age_ms)) = (number, age_ms) else {
+    let [random_id, age_ms] = [request.query.uint("process")?, request.query.uint("age")?];
+    let (Some(random_id), Some(age_ms)) = (random_id, age_ms) else {
         return Err(ApiError::bad_request("Missing process or age"));
     };
-    Ok(AgentProcess { number, age: Duration::from_millis(age_ms) })
+    Ok(AgentProcess { random_id, age: Duration::from_millis(age_ms) })
 }
 
 /// Waits until this process is known to run on a copy, and returns the error for it.
-async fn until_copy_detected(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
+async fn until_copy_detected(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
     let host = request.node_name;
-    context.cluster.liveness.until_copy(host, process).await;
+    context.cluster.liveness.until_known_as_copy(host, process).await;
     let text = format!(
         "another machine has the identity of {host}, and its agent started earlier, so this one is a copy; it has to join \
          the cluster as a host of its own"
@@ -92,7 +93,7 @@ async fn until_copy_detected(context: &Context, request: &ApiRequest<'_>, proces
     ApiError::conflict(text)
 }
 
-async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiResult {
+async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiResult {
     let (consensus, host) = (&context.cluster.consensus, request.node_name);
     let hash = request.query.first("hash").unwrap_or_default();
     let mut changes = subscribe(consensus.watches(), host);
@@ -110,7 +111,7 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
             () = changes.next() => {}
             due = &mut due => {
                 due?;
-                return with_cluster_info(context, &same, headers::response(status::UNCHANGED, Body::EMPTY));
+                return with_cluster_info(context, &same, headers::response(status::STATUS_UNCHANGED, Body::EMPTY));
             }
         }
     }
@@ -119,7 +120,7 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
 /// Returns when the host needs a response although its rows have not changed: because it has to know other contacts, because it does not
 /// show that it is alive, or because this server stops.
 async fn until_response_due(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     process: AgentProcess,
 ) -> Result<(), ApiError> {
@@ -144,24 +145,25 @@ async fn until_response_due(
         }
         heard = Instant::now();
         let process = AgentProcess { age: process.age + began.elapsed(), ..process };
-        context.cluster.liveness.heartbeat(request.node_name, process);
+        context.cluster.liveness.record_heartbeat(request.node_name, process);
     }
 }
 
 /// Returns when the host shows that it is alive. This needs no waker, because the connection then polls the response.
 async fn next_heartbeat(request: &ApiRequest<'_>) {
-    let was_shown = || request.client.agent().is_some_and(|host| host.is_alive.swap(false, Ordering::Relaxed));
+    let was_shown =
+        || request.client.agent().is_some_and(|host| host.was_heard_since_poll.swap(false, Ordering::Relaxed));
     poll_fn(|_| if was_shown() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 /// Writes a change of the host, and returns its rows with this change.
-pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let (consensus, host) = (&context.cluster.consensus, request.node_name);
     let body = upload::read(body, WRITE_LIMIT).await?;
     let Ok(Command::Catalog(write)) = Command::decode(&body) else {
         return Err(ApiError::bad_request("the body is not a change of the catalog"));
     };
-    own_node::wait(context, host).await?;
+    own_node::wait_until_registered(context, host).await?;
     let view = consensus.state().view()?;
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
     let from = request.client.address().map(|from| from.to_canonical());
@@ -171,7 +173,7 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }
     if let CatalogWrite::Register(Registration { service: Some(service), .. }) = &write {
-        check_role(&consensus.state().view()?, request.datacenter, service.name)?;
+        check_role_allows_service(&consensus.state().view()?, request.datacenter, service.name)?;
     }
     let written = consensus.propose(&write).await.map_err(ApiError::conflict_if_refused)?;
     if timeout(APPLY_TIMEOUT, consensus.watches().until_applied(written.index)).await.is_err() {
@@ -180,25 +182,25 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
     }
     let mut response = rows_response(context, request, read(context, host).await?)?;
     let existed = if written.outcome { value::TRUE } else { value::FALSE };
-    response.headers_mut().insert(name::EXISTED, existed);
+    response.headers_mut().insert(name::ROW_EXISTED, existed);
     headers::index(response.headers_mut(), written.index);
     Ok(response)
 }
 
 /// Refuses a service that agents may not have. Their own key proves no permission for it, so without the role they may have any
 /// service.
-fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
+fn check_role_allows_service(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
     if view.acl_mode()? != AclMode::On {
         return Ok(());
     }
-    let permissions = view.acl_role_permissions(ROLE, datacenter)?;
+    let permissions = view.acl_role_permissions(AGENTS_ROLE_NAME, datacenter)?;
     if permissions.is_none_or(|permissions| permissions.allows(Resource::Service, service.as_bytes(), Level::Write)) {
         return Ok(());
     }
-    let text = format!("agents may not have the service {service}: the role `{ROLE}` lacks service:write");
+    let text = format!("agents may not have the service {service}: the role `{AGENTS_ROLE_NAME}` lacks service:write");
     let missing =
         MissingPermission { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
-    Err(ApiError::DeniedByServer { text, missing: Some(missing.to_string()) })
+    Err(ApiError::DeniedByServer { text, missing_permission: Some(missing.to_string()) })
 }
 
 /// Returns the row of a host, with the new address in the write if the host may have it.
@@ -235,7 +237,7 @@ fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> 
     }
 }
 
-async fn read(context: &Context, host: &str) -> Result<HashedRows, ApiError> {
+async fn read(context: &MemberContext, host: &str) -> Result<HashedRows, ApiError> {
     let rows = context.view(Consistency::Stale).await?.host_rows(host)?;
     let encoded = rows.encode();
     let hash = hex(&rows_hash(&encoded));
@@ -243,36 +245,37 @@ async fn read(context: &Context, host: &str) -> Result<HashedRows, ApiError> {
 }
 
 /// Returns the rows. A host that names the newest change of its own copy only gets the rows that have changed since.
-fn rows_response(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
+fn rows_response(context: &MemberContext, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
     let HashedRows { rows, encoded, hash } = found;
     let Some(since) = request.query.uint("since")? else {
-        return with_cluster_info(context, &hash, headers::ok(value::OCTETS, Body::from(encoded)));
+        return with_cluster_info(context, &hash, headers::ok_response(value::MIME_OCTET_STREAM, Body::from(encoded)));
     };
     let changed = rows.changed_since(Index::new(since))?.encode();
-    let mut response = with_cluster_info(context, &hash, headers::ok(value::OCTETS, Body::from(changed)))?;
-    response.headers_mut().insert(name::SINCE, HeaderValue::from(since));
+    let mut response =
+        with_cluster_info(context, &hash, headers::ok_response(value::MIME_OCTET_STREAM, Body::from(changed)))?;
+    response.headers_mut().insert(name::CHANGED_SINCE_INDEX, HeaderValue::from(since));
     Ok(response)
 }
 
 /// Adds what the host has to know: the hash of its rows, the key of the cluster's CA, the members, and whether clients lost permissions.
-fn with_cluster_info(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
+fn with_cluster_info(context: &MemberContext, hash: &str, mut response: Response<Body>) -> ApiResult {
     let contacts = context.cluster_info.get(|| read_cluster_info(context))?;
     let headers = response.headers_mut();
     headers::add_last_contact(headers, context.leader_contact());
-    headers.insert(name::CONTACTS, HeaderValue::from(contacts.fingerprint()));
-    let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions, datacenter } = contacts;
-    headers.insert(name::HASH, text_value(hash));
+    headers.insert(name::CLUSTER_INFO_FINGERPRINT, HeaderValue::from(contacts.fingerprint()));
+    let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions_id, datacenter } = contacts;
+    headers.insert(name::HOST_ROWS_HASH, text_value(hash));
     headers.insert(name::CA_PIN, ca_pin);
-    headers.insert(name::SERVERS, servers);
+    headers.insert(name::SERVER_ADDRESSES, servers);
     headers.insert(name::REVOCATION_INDEX, revocation_index);
-    headers.insert(name::DNS_PERMISSIONS, dns_permissions);
+    headers.insert(name::DNS_PERMISSIONS_ID, dns_permissions_id);
     headers.insert(name::DATACENTER, datacenter);
-    headers.insert(name::CONNECTIONS, HeaderValue::from(CONNECTIONS_PER_HOST_MAX));
+    headers.insert(name::HOST_CONNECTIONS_MAX, HeaderValue::from(CONNECTIONS_PER_HOST_MAX));
     Ok(response)
 }
 
-fn read_cluster_info(context: &Context) -> Result<ClusterInfo, ApiError> {
-    let ca = context.cluster.certificates.ca.as_ref().map(ClusterCa::common_pin);
+fn read_cluster_info(context: &MemberContext) -> Result<ClusterInfo, ApiError> {
+    let ca = context.cluster.certificates.ca.as_ref().map(ClusterCa::pin_valid_for_all_members);
     let Some(Ok(Some(pin))) = ca else {
         let what = "the cluster's CA certificate for agents cannot be read".to_owned();
         return Err(ApiError::Unexpected { what });
@@ -282,14 +285,14 @@ fn read_cluster_info(context: &Context) -> Result<ClusterInfo, ApiError> {
         members.map(|member| member.peer.info.peer_address).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
-    let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_permissions();
+    let of_dns = context.cluster.acl.guard_for(Caller::without_address(Principal::Dns), &view)?.agent_permissions();
     let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
     let dns_permissions = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
     Ok(ClusterInfo {
         ca_pin: text_value(&hex(&pin)),
         servers: text_value(&servers.join(",")),
         revocation_index: text_value(&revoked.to_string()),
-        dns_permissions: HeaderValue::from(dns_permissions),
+        dns_permissions_id: HeaderValue::from(dns_permissions),
         datacenter: text_value(&context.host.datacenter.name()),
     })
 }

@@ -3,7 +3,7 @@
 use crate::checks::TaggedAddress;
 use crate::go_format::duration;
 use crate::go_format::json::Value;
-use crate::go_format::object::{FieldContext, FieldList, JsonError, JsonType, Nanos, Object, nanos_or_empty};
+use crate::go_format::object::{FieldContext, FieldVisitor, JsonError, JsonType, Nanos, Object, nanos_or_empty};
 use konsul_state::{Check, CheckStatus, Node, Service, StringPairs};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -15,7 +15,7 @@ use std::time::Duration;
 type NameMap<T> = BTreeMap<String, T>;
 
 /// The types of checks, each with the fields that its definition has. The first match applies, as in Consul.
-const KINDS: [(&str, &[&str]); 9] = [
+const FIELDS_BY_CHECK_TYPE: [(&str, &[&str]); 9] = [
     ("grpc", &["GRPC", "Interval"]),
     ("http", &["HTTP", "Interval"]),
     ("ttl", &["TTL"]),
@@ -76,36 +76,36 @@ pub(crate) struct CheckBody {
 }
 
 impl Object<'_> for NodeBody {
-    const NAME: &'static str = "Node";
+    const GO_NAME: &'static str = "Node";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        self.shared_fields(list);
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        self.registration_fields(list);
         list.field("Meta", &mut self.meta, "Another name of `NodeMeta`.");
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
-        list.ignored::<u64>(&["CreateIndex"]);
+        list.ignored_fields::<u64>(&["CreateIndex"]);
     }
 }
 
 impl NodeBody {
     /// The fields that the body of a registration has as well.
-    pub(crate) fn shared_fields(&mut self, list: &mut FieldList<'_>) {
+    pub(crate) fn registration_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Node", &mut self.name, "The name of the host.");
         list.field("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
         list.field("Address", &mut self.address, "The address of the host.");
         list.field("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
         list.field("NodeMeta", &mut self.meta, "Free key/value pairs.");
         list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
-        list.unsupported(&["Partition", "PeerName", "Locality"]);
+        list.unsupported_fields(&["Partition", "PeerName", "Locality"]);
         list.require(&["Node"]);
     }
 
-    pub(crate) fn row(&self) -> Node<'_> {
+    pub(crate) fn to_row(&self) -> Node<'_> {
         Node {
             name: &self.name,
             id: &self.id,
             address: &self.address,
-            tagged_addresses: self.tagged_addresses.as_ref().map(borrowed),
-            meta: self.meta.as_ref().map(borrowed),
+            tagged_addresses: self.tagged_addresses.as_ref().map(borrow_pairs),
+            meta: self.meta.as_ref().map(borrow_pairs),
         }
     }
 
@@ -133,9 +133,9 @@ impl NodeBody {
 }
 
 impl Object<'_> for ServiceBody {
-    const NAME: &'static str = "Service";
+    const GO_NAME: &'static str = "Service";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "Unique id of the instance on its host. Default: the name.");
         list.field("Service", &mut self.name, "The name of the service.");
         list.field("Tags", &mut self.tags, "Labels by which clients select instances.");
@@ -146,11 +146,11 @@ impl Object<'_> for ServiceBody {
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
-        list.ignored::<u64>(&["CreateIndex"]);
-        list.ignored::<String>(&["ContentHash"]);
+        list.ignored_fields::<u64>(&["CreateIndex"]);
+        list.ignored_fields::<String>(&["ContentHash"]);
         // There is no service mesh. Every client sends these fields, mostly empty.
-        list.ignored::<()>(&["Proxy", "Connect"]);
-        list.unsupported(&[
+        list.ignored_fields::<()>(&["Proxy", "Connect"]);
+        list.unsupported_fields(&[
             "Kind",
             "Namespace",
             "Partition",
@@ -165,9 +165,9 @@ impl Object<'_> for ServiceBody {
 }
 
 impl Object<'_> for WeightsBody {
-    const NAME: &'static str = "Weights";
+    const GO_NAME: &'static str = "Weights";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Passing", &mut self.passing, "The weight while all checks pass.");
         list.field("Warning", &mut self.warning, "The weight while a check warns.");
     }
@@ -175,7 +175,7 @@ impl Object<'_> for WeightsBody {
 
 impl ServiceBody {
     /// Converts to a row. The id defaults to the name.
-    pub(crate) fn row(&self) -> Service<'_> {
+    pub(crate) fn to_row(&self) -> Service<'_> {
         // A client that does not support weights sends zeros.
         let weights = match self.weights {
             WeightsBody { passing: 0, warning: 0 } => WeightsBody { passing: 1, warning: 1 },
@@ -191,7 +191,7 @@ impl ServiceBody {
                 .tagged_addresses
                 .as_ref()
                 .map(|all| all.iter().map(|(name, to)| (name.as_str(), to.address.as_str(), to.port)).collect()),
-            meta: self.meta.as_ref().map(borrowed),
+            meta: self.meta.as_ref().map(borrow_pairs),
             weight_passing: weights.passing,
             weight_warning: weights.warning,
             enable_tag_override: self.enable_tag_override,
@@ -206,9 +206,9 @@ impl ServiceBody {
 }
 
 impl Object<'_> for CheckBody {
-    const NAME: &'static str = "Check";
+    const GO_NAME: &'static str = "Check";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Node", &mut self.node, "The name of the host.");
         list.field("CheckID", &mut self.id, "Distinguishes the checks of the host. Default: the name.");
         list.field("Name", &mut self.name, "A name for display.");
@@ -218,13 +218,13 @@ impl Object<'_> for CheckBody {
         list.field("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
         list.field("Type", &mut self.kind, "The type of the check, such as `http`.");
         let about = "How the check is run. It is only stored for clients.";
-        list.field_as::<Definition, _>("Definition", &mut self.definition, definition, about);
+        list.field_with_reader::<DefinitionJson, _>("Definition", &mut self.definition, normalize_definition, about);
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
-        list.ignored::<u64>(&["CreateIndex"]);
+        list.ignored_fields::<u64>(&["CreateIndex"]);
         // The name and tags of the service itself are used, and the times in the definition.
-        list.ignored::<String>(&["ServiceName", "Interval", "Timeout"]);
-        list.ignored::<Vec<String>>(&["ServiceTags"]);
-        list.unsupported(&["Namespace", "Partition", "PeerName", "ExposedPort"]);
+        list.ignored_fields::<String>(&["ServiceName", "Interval", "Timeout"]);
+        list.ignored_fields::<Vec<String>>(&["ServiceTags"]);
+        list.unsupported_fields(&["Namespace", "Partition", "PeerName", "ExposedPort"]);
     }
 }
 
@@ -236,12 +236,13 @@ impl CheckBody {
         }
         // An empty definition is not JSON.
         let members: NameMap<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
-        let found = KINDS.iter().find(|(_, needed)| needed.iter().all(|name| members.contains_key(*name)));
+        let found =
+            FIELDS_BY_CHECK_TYPE.iter().find(|(_, needed)| needed.iter().all(|name| members.contains_key(*name)));
         found.map_or("", |(kind, _)| kind).clone_into(&mut self.kind);
     }
 
     /// Converts to a row. The id defaults to the name.
-    pub(crate) fn row(&self) -> Check<'_> {
+    pub(crate) fn to_row(&self) -> Check<'_> {
         Check {
             node: &self.node,
             id: if self.id.is_empty() { &self.name } else { &self.id },
@@ -257,7 +258,7 @@ impl CheckBody {
     }
 }
 
-fn borrowed(pairs: &NameMap<String>) -> StringPairs<'_> {
+fn borrow_pairs(pairs: &NameMap<String>) -> StringPairs<'_> {
     pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
@@ -278,32 +279,32 @@ impl JsonType<'_> for CheckStatus {
 }
 
 /// Returns the definition of a check as clients read it: JSON without empty fields. The catalog only stores it; no node runs the check.
-fn definition(value: Value<'_>, place: FieldContext) -> Result<String, JsonError> {
-    let Definition(parts) = Definition::read(value, place)?;
-    let given = DEFINITION.iter().zip(parts).filter(|(_, json)| !json.is_empty());
+fn normalize_definition(value: Value<'_>, place: FieldContext) -> Result<String, JsonError> {
+    let DefinitionJson(parts) = DefinitionJson::read(value, place)?;
+    let given = DEFINITION_FIELDS.iter().zip(parts).filter(|(_, json)| !json.is_empty());
     let members: Vec<String> = given.map(|((name, _), json)| format!("\"{name}\":{json}")).collect();
     Ok(if members.is_empty() { String::new() } else { format!("{{{}}}", members.join(",")) })
 }
 
-/// The JSON of each field in `DEFINITION`; empty: the field is absent or has its zero value.
+/// The JSON of each field in `DEFINITION_FIELDS`; empty: the field is absent or has its zero value.
 #[derive(Debug, Default)]
-struct Definition([String; DEFINITION.len()]);
+struct DefinitionJson([String; DEFINITION_FIELDS.len()]);
 
-impl Object<'_> for Definition {
-    const NAME: &'static str = "Check.Definition";
+impl Object<'_> for DefinitionJson {
+    const GO_NAME: &'static str = "Check.Definition";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        for ((name, part), json) in DEFINITION.iter().zip(&mut self.0) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        for ((name, part), json) in DEFINITION_FIELDS.iter().zip(&mut self.0) {
             part(list, name, json);
         }
     }
 }
 
 /// Passes a field of a check definition to the list, and writes its value as JSON.
-type FieldParser = fn(&mut FieldList<'_>, &'static str, &mut String);
+type FieldParser = fn(&mut FieldVisitor<'_>, &'static str, &mut String);
 
 /// The fields of a check definition, in Consul's order.
-const DEFINITION: [(&str, FieldParser); 22] = [
+const DEFINITION_FIELDS: [(&str, FieldParser); 22] = [
     ("Interval", duration_field),
     ("OutputMaxSize", plain_field::<u64>),
     ("Timeout", duration_field),
@@ -328,7 +329,7 @@ const DEFINITION: [(&str, FieldParser); 22] = [
     ("TTL", duration_field),
 ];
 
-fn plain_field<T>(list: &mut FieldList<'_>, name: &'static str, to: &mut String)
+fn plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String)
 where
     T: for<'j> JsonType<'j> + Default + PartialEq + Serialize,
 {
@@ -342,9 +343,9 @@ where
 }
 
 /// A duration, which clients read in Go's notation.
-fn duration_field(list: &mut FieldList<'_>, name: &'static str, to: &mut String) {
+fn duration_field(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String) {
     let mut pause = Nanos::default();
-    list.field_as::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
+    list.field_with_reader::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
     let pause = Duration::from(pause);
     if !pause.is_zero() {
         *to = format!("\"{}\"", duration::format_like_go(pause));
@@ -357,7 +358,7 @@ mod tests {
     use crate::go_format::object;
 
     fn parsed<T: for<'j> JsonType<'j>>(text: &str) -> Result<T, String> {
-        object::read(text.as_bytes()).map_err(|wrong| wrong.to_string())
+        object::parse_body(text.as_bytes()).map_err(|wrong| wrong.to_string())
     }
 
     #[test]
@@ -371,8 +372,8 @@ mod tests {
             meta: Some(vec![("a", "2"), ("z", "1")]),
             ..Service::default()
         };
-        assert_eq!(service.row(), expected);
-        let weights = |text: &str| parsed::<ServiceBody>(text).unwrap().row().weight_passing;
+        assert_eq!(service.to_row(), expected);
+        let weights = |text: &str| parsed::<ServiceBody>(text).unwrap().to_row().weight_passing;
         assert_eq!(weights(r#"{"Weights":{"Passing":5,"Warning":0}}"#), 5);
         assert_eq!(weights(r#"{"Weights":{"Passing":0,"Warning":0}}"#), 1);
     }
@@ -382,17 +383,17 @@ mod tests {
         let text = r#"{"CheckID":"c","Definition":{"http":"http://a/?b&c","Interval":10000000000,"Timeout":"1500ms","TCP":"","Header":{"X-A":["b"]},"TLSSkipVerify":false}}"#;
         let check = parsed::<CheckBody>(text).unwrap();
         assert_eq!(
-            check.row().definition,
+            check.to_row().definition,
             r#"{"Interval":"10s","Timeout":"1.5s","HTTP":"http://a/?b\u0026c","Header":{"X-A":["b"]}}"#
         );
-        assert_eq!(parsed::<CheckBody>(r#"{"Definition":{}}"#).unwrap().row().definition, "");
+        assert_eq!(parsed::<CheckBody>(r#"{"Definition":{}}"#).unwrap().to_row().definition, "");
     }
 
     #[test]
     fn newer_clients_send_every_field_of_a_definition() {
         let text =
             r#"{"Definition":{"TCP":"a:1","TCPUseTLS":false,"UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}}"#;
-        assert_eq!(parsed::<CheckBody>(text).unwrap().row().definition, r#"{"TCP":"a:1"}"#);
+        assert_eq!(parsed::<CheckBody>(text).unwrap().to_row().definition, r#"{"TCP":"a:1"}"#);
     }
 
     #[test]

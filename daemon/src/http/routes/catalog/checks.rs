@@ -1,35 +1,35 @@
 //! Checks of hosts and services, and services with their checks.
 
-use super::json::{self, NoTags};
+use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
 use crate::checks::is_maintenance;
-use crate::http::protocol::json::list;
+use crate::http::protocol::json::write_comma_separated;
 use crate::prepared_query::near::Near;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
 use std::ops::ControlFlow;
 
 /// Returns the instances of a service. `near` defines the order; `None` sorts by host name.
-pub(super) fn instances<'v>(
+pub(super) fn sorted_instances<'v>(
     view: &'v View,
     (name, near): (&str, Option<&Near>),
     instances_max: usize,
 ) -> Result<Vec<Instance<'v>>, LookupError> {
     let mut instances = view.instances_up_to(name, instances_max)?.ok_or(LookupError::LimitExceeded)?;
     if let Some(near) = near {
-        near.arrange(&mut instances, |it| (it.node.value.name, it.node.value.address));
+        near.shuffle_near_first(&mut instances, |it| (it.node.value.name, it.node.value.address));
     }
     Ok(instances)
 }
 
 /// Calls `each` for the instances of a service, with the checks of their host followed by their own, until it returns `Break`. `near`
 /// defines the order; `None` sorts by host name.
-pub(crate) fn each_with_checks(
+pub(crate) fn for_each_with_checks(
     view: &View,
     (name, near): (&str, Option<&Near>),
     instances_max: usize,
     mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, LookupError>,
 ) -> Result<(), LookupError> {
-    let instances = instances(view, (name, near), instances_max)?;
+    let instances = sorted_instances(view, (name, near), instances_max)?;
     let mut checks: Vec<Row<Check<'_>>> = Vec::new();
     let (mut host, mut of_host) = ("", 0);
     for instance in &instances {
@@ -56,11 +56,11 @@ pub(crate) fn write_with_checks(
     datacenter: &str,
 ) {
     out.extend_from_slice(b"{\"Node\":");
-    json::node(out, &instance.node, datacenter);
+    json::write_node(out, &instance.node, datacenter);
     out.extend_from_slice(b",\"Service\":");
-    json::service(out, &instance.service, NoTags::Empty);
+    json::write_service(out, &instance.service, UnsetTagsFormat::Empty);
     out.extend_from_slice(b",\"Checks\":");
-    list(out, checks, |out, check| json::check(out, check, NoTags::Empty));
+    write_comma_separated(out, checks, |out, check| json::write_check(out, check, UnsetTagsFormat::Empty));
     out.push(b'}');
 }
 

@@ -1,11 +1,11 @@
 //! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
-use crate::http::protocol::json::{list, number, string};
+use crate::http::protocol::json::{write_comma_separated, write_number, write_string};
 use konsul_state::{Check, Instance, Node, Row, Service, StringPairs};
 
 /// The JSON value for tags that were never set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoTags {
+pub(crate) enum UnsetTagsFormat {
     /// `[]`, in responses of the catalog and health endpoints.
     Empty,
     /// `null`, in responses of transactions.
@@ -13,106 +13,106 @@ pub(crate) enum NoTags {
 }
 
 /// Writes a host.
-pub(crate) fn node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
+pub(crate) fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
     out.push(b'{');
-    host(out, &row.value, datacenter);
-    optional_pairs(out, ",\"Meta\":", row.value.meta.as_ref());
-    indexes(out, row);
+    write_node_fields(out, &row.value, datacenter);
+    write_optional_pairs(out, ",\"Meta\":", row.value.meta.as_ref());
+    write_indexes(out, row);
     out.push(b'}');
 }
 
 /// Writes the fields of a host up to its metadata, whose name differs between responses.
-fn host(out: &mut Vec<u8>, node: &Node<'_>, datacenter: &str) {
-    text(out, "\"ID\":", node.id);
-    text(out, ",\"Node\":", node.name);
-    text(out, ",\"Address\":", node.address);
-    text(out, ",\"Datacenter\":", datacenter);
-    optional_pairs(out, ",\"TaggedAddresses\":", node.tagged_addresses.as_ref());
+fn write_node_fields(out: &mut Vec<u8>, node: &Node<'_>, datacenter: &str) {
+    write_text(out, "\"ID\":", node.id);
+    write_text(out, ",\"Node\":", node.name);
+    write_text(out, ",\"Address\":", node.address);
+    write_text(out, ",\"Datacenter\":", datacenter);
+    write_optional_pairs(out, ",\"TaggedAddresses\":", node.tagged_addresses.as_ref());
 }
 
 /// Writes an instance of a service, without its host.
-pub(crate) fn service(out: &mut Vec<u8>, row: &Row<Service<'_>>, no_tags: NoTags) {
+pub(crate) fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>, no_tags: UnsetTagsFormat) {
     let service = &row.value;
-    text(out, "{\"ID\":", service.id);
-    text(out, ",\"Service\":", service.name);
-    tags(out, ",\"Tags\":", service.tags.as_ref(), no_tags);
-    text(out, ",\"Address\":", service.address);
-    service_addresses(out, ",\"TaggedAddresses\":", service);
-    optional_pairs(out, ",\"Meta\":", service.meta.as_ref());
-    field(out, ",\"Port\":", service.port.into());
-    weights(out, ",\"Weights\":", service);
-    flag(out, ",\"EnableTagOverride\":", service.enable_tag_override);
+    write_text(out, "{\"ID\":", service.id);
+    write_text(out, ",\"Service\":", service.name);
+    write_tags(out, ",\"Tags\":", service.tags.as_ref(), no_tags);
+    write_text(out, ",\"Address\":", service.address);
+    write_service_addresses(out, ",\"TaggedAddresses\":", service);
+    write_optional_pairs(out, ",\"Meta\":", service.meta.as_ref());
+    write_number_field(out, ",\"Port\":", service.port.into());
+    write_weights(out, ",\"Weights\":", service);
+    write_bool(out, ",\"EnableTagOverride\":", service.enable_tag_override);
     out.extend_from_slice(b",\"Proxy\":{\"MeshGateway\":{},\"Expose\":{}},\"Connect\":{}");
-    indexes(out, row);
+    write_indexes(out, row);
     out.push(b'}');
 }
 
 /// Writes an instance and its host as one record.
-pub(crate) fn instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacenter: &str) {
+pub(crate) fn write_instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacenter: &str) {
     let service = &instance.service.value;
     out.push(b'{');
-    host(out, &instance.node.value, datacenter);
-    optional_pairs(out, ",\"NodeMeta\":", instance.node.value.meta.as_ref());
-    text(out, ",\"ServiceKind\":", "");
-    text(out, ",\"ServiceID\":", service.id);
-    text(out, ",\"ServiceName\":", service.name);
-    tags(out, ",\"ServiceTags\":", service.tags.as_ref(), NoTags::Empty);
-    text(out, ",\"ServiceAddress\":", service.address);
-    service_addresses(out, ",\"ServiceTaggedAddresses\":", service);
-    weights(out, ",\"ServiceWeights\":", service);
+    write_node_fields(out, &instance.node.value, datacenter);
+    write_optional_pairs(out, ",\"NodeMeta\":", instance.node.value.meta.as_ref());
+    write_text(out, ",\"ServiceKind\":", "");
+    write_text(out, ",\"ServiceID\":", service.id);
+    write_text(out, ",\"ServiceName\":", service.name);
+    write_tags(out, ",\"ServiceTags\":", service.tags.as_ref(), UnsetTagsFormat::Empty);
+    write_text(out, ",\"ServiceAddress\":", service.address);
+    write_service_addresses(out, ",\"ServiceTaggedAddresses\":", service);
+    write_weights(out, ",\"ServiceWeights\":", service);
     // Unlike `Meta` of a service, this field is never `null` in Consul.
-    optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&StringPairs::new())));
-    field(out, ",\"ServicePort\":", service.port.into());
-    flag(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
+    write_optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&StringPairs::new())));
+    write_number_field(out, ",\"ServicePort\":", service.port.into());
+    write_bool(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
     out.extend_from_slice(b",\"ServiceProxy\":{\"MeshGateway\":{},\"Expose\":{}},\"ServiceConnect\":{}");
-    indexes(out, &instance.service);
+    write_indexes(out, &instance.service);
     out.push(b'}');
 }
 
 /// Writes a check.
-pub(crate) fn check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: NoTags) {
+pub(crate) fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: UnsetTagsFormat) {
     let check = &row.value;
-    text(out, "{\"Node\":", check.node);
-    text(out, ",\"CheckID\":", check.id);
-    text(out, ",\"Name\":", check.name);
-    text(out, ",\"Status\":", check.status.api_name());
-    text(out, ",\"Notes\":", check.notes);
-    text(out, ",\"Output\":", check.output);
-    text(out, ",\"ServiceID\":", check.service_id);
-    text(out, ",\"ServiceName\":", check.service_name);
-    tags(out, ",\"ServiceTags\":", check.service_tags.as_ref(), no_tags);
-    text(out, ",\"Type\":", check.kind);
+    write_text(out, "{\"Node\":", check.node);
+    write_text(out, ",\"CheckID\":", check.id);
+    write_text(out, ",\"Name\":", check.name);
+    write_text(out, ",\"Status\":", check.status.api_name());
+    write_text(out, ",\"Notes\":", check.notes);
+    write_text(out, ",\"Output\":", check.output);
+    write_text(out, ",\"ServiceID\":", check.service_id);
+    write_text(out, ",\"ServiceName\":", check.service_name);
+    write_tags(out, ",\"ServiceTags\":", check.service_tags.as_ref(), no_tags);
+    write_text(out, ",\"Type\":", check.kind);
     out.extend_from_slice(b",\"Definition\":");
     out.extend_from_slice(if check.definition.is_empty() { b"{}" } else { check.definition.as_bytes() });
-    indexes(out, row);
+    write_indexes(out, row);
     out.push(b'}');
 }
 
 /// Writes a text field. `name` is already JSON, with the punctuation before and after it.
-fn text(out: &mut Vec<u8>, name: &str, value: &str) {
+fn write_text(out: &mut Vec<u8>, name: &str, value: &str) {
     out.extend_from_slice(name.as_bytes());
-    string(out, value.as_bytes());
+    write_string(out, value.as_bytes());
 }
 
-fn field(out: &mut Vec<u8>, name: &str, value: u64) {
+fn write_number_field(out: &mut Vec<u8>, name: &str, value: u64) {
     out.extend_from_slice(name.as_bytes());
-    number(out, value);
+    write_number(out, value);
 }
 
-fn flag(out: &mut Vec<u8>, name: &str, value: bool) {
+fn write_bool(out: &mut Vec<u8>, name: &str, value: bool) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
-fn tags(out: &mut Vec<u8>, name: &str, tags: Option<&Vec<&str>>, no_tags: NoTags) {
+fn write_tags(out: &mut Vec<u8>, name: &str, tags: Option<&Vec<&str>>, no_tags: UnsetTagsFormat) {
     out.extend_from_slice(name.as_bytes());
     match tags {
-        None if no_tags == NoTags::Null => out.extend_from_slice(b"null"),
-        tags => list(out, tags.into_iter().flatten(), |out, tag| string(out, tag.as_bytes())),
+        None if no_tags == UnsetTagsFormat::Null => out.extend_from_slice(b"null"),
+        tags => write_comma_separated(out, tags.into_iter().flatten(), |out, tag| write_string(out, tag.as_bytes())),
     }
 }
 
-fn optional_pairs(out: &mut Vec<u8>, name: &str, pairs: Option<&StringPairs<'_>>) {
+fn write_optional_pairs(out: &mut Vec<u8>, name: &str, pairs: Option<&StringPairs<'_>>) {
     out.extend_from_slice(name.as_bytes());
     let Some(pairs) = pairs else { return out.extend_from_slice(b"null") };
     out.push(b'{');
@@ -120,37 +120,37 @@ fn optional_pairs(out: &mut Vec<u8>, name: &str, pairs: Option<&StringPairs<'_>>
         if n > 0 {
             out.push(b',');
         }
-        string(out, name.as_bytes());
+        write_string(out, name.as_bytes());
         out.push(b':');
-        string(out, value.as_bytes());
+        write_string(out, value.as_bytes());
     }
     out.push(b'}');
 }
 
 /// Writes the addresses of a service, or nothing if it has none.
-fn service_addresses(out: &mut Vec<u8>, member: &str, service: &Service<'_>) {
+fn write_service_addresses(out: &mut Vec<u8>, member: &str, service: &Service<'_>) {
     let Some(addresses) = service.tagged_addresses.as_ref().filter(|addresses| !addresses.is_empty()) else { return };
     out.extend_from_slice(member.as_bytes());
     for (n, (name, address, port)) in addresses.iter().enumerate() {
         out.push(if n > 0 { b',' } else { b'{' });
-        string(out, name.as_bytes());
-        text(out, ":{\"Address\":", address);
-        field(out, ",\"Port\":", (*port).into());
+        write_string(out, name.as_bytes());
+        write_text(out, ":{\"Address\":", address);
+        write_number_field(out, ",\"Port\":", (*port).into());
         out.push(b'}');
     }
     out.push(b'}');
 }
 
-fn weights(out: &mut Vec<u8>, name: &str, service: &Service<'_>) {
+fn write_weights(out: &mut Vec<u8>, name: &str, service: &Service<'_>) {
     out.extend_from_slice(name.as_bytes());
-    field(out, "{\"Passing\":", service.weight_passing.into());
-    field(out, ",\"Warning\":", service.weight_warning.into());
+    write_number_field(out, "{\"Passing\":", service.weight_passing.into());
+    write_number_field(out, ",\"Warning\":", service.weight_warning.into());
     out.push(b'}');
 }
 
-fn indexes<T>(out: &mut Vec<u8>, row: &Row<T>) {
-    field(out, ",\"CreateIndex\":", row.create_index.get());
-    field(out, ",\"ModifyIndex\":", row.modify_index.get());
+fn write_indexes<T>(out: &mut Vec<u8>, row: &Row<T>) {
+    write_number_field(out, ",\"CreateIndex\":", row.create_index.get());
+    write_number_field(out, ",\"ModifyIndex\":", row.modify_index.get());
 }
 
 #[cfg(test)]
@@ -186,11 +186,11 @@ mod tests {
             ..Service::default()
         };
         assert_eq!(
-            to_text(|out| node(out, &row(host.clone()), "dc1")),
+            to_text(|out| write_node(out, &row(host.clone()), "dc1")),
             r#"{"ID":"","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1"},"Meta":null,"CreateIndex":3,"ModifyIndex":9}"#
         );
         assert_eq!(
-            to_text(|out| super::service(out, &row(service.clone()), NoTags::Null)),
+            to_text(|out| write_service(out, &row(service.clone()), UnsetTagsFormat::Null)),
             concat!(
                 r#"{"ID":"web1","Service":"web","Tags":["v1","a\u0026b"],"Address":"","TaggedAddresses":{"lan":{"Address":"10.0.0.2","Port":81}},"#,
                 r#""Meta":{"k":"v"},"Port":80,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"#,
@@ -199,7 +199,7 @@ mod tests {
         );
         let both = Instance { node: row(host), service: row(Service { tagged_addresses: None, ..service }) };
         assert_eq!(
-            to_text(|out| instance(out, &both, "dc1")),
+            to_text(|out| write_instance(out, &both, "dc1")),
             concat!(
                 r#"{"ID":"","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1"},"NodeMeta":null,"#,
                 r#""ServiceKind":"","ServiceID":"web1","ServiceName":"web","ServiceTags":["v1","a\u0026b"],"ServiceAddress":"","#,
@@ -217,8 +217,8 @@ mod tests {
             r#"{"Node":"n1","CheckID":"c","Name":"C","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","#,
             r#""ServiceTags":[],"Type":"","Definition":{},"CreateIndex":3,"ModifyIndex":9}"#
         );
-        assert_eq!(to_text(|out| super::check(out, &check, NoTags::Empty)), expected);
+        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Empty)), expected);
         let in_transactions = expected.replace("\"ServiceTags\":[]", "\"ServiceTags\":null");
-        assert_eq!(to_text(|out| super::check(out, &check, NoTags::Null)), in_transactions);
+        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Null)), in_transactions);
     }
 }

@@ -1,7 +1,7 @@
 //! Shared code for queries of the catalog and of sessions: an index that is cheap to read, and a response that is written element by element.
 
 use crate::acl::{Denied, Guard};
-use crate::http::filter::{Budget, Filter, MATCH_TIME_MAX};
+use crate::http::filter::{Filter, MATCH_TIME_MAX, RegexTimeBudget};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Bounds for one read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct ReadLimit {
     /// Rows of the catalog.
     pub(crate) rows: usize,
     /// Bytes of JSON, including elements that a filter has rejected.
@@ -26,10 +26,10 @@ pub(crate) struct Limit {
 }
 
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
-const INLINE_LIMIT: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, regex_time: Duration::from_millis(5) };
+const INLINE_LIMIT: ReadLimit = ReadLimit { rows: 1_000, bytes: 4 * PIECE_BYTES, regex_time: Duration::from_millis(5) };
 /// The bounds for a client that waits. They are lower, because one change can wake thousands of different queries at once.
-const WAKEUP_LIMIT: Limit = Limit { rows: 32, ..INLINE_LIMIT };
-const UNLIMITED: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, regex_time: MATCH_TIME_MAX };
+const WAKEUP_LIMIT: ReadLimit = ReadLimit { rows: 32, ..INLINE_LIMIT };
+const UNLIMITED: ReadLimit = ReadLimit { rows: usize::MAX, bytes: usize::MAX, regex_time: MATCH_TIME_MAX };
 
 /// The reason why a response is incomplete.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) enum LookupError {
     State(StateError),
     Denied(Denied),
     /// The query is invalid. Contains Consul's error text.
-    Refused(Box<str>),
+    InvalidQuery(Box<str>),
 }
 
 impl From<StateError> for LookupError {
@@ -50,7 +50,7 @@ impl From<StateError> for LookupError {
 
 /// A query of the catalog.
 pub(crate) trait Lookup: Debug + Eq + Hash + Send + Sync + 'static {
-    fn topics(&self) -> Vec<Topic>;
+    fn watch_topics(&self) -> Vec<Topic>;
 
     /// Returns the index of the response without building the response.
     fn index(&self, view: &View) -> Result<Index, StateError>;
@@ -74,7 +74,7 @@ pub(crate) struct LookupQuery<L> {
 
 impl<L: Lookup> Query for LookupQuery<L> {
     fn topics(&self) -> Vec<Topic> {
-        self.lookup.topics()
+        self.lookup.watch_topics()
     }
 
     fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
@@ -91,10 +91,10 @@ impl<L: Lookup> Query for LookupQuery<L> {
         let index = self.lookup.index(view)?;
         // If the index has not changed, a waiting client gets its result without any row being read.
         if index.get() <= seen {
-            return ReadResult::of(index, seen, || Ok(QueryResponse::Absent)).map(Some);
+            return ReadResult::encode_if_newer(index, seen, || Ok(QueryResponse::Absent)).map(Some);
         }
         match self.response(view, guard, if seen == 0 { INLINE_LIMIT } else { WAKEUP_LIMIT }, limits)? {
-            Some(response) => ReadResult::of(index, seen, || Ok(response)).map(Some),
+            Some(response) => ReadResult::encode_if_newer(index, seen, || Ok(response)).map(Some),
             None => Ok(None),
         }
     }
@@ -103,7 +103,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
         let response = self.response(view, guard, UNLIMITED, limits)?;
         let what = || ApiError::Unexpected { what: format!("{self:?} found more than everything") };
         let response = response.ok_or_else(what)?;
-        ReadResult::of(self.lookup.index(view)?, 0, || Ok(response)).map(LargeRead::Whole)
+        ReadResult::encode_if_newer(self.lookup.index(view)?, 0, || Ok(response)).map(LargeRead::Complete)
     }
 }
 
@@ -113,17 +113,21 @@ impl<L: Lookup> LookupQuery<L> {
         &self,
         view: &View,
         guard: &Guard,
-        limit: Limit,
+        limit: ReadLimit,
         limits: &LiveLimits,
     ) -> Result<Option<QueryResponse>, ApiError> {
-        let mut page =
-            ResponseWriter { out: Vec::new(), limit, filtered_bytes: 0, budget: Budget::new(limit.regex_time) };
+        let mut page = ResponseWriter {
+            out: Vec::new(),
+            limit,
+            filtered_bytes: 0,
+            regex_budget: RegexTimeBudget::new(limit.regex_time),
+        };
         match self.lookup.write(view, guard, &mut page) {
             Ok(()) => {}
             Err(LookupError::LimitExceeded) => return Ok(None),
             Err(LookupError::State(error)) => return Err(error.into()),
             Err(LookupError::Denied(denied)) => return Err(denied.into()),
-            Err(LookupError::Refused(why)) => return Ok(Some(QueryResponse::Refused(why))),
+            Err(LookupError::InvalidQuery(why)) => return Ok(Some(QueryResponse::InvalidQuery(why))),
         }
         QueryResponse::json(page.out, self.pretty, limits).map(Some)
     }
@@ -133,10 +137,10 @@ impl<L: Lookup> LookupQuery<L> {
 #[derive(Debug)]
 pub(crate) struct ResponseWriter {
     out: Vec<u8>,
-    limit: Limit,
+    limit: ReadLimit,
     /// Bytes of JSON that a filter has rejected.
     filtered_bytes: usize,
-    budget: Budget,
+    regex_budget: RegexTimeBudget,
 }
 
 impl ResponseWriter {
@@ -155,18 +159,18 @@ impl ResponseWriter {
     }
 
     /// Writes a fixed part of the response. The size limit is not checked.
-    pub(crate) fn text(&mut self, text: &str) {
+    pub(crate) fn write_literal(&mut self, text: &str) {
         self.out.extend_from_slice(text.as_bytes());
     }
 
     /// Writes an element that is not filtered.
-    pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), LookupError> {
+    pub(crate) fn write_unfiltered(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), LookupError> {
         write(&mut self.out);
         self.check_size()
     }
 
     /// Writes the next element of a list, or of an object with `name` as its key, unless the filter rejects it.
-    pub(crate) fn element(
+    pub(crate) fn write_element(
         &mut self,
         name: Option<&str>,
         filter: Option<&Filter>,
@@ -177,13 +181,13 @@ impl ResponseWriter {
             self.out.push(b',');
         }
         if let Some(name) = name {
-            json::string(&mut self.out, name.as_bytes());
+            json::write_string(&mut self.out, name.as_bytes());
             self.out.push(b':');
         }
         let element = self.out.len();
         write(&mut self.out);
         if let Some(filter) = filter
-            && !self.is_accepted(filter, element)?
+            && !self.tail_passes_filter(filter, element)?
         {
             self.filtered_bytes += self.out.len() - start;
             self.out.truncate(start);
@@ -192,30 +196,34 @@ impl ResponseWriter {
     }
 
     /// Writes the next element of a list.
-    pub(crate) fn serialized(&mut self, element: &impl Serialize) -> Result<(), LookupError> {
-        self.element(None, None, |out| {
+    pub(crate) fn serialize_element(&mut self, element: &impl Serialize) -> Result<(), LookupError> {
+        self.write_element(None, None, |out| {
             serde_json::to_writer(out, element).expect("wire types have string keys only and no failing serializer");
         })
     }
 
     /// Returns whether the filter accepts an element, without adding it to the response.
-    pub(crate) fn accepts(&mut self, filter: &Filter, write: impl FnOnce(&mut Vec<u8>)) -> Result<bool, LookupError> {
+    pub(crate) fn passes_filter(
+        &mut self,
+        filter: &Filter,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<bool, LookupError> {
         let start = self.out.len();
         write(&mut self.out);
-        let is_accepted = self.is_accepted(filter, start)?;
+        let is_accepted = self.tail_passes_filter(filter, start)?;
         self.filtered_bytes += self.out.len() - start;
         self.out.truncate(start);
         self.check_size().map(|()| is_accepted)
     }
 
     /// Evaluates the filter on the element that begins at `start`, unless the element already exceeds the limit.
-    fn is_accepted(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
+    fn tail_passes_filter(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
         self.check_size()?;
-        filter.accepts(&self.out[start..], &mut self.budget).map_err(|error| {
+        filter.accepts(&self.out[start..], &mut self.regex_budget).map_err(|error| {
             if self.limit.regex_time < MATCH_TIME_MAX {
                 LookupError::LimitExceeded
             } else {
-                LookupError::Refused(error.to_string().into())
+                LookupError::InvalidQuery(error.to_string().into())
             }
         })
     }
@@ -233,10 +241,10 @@ mod tests {
 
     /// A lookup that reads this many rows.
     #[derive(Debug, PartialEq, Eq, Hash)]
-    struct Rows(u64);
+    struct RowCountLookup(u64);
 
-    impl Lookup for Rows {
-        fn topics(&self) -> Vec<Topic> {
+    impl Lookup for RowCountLookup {
+        fn watch_topics(&self) -> Vec<Topic> {
             Vec::new()
         }
 
@@ -255,7 +263,7 @@ mod tests {
         let scratch = ScratchState::create(dir.path()).unwrap();
         let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::unlimited()));
         for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
-            let query = LookupQuery { lookup: Rows(rows), pretty: false };
+            let query = LookupQuery { lookup: RowCountLookup(rows), pretty: false };
             assert_eq!(
                 query.read_inline(&view, &Guard::ALLOW_ALL, seen, &limits).unwrap().is_some(),
                 is_read_at_once,

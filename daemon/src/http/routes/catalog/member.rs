@@ -3,15 +3,15 @@
 
 use super::body::NodeBody;
 use crate::cluster::cluster_host::ClusterHost;
-use crate::http::context::Context;
+use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Node, SERF_HEALTH, TxnOp, View};
 
 /// Refuses to remove a host of the cluster from the catalog. The leader would register it again at once, but without the services and checks
 /// that programs have registered on that host.
-pub(crate) async fn protect_node(context: &Context, node: &str) -> Result<(), ApiError> {
-    if find(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
+pub(crate) async fn refuse_host_removal(context: &MemberContext, node: &str) -> Result<(), ApiError> {
+    if find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
         return Ok(());
     }
     Err(ApiError::conflict(format!(
@@ -22,9 +22,13 @@ pub(crate) async fn protect_node(context: &Context, node: &str) -> Result<(), Ap
 
 /// Refuses to write or to remove the check that shows whether the cluster hears a host. Sessions depend on it. The hosts of clients may have
 /// a check with this id.
-pub(crate) async fn protect_check(context: &Context, node: &str, check_id: &str) -> Result<(), ApiError> {
+pub(crate) async fn refuse_serf_check_change(
+    context: &MemberContext,
+    node: &str,
+    check_id: &str,
+) -> Result<(), ApiError> {
     let is_serf = check_id.eq_ignore_ascii_case(SERF_HEALTH);
-    if !is_serf || find(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
+    if !is_serf || find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
         return Ok(());
     }
     Err(ApiError::conflict(format!(
@@ -33,15 +37,15 @@ pub(crate) async fn protect_check(context: &Context, node: &str, check_id: &str)
 }
 
 /// Applies the same rules to the operations of a transaction.
-pub(crate) async fn protect_in_txn(context: &Context, ops: &[TxnOp<'_>]) -> Result<(), ApiError> {
+pub(crate) async fn protect_hosts_in_txn(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<(), ApiError> {
     for op in ops {
         let TxnOp::Catalog(CatalogOp { verb, row }) = op else { continue };
         match (verb, row) {
             (CatalogVerb::Delete | CatalogVerb::DeleteCas(_), CatalogRow::Node(node)) => {
-                protect_node(context, node.name).await?;
+                refuse_host_removal(context, node.name).await?;
             }
             (CatalogVerb::Get, _) | (_, CatalogRow::Node(_) | CatalogRow::Service { .. }) => {}
-            (_, CatalogRow::Check(check)) => protect_check(context, check.node, check.id).await?,
+            (_, CatalogRow::Check(check)) => refuse_serf_check_change(context, check.node, check.id).await?,
         }
     }
     Ok(())
@@ -49,10 +53,10 @@ pub(crate) async fn protect_in_txn(context: &Context, ops: &[TxnOp<'_>]) -> Resu
 
 /// Replaces the address in the request by that of the host, if the host belongs to the cluster. As in Consul, clients may send another
 /// address, which has no effect.
-pub(crate) fn keep_address(context: &Context, node: &mut NodeBody) -> Result<(), ApiError> {
+pub(crate) fn keep_address(context: &MemberContext, node: &mut NodeBody) -> Result<(), ApiError> {
     let view = context.cluster.consensus.state().view()?;
     if let Some(known) = view.node(&node.name)?
-        && find(context, &view, &node.name)?.is_some()
+        && find_cluster_host(context, &view, &node.name)?.is_some()
     {
         node.keep_identity(&known.value);
     }
@@ -60,11 +64,11 @@ pub(crate) fn keep_address(context: &Context, node: &mut NodeBody) -> Result<(),
 }
 
 /// Refuses a registration that would give the name or the id of a host of the cluster to another host.
-pub(super) fn protect_identity(context: &Context, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
+pub(super) fn refuse_identity_takeover(context: &MemberContext, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
     let known = view.node(node.name)?.filter(|known| !known.value.id.is_empty());
     let other = view.node_with_id(node.id)?;
     for taken in known.iter().chain(&other).map(|row| &row.value) {
-        if find(context, view, taken.name)?.is_some() {
+        if find_cluster_host(context, view, taken.name)?.is_some() {
             let (name, id, member) = (node.name, taken.id, taken.name);
             let text = format!("Node name {name} is reserved by node {id} with name {member}, a member of the cluster");
             return Err(ApiError::conflict(text));
@@ -73,6 +77,6 @@ pub(super) fn protect_identity(context: &Context, view: &View, node: &Node<'_>) 
     Ok(())
 }
 
-fn find(context: &Context, view: &View, node: &str) -> Result<Option<ClusterHost>, ApiError> {
+fn find_cluster_host(context: &MemberContext, view: &View, node: &str) -> Result<Option<ClusterHost>, ApiError> {
     Ok(ClusterHost::find(&context.cluster.consensus, view, node)?)
 }

@@ -13,40 +13,42 @@ mod register;
 pub(crate) mod selection;
 
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Field, Filter, INSTANCE, NODE, SERVICE};
+use crate::http::filter::{CATALOG_SERVICE_FIELDS, Field, Filter, NODE_FIELDS, SERVICE_FIELDS};
 use crate::http::protocol::error::ApiError;
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder, ready_future};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+};
 use lookup::LookupQuery;
 use query::{CatalogLookup, LookupKind};
 use selection::{CACHED, FILTER, NEAR, NODE_META, Selection, TAG};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::catalog("/v1/catalog/service/{service}", "List the instances of a service with their hosts")
+    RouteBuilder::catalog_read("/v1/catalog/service/{service}", "List the instances of a service with their hosts")
         .params(&[SERVICE_NAME, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
-        .handler(Handler::Query(service)),
-    RouteBuilder::catalog("/v1/catalog/services", "List the names of all services with their tags")
+        .handler(Handler::StateQuery(service_query)),
+    RouteBuilder::catalog_read("/v1/catalog/services", "List the names of all services with their tags")
         .params(&[NODE_META, FILTER_OF_SERVICES, DC, PRETTY])
-        .handler(Handler::Query(services)),
-    RouteBuilder::catalog("/v1/catalog/nodes", "List all hosts")
+        .handler(Handler::StateQuery(services_query)),
+    RouteBuilder::catalog_read("/v1/catalog/nodes", "List all hosts")
         .params(&[NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::Query(nodes)),
-    RouteBuilder::catalog("/v1/catalog/node/{node}", "Read a host and its services, by id")
+        .handler(Handler::StateQuery(nodes_query)),
+    RouteBuilder::catalog_read("/v1/catalog/node/{node}", "Read a host and its services, by id")
         .params(&[NODE_NAME, FILTER, DC, PRETTY])
-        .handler(Handler::Query(node)),
-    RouteBuilder::catalog("/v1/catalog/node-services/{node}", "Read a host and a list of its services")
+        .handler(Handler::StateQuery(node_query)),
+    RouteBuilder::catalog_read("/v1/catalog/node-services/{node}", "Read a host and a list of its services")
         .params(&[NODE_NAME, FILTER, DC, PRETTY])
-        .handler(Handler::Query(node_services)),
+        .handler(Handler::StateQuery(node_services_query)),
     RouteBuilder::get("/v1/catalog/datacenters", "Read the name of the datacenter")
         .params(&[PRETTY])
-        .handler(Handler::Member(|_, request, _| ready_future(Ok(request.respond_json(&[request.datacenter]))))),
-    write("/v1/catalog/register", "Register a host, a service on it, and checks")
-        .body(RequestBody::json::<register::Register>())
-        .handler(Handler::Member(|context, request, body| Box::pin(register::register(context, request, body)))),
-    write("/v1/catalog/deregister", "Deregister a service, a check, or a host with everything on it")
-        .body(RequestBody::json::<register::Deregister>())
-        .handler(Handler::Member(|context, request, body| Box::pin(register::deregister(context, request, body)))),
+        .handler(Handler::OnMember(|_, request, _| ready_future(Ok(request.respond_json(&[request.datacenter]))))),
+    write_route("/v1/catalog/register", "Register a host, a service on it, and checks")
+        .body(RequestBody::json::<register::RegisterBody>())
+        .handler(Handler::OnMember(|context, request, body| Box::pin(register::register(context, request, body)))),
+    write_route("/v1/catalog/deregister", "Deregister a service, a check, or a host with everything on it")
+        .body(RequestBody::json::<register::DeregisterBody>())
+        .handler(Handler::OnMember(|context, request, body| Box::pin(register::deregister(context, request, body)))),
 ];
 
 /// As in Consul, the filter is applied to instances, because only they have fields.
@@ -57,28 +59,38 @@ const FILTER_OF_SERVICES: Param = Param::new(
 const SERVICE_NAME: Param = Param::new("service", "Name of the service.");
 const NODE_NAME: Param = Param::new("node", "Name or id of the host.");
 
-const fn write(template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::write(Method::Put, template, summary).acl(Acl::CatalogWrite).params(&[DC, PRETTY])
+const fn write_route(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::write(Method::Put, template, summary)
+        .permission(RequiredPermission::CatalogWrite)
+        .params(&[DC, PRETTY])
 }
 
-fn nodes(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::Nodes, NODE)
+fn nodes_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(request, LookupKind::Nodes, NODE_FIELDS)
 }
 
-fn services(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::Services, INSTANCE)
+fn services_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(request, LookupKind::Services, CATALOG_SERVICE_FIELDS)
 }
 
-fn service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::Service { name: request.name_in_path("Missing service name")? }, INSTANCE)
+fn service_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(
+        request,
+        LookupKind::Service { name: request.name_in_path("Missing service name")? },
+        CATALOG_SERVICE_FIELDS,
+    )
 }
 
-fn node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::Node { name: request.name_in_path("Missing node name")? }, SERVICE)
+fn node_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(request, LookupKind::Node { name: request.name_in_path("Missing node name")? }, SERVICE_FIELDS)
 }
 
-fn node_services(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    catalog_query(request, LookupKind::NodeServices { name: request.name_in_path("Missing node name")? }, SERVICE)
+fn node_services_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    catalog_query(
+        request,
+        LookupKind::NodeServices { name: request.name_in_path("Missing node name")? },
+        SERVICE_FIELDS,
+    )
 }
 
 /// Returns the query for this part of the catalog. `fields`: those of its elements.
@@ -88,7 +100,11 @@ pub(crate) fn catalog_query(
     fields: &'static [Field],
 ) -> Result<Arc<dyn Query>, ApiError> {
     let filter = Filter::from_request(request, fields)?;
-    let lookup =
-        CatalogLookup { kind, selection: Selection::of(request), filter, datacenter: request.datacenter.into() };
-    Ok(Arc::new(LookupQuery { lookup, pretty: request.pretty() }))
+    let lookup = CatalogLookup {
+        kind,
+        selection: Selection::from_request(request),
+        filter,
+        datacenter: request.datacenter.into(),
+    };
+    Ok(Arc::new(LookupQuery { lookup, pretty: request.wants_pretty() }))
 }

@@ -1,7 +1,7 @@
 //! The entry of the client's host in the catalog. The leader registers every member and every agent; see
 //! `leader::members` and `leader::agents`.
 
-use crate::http::context::Context;
+use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use crate::watch::Topic;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Waits until the catalog has this host. Returns at once, unless the host has just joined.
-pub(crate) async fn wait(context: &Context, host: &str) -> Result<(), ApiError> {
+pub(crate) async fn wait_until_registered(context: &MemberContext, host: &str) -> Result<(), ApiError> {
     if is_registered(context, host, Consistency::Stale).await? {
         return Ok(());
     }
@@ -31,6 +31,6 @@ pub(crate) async fn wait(context: &Context, host: &str) -> Result<(), ApiError> 
     Ok(())
 }
 
-async fn is_registered(context: &Context, host: &str, consistency: Consistency) -> Result<bool, ApiError> {
+async fn is_registered(context: &MemberContext, host: &str, consistency: Consistency) -> Result<bool, ApiError> {
     Ok(context.view(consistency).await?.node(host)?.is_some())
 }

@@ -4,9 +4,9 @@
 //! The state machine replaces whole rows. So this module copies these fields from the stored row, and turns the write into a transaction that
 //! fails if that row has changed since it was read.
 
-use crate::checks::is_own;
+use crate::checks::is_agent_managed;
 use crate::cluster::cluster_host::ClusterHost;
-use crate::http::context::Context;
+use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{
@@ -14,7 +14,7 @@ use konsul_state::{
 };
 
 /// The end of the error of a `cas` whose row has another index.
-const STALE: &str = "index is stale";
+const STALE_INDEX_SUFFIX: &str = "index is stale";
 
 /// For each operation, the row that it replaces; `None`: it writes no service or check on a host of the cluster.
 pub(crate) struct ReplacedRows(Vec<Option<HostRows>>);
@@ -24,17 +24,18 @@ pub(crate) struct OwnerPreservingTxn<'o> {
     /// The conditions, followed by the operations of the client.
     pub(crate) ops: Vec<TxnOp<'o>>,
     /// The number of conditions. Each writes a stored row unchanged, if it still has its index.
-    conditions: usize,
+    condition_count: usize,
     /// The positions of the operations that fail if their row was created meanwhile.
-    creations: Vec<usize>,
+    creation_positions: Vec<usize>,
 }
 
 impl ReplacedRows {
     /// Reads the rows. Only hosts of the cluster own rows, so writes about other hosts do not wait for the leader here.
-    pub(crate) async fn read(context: &Context, ops: &[TxnOp<'_>]) -> Result<ReplacedRows, ApiError> {
+    pub(crate) async fn read(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<ReplacedRows, ApiError> {
         let consensus = &context.cluster.consensus;
-        let read =
-            |view: &View| ReplacedRows::of(view, ops, |host| Ok(ClusterHost::find(consensus, view, host)?.is_some()));
+        let read = |view: &View| {
+            ReplacedRows::from_view(view, ops, |host| Ok(ClusterHost::find(consensus, view, host)?.is_some()))
+        };
         if !ops.iter().any(|op| written_row(op).is_some()) {
             return Ok(ReplacedRows(Vec::new()));
         }
@@ -42,7 +43,7 @@ impl ReplacedRows {
         if local.is_empty() { Ok(local) } else { Ok(read(&context.view(Consistency::Leader).await?)?) }
     }
 
-    fn of(
+    fn from_view(
         view: &View,
         ops: &[TxnOp<'_>],
         is_of_cluster: impl Fn(&str) -> Result<bool, StateError>,
@@ -65,31 +66,39 @@ impl ReplacedRows {
     }
 
     /// Returns the transaction for the operations whose rows were read.
-    pub(crate) fn txn<'o>(&'o self, wanted: &[TxnOp<'o>]) -> Result<OwnerPreservingTxn<'o>, DecodeError> {
+    pub(crate) fn owner_preserving_txn<'o>(
+        &'o self,
+        wanted: &[TxnOp<'o>],
+    ) -> Result<OwnerPreservingTxn<'o>, DecodeError> {
         let mut ops = wanted.to_vec();
         // They come first, because an operation may change the rows of later ones: checks contain the tags of their service.
         let mut conditions = Vec::new();
-        let mut creations = Vec::new();
+        let mut creation_positions = Vec::new();
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
             let (TxnOp::Catalog(op), Some(host)) = (op, host) else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
             match precondition(host, &op.row)? {
                 Some(stored) => {
-                    if !earlier.any(|earlier| deletes(earlier, &stored.row)) {
+                    if !earlier.any(|earlier| deletes_row(earlier, &stored.row)) {
                         keep_owner(&mut op.row, &stored.row);
                     }
                     conditions.push(TxnOp::Catalog(stored));
                 }
                 None if op.verb == CatalogVerb::Set
-                    && !earlier.any(|earlier| earlier.verb != CatalogVerb::Get && is_same(&earlier.row, &op.row)) =>
+                    && !earlier
+                        .any(|earlier| earlier.verb != CatalogVerb::Get && is_same_row(&earlier.row, &op.row)) =>
                 {
                     op.verb = CatalogVerb::Cas(0);
-                    creations.push(at);
+                    creation_positions.push(at);
                 }
                 None => {}
             }
         }
-        Ok(OwnerPreservingTxn { conditions: conditions.len(), ops: [conditions, ops].concat(), creations })
+        Ok(OwnerPreservingTxn {
+            condition_count: conditions.len(),
+            ops: [conditions, ops].concat(),
+            creation_positions,
+        })
     }
 }
 
@@ -97,12 +106,12 @@ impl OwnerPreservingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
     pub(crate) fn client_response(&self, response: TxnOutcome) -> Option<TxnOutcome> {
         let of_client = |TxnFailure { op_index, what }| {
-            let at = usize::try_from(op_index).ok()?.checked_sub(self.conditions)?;
-            let was_created = self.creations.contains(&at) && what.ends_with(STALE);
+            let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
+            let was_created = self.creation_positions.contains(&at) && what.ends_with(STALE_INDEX_SUFFIX);
             (!was_created).then_some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
         };
         match response {
-            Ok(results) => Some(Ok(results.into_iter().skip(self.conditions).collect())),
+            Ok(results) => Some(Ok(results.into_iter().skip(self.condition_count).collect())),
             Err(failures) => failures.into_iter().map(of_client).collect::<Option<_>>().map(Err),
         }
     }
@@ -131,10 +140,12 @@ fn precondition<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<C
 
 fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
     match (wanted, stored) {
-        (CatalogRow::Service { service, .. }, CatalogRow::Service { service: stored, .. }) if is_own(stored.origin) => {
+        (CatalogRow::Service { service, .. }, CatalogRow::Service { service: stored, .. })
+            if is_agent_managed(stored.origin) =>
+        {
             service.origin = stored.origin;
         }
-        (CatalogRow::Check(check), CatalogRow::Check(stored)) if is_own(stored.origin) => {
+        (CatalogRow::Check(check), CatalogRow::Check(stored)) if is_agent_managed(stored.origin) => {
             check.origin = stored.origin;
             check.agent_run_spec = stored.agent_run_spec;
             check.kind = stored.kind;
@@ -144,18 +155,18 @@ fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
 }
 
 /// Returns whether the operation deletes this row, or the service that it belongs to.
-fn deletes(op: &CatalogOp<'_>, row: &CatalogRow<'_>) -> bool {
+fn deletes_row(op: &CatalogOp<'_>, row: &CatalogRow<'_>) -> bool {
     let is_deleted = match (&op.row, row) {
         (CatalogRow::Service { node, service }, CatalogRow::Check(check)) => {
             node.eq_ignore_ascii_case(check.node) && service.id.eq_ignore_ascii_case(check.service_id)
         }
-        (deleted, row) => is_same(deleted, row),
+        (deleted, row) => is_same_row(deleted, row),
     };
     is_deleted && matches!(op.verb, CatalogVerb::Delete | CatalogVerb::DeleteCas(_))
 }
 
 /// Returns whether both are the same service, or the same check.
-fn is_same(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
+fn is_same_row(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
     match (a, b) {
         (CatalogRow::Service { node, service }, CatalogRow::Service { node: other_node, service: other }) => {
             node.eq_ignore_ascii_case(other_node) && service.id.eq_ignore_ascii_case(other.id)
@@ -178,16 +189,16 @@ mod tests {
     };
 
     /// A state with the host `n1`.
-    struct State {
+    struct TestState {
         scratch: ScratchState,
         index: u64,
         _dir: tempfile::TempDir,
     }
 
-    impl State {
-        fn new() -> State {
+    impl TestState {
+        fn new() -> TestState {
             let dir = tempfile::tempdir().unwrap();
-            let mut state = State { scratch: ScratchState::create(dir.path()).unwrap(), index: 0, _dir: dir };
+            let mut state = TestState { scratch: ScratchState::create(dir.path()).unwrap(), index: 0, _dir: dir };
             state.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
             let row = CatalogRow::Node(Node { name: "n1", address: "10.0.0.1", ..Node::default() });
             state.write(&[TxnOp::Catalog(CatalogOp { verb: Set, row })]).unwrap();
@@ -211,9 +222,9 @@ mod tests {
 
         /// Writes as a client. The host makes the changes in `meanwhile` after the rows were read.
         fn write_as_client(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnOutcome> {
-            let replaced = ReplacedRows::of(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
+            let replaced = ReplacedRows::from_view(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
             self.write(meanwhile).unwrap();
-            let txn = replaced.txn(ops).unwrap();
+            let txn = replaced.owner_preserving_txn(ops).unwrap();
             txn.client_response(self.write(&txn.ops))
         }
 
@@ -246,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_write_keeps_owner_and_job_and_returns_only_the_results_of_the_client() {
-        let mut state = State::new();
+        let mut state = TestState::new();
         state.write(&host_ops("job")).unwrap();
         let twice = [client_ops(), client_ops()].concat();
         assert_eq!(state.write_as_client(&twice, &[]).unwrap().unwrap().len(), 4);
@@ -258,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_write_is_repeated_if_the_host_creates_or_changes_the_row_meanwhile() {
-        let mut state = State::new();
+        let mut state = TestState::new();
         for job in ["created", "changed"] {
             assert!(state.write_as_client(&client_ops(), &host_ops(job)).is_none(), "{job}");
             assert_eq!(state.owners(), (Origin::ConfigFile, Origin::Agent, job.to_owned()));
@@ -268,7 +279,7 @@ mod tests {
 
     #[test]
     fn new_rows_and_rows_that_the_transaction_deletes_first_belong_to_the_client() {
-        let mut state = State::new();
+        let mut state = TestState::new();
         let of_catalog = (Origin::Catalog, Origin::Catalog, String::new());
         state.write_as_client(&[client_ops(), client_ops()].concat(), &[]).unwrap().unwrap();
         assert_eq!(state.owners(), of_catalog);

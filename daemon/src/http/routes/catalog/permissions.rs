@@ -2,7 +2,7 @@
 
 use super::member;
 use crate::acl::Guard;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
@@ -50,38 +50,38 @@ fn authorize_node(guard: &Guard, name: &str) -> Result<(), ApiError> {
 /// Checks the permission to register a host with the id of another one. The new host replaces the other, and everything on the other is
 /// removed, so the client needs the permission to both names.
 pub(crate) fn authorize_identity(guard: &Guard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
-    if has_identity(view, node)? {
+    if keeps_identity(view, node)? {
         return Ok(());
     }
     view.node_with_id(node.id)?.map_or(Ok(()), |other| authorize_node(guard, other.value.name))
 }
 
 /// Returns whether a registration leaves the identity of a host unchanged.
-fn has_identity(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
+fn keeps_identity(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
     let is_same = |known: &Node<'_>| known.id.eq_ignore_ascii_case(node.id);
     Ok(node.id.is_empty() || view.node(node.name)?.is_some_and(|known| is_same(&known.value)))
 }
 
 /// Checks the hosts that get a new identity, also while access control is off. Reads a state with every acknowledged change, because this
 /// node may not know yet which host has the id. Returns the hosts that are refused, each with its error.
-pub(crate) async fn new_identities<'n>(
-    context: &Context,
+pub(crate) async fn check_new_identities<'n>(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     nodes: &[&'n Node<'n>],
 ) -> Result<Vec<(&'n Node<'n>, ApiError)>, ApiError> {
     let is_new = |view: &View| {
-        let known: Result<Vec<bool>, ApiError> = nodes.iter().map(|node| has_identity(view, node)).collect();
+        let known: Result<Vec<bool>, ApiError> = nodes.iter().map(|node| keeps_identity(view, node)).collect();
         known.map(|known| known.contains(&false))
     };
     if nodes.is_empty() || !is_new(&context.cluster.consensus.state().view()?)? {
         return Ok(Vec::new());
     }
     let view = context.view(Consistency::Leader).await?;
-    let guard = context.cluster.access.guard(request.caller, &view)?;
+    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
     let judge = |node: &Node<'_>| {
         authorize_node(&guard, node.name)?;
-        if !has_identity(&view, node)? {
-            member::protect_identity(context, &view, node)?;
+        if !keeps_identity(&view, node)? {
+            member::refuse_identity_takeover(context, &view, node)?;
         }
         authorize_identity(&guard, &view, node)
     };
@@ -104,7 +104,12 @@ pub(crate) fn authorize_service(
 }
 
 /// Checks the permission for the service with this id, or to the host if the id is empty.
-fn authorize_owner(guard: &Guard, rows: &impl RegisteredRows, node: &str, service_id: &str) -> Result<(), ApiError> {
+fn authorize_service_or_host(
+    guard: &Guard,
+    rows: &impl RegisteredRows,
+    node: &str,
+    service_id: &str,
+) -> Result<(), ApiError> {
     if service_id.is_empty() {
         return authorize_node(guard, node);
     }
@@ -125,7 +130,7 @@ pub(crate) fn authorize_existing_check(
     id: &str,
 ) -> Result<(), ApiError> {
     match rows.service_of_check(node, id)? {
-        Some(service_id) => authorize_owner(guard, rows, node, service_id),
+        Some(service_id) => authorize_service_or_host(guard, rows, node, service_id),
         None => Ok(()),
     }
 }
@@ -137,7 +142,7 @@ pub(crate) fn authorize_check(
     node: &str,
     (id, service_id): (&str, &str),
 ) -> Result<(), ApiError> {
-    authorize_owner(guard, rows, node, service_id)?;
+    authorize_service_or_host(guard, rows, node, service_id)?;
     authorize_existing_check(guard, rows, node, id)
 }
 
@@ -146,13 +151,13 @@ fn has_only_host(wanted: &Registration<'_>) -> bool {
 }
 
 /// Returns whether a registration only repeats a stored host. It needs no permission then, as in Consul, and must not enter the log.
-pub(super) fn repeats_host(view: &View, wanted: &Registration<'_>) -> Result<bool, StateError> {
+pub(super) fn only_repeats_stored_host(view: &View, wanted: &Registration<'_>) -> Result<bool, StateError> {
     Ok(has_only_host(wanted)
         && view.node(wanted.node.name)?.is_some_and(|known| wanted.skip_node_update || known.value == wanted.node))
 }
 
 /// Checks the permissions for a registration. A service or a check on a host that stays unchanged needs no permission for the host.
-pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
+pub(super) fn authorize_register(guard: &Guard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
     let node = &wanted.node;
     let is_same = |known: &Node<'_>| {
         let Node { name: _, id, address, tagged_addresses, meta } = known;
@@ -182,7 +187,7 @@ pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) ->
 
 /// Checks the permissions for a deregistration. The permission to write a host includes removing everything on it. Other clients may remove
 /// their services and the checks of these.
-pub(super) fn deregister(guard: &Guard, view: &View, gone: &Deregistration<'_>) -> Result<(), ApiError> {
+pub(super) fn authorize_deregister(guard: &Guard, view: &View, gone: &Deregistration<'_>) -> Result<(), ApiError> {
     let Deregistration { node, service_id, check_id } = *gone;
     if guard.allows(Resource::Node, node.as_bytes(), Level::Write) {
         return Ok(());

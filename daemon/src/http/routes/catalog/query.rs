@@ -1,12 +1,12 @@
 //! Reads of the catalog.
 
-use super::checks::{each_with_checks, instances, write_with_checks};
-use super::json::{self, NoTags};
+use super::checks::{for_each_with_checks, sorted_instances, write_with_checks};
+use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::Selection;
 use crate::acl::Guard;
 use crate::http::filter::Filter;
-use crate::http::protocol::json::{list, string};
+use crate::http::protocol::json::{write_comma_separated, write_string};
 use crate::watch::Topic;
 use konsul_state::{
     CatalogTable, Check, CheckStatus, Index, Instance, Node, Row, Service, StateError, View, WatchKind,
@@ -36,18 +36,18 @@ pub(crate) enum LookupKind {
     /// As above, with the services as a list.
     NodeServices { name: String },
     /// The instances of one service with their hosts and the checks of both.
-    ServiceHealth { name: String, passing: bool },
+    ServiceHealth { name: String, only_passing: bool },
     /// The checks of all instances of a service, without those of their hosts.
     ChecksOfService { name: String },
     /// All checks on a host.
     ChecksOfNode { name: String },
-    /// The checks with this status, or all checks if `is_any`. With neither, the result is empty, because no check has the requested
+    /// The checks with this status, or all checks if `is_any_status`. With neither, the result is empty, because no check has the requested
     /// status.
-    ChecksInState { status: Option<CheckStatus>, is_any: bool },
+    ChecksInState { status: Option<CheckStatus>, is_any_status: bool },
 }
 
 /// Returns whether this name of a host can also be the id of one.
-fn is_id(name: &str) -> bool {
+fn may_be_node_id(name: &str) -> bool {
     uuid::Uuid::try_parse(name).is_ok()
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn service_topics(name: &str) -> Vec<Topic> {
 }
 
 impl Lookup for CatalogLookup {
-    fn topics(&self) -> Vec<Topic> {
+    fn watch_topics(&self) -> Vec<Topic> {
         match &self.kind {
             LookupKind::Nodes => vec![table_topic(WatchKind::Nodes)],
             LookupKind::Services if !self.depends_on_hosts() => vec![table_topic(WatchKind::Services)],
@@ -83,7 +83,7 @@ impl Lookup for CatalogLookup {
             LookupKind::Service { name }
             | LookupKind::ServiceHealth { name, .. }
             | LookupKind::ChecksOfService { name } => service_topics(name),
-            LookupKind::Node { name } | LookupKind::NodeServices { name } if is_id(name) => {
+            LookupKind::Node { name } | LookupKind::NodeServices { name } if may_be_node_id(name) => {
                 vec![table_topic(WatchKind::Nodes), table_topic(WatchKind::Services)]
             }
             LookupKind::Node { name } | LookupKind::NodeServices { name } => {
@@ -123,20 +123,20 @@ impl Lookup for CatalogLookup {
 
     fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
-            LookupKind::Nodes => self.nodes(view, guard, page),
-            LookupKind::Services => self.services(view, guard, page),
-            LookupKind::Service { name } => self.instances(name, view, guard, page),
-            LookupKind::Node { name } => self.node((name, "null"), ["{", "}"], view, guard, page),
+            LookupKind::Nodes => self.write_nodes(view, guard, page),
+            LookupKind::Services => self.write_services(view, guard, page),
+            LookupKind::Service { name } => self.write_instances(name, view, guard, page),
+            LookupKind::Node { name } => self.write_node_services((name, "null"), ["{", "}"], view, guard, page),
             LookupKind::NodeServices { name } => {
-                self.node((name, "{\"Node\":null,\"Services\":null}"), ["[", "]"], view, guard, page)
+                self.write_node_services((name, "{\"Node\":null,\"Services\":null}"), ["[", "]"], view, guard, page)
             }
             LookupKind::ServiceHealth { .. }
             | LookupKind::ChecksOfService { .. }
             | LookupKind::ChecksOfNode { .. }
             | LookupKind::ChecksInState { .. } => {
-                page.text("[");
+                page.write_literal("[");
                 self.write_health(view, guard, page)?;
-                page.text("]");
+                page.write_literal("]");
                 Ok(())
             }
         }
@@ -149,50 +149,52 @@ impl CatalogLookup {
         self.selection.depends_on_hosts() || self.filter.is_some()
     }
 
-    fn nodes(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write_nodes(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.node_count()?)?;
-        page.text("[");
-        let is_shown = |node: &Node<'_>| self.selection.matches_node(node) && guard.shows_node(node.name);
+        page.write_literal("[");
+        let is_shown = |node: &Node<'_>| self.selection.matches_node(node) && guard.may_see_node(node.name);
         let mut nodes = view.nodes()?;
         if let Some(near) = &self.selection.near {
-            near.arrange(&mut nodes, |row| (row.value.name, row.value.address));
+            near.shuffle_near_first(&mut nodes, |row| (row.value.name, row.value.address));
         }
         for row in nodes.iter().filter(|row| is_shown(&row.value)) {
-            page.element(None, self.filter.as_ref(), |out| json::node(out, row, &self.datacenter))?;
+            page.write_element(None, self.filter.as_ref(), |out| json::write_node(out, row, &self.datacenter))?;
         }
-        page.text("]");
+        page.write_literal("]");
         Ok(())
     }
 
-    fn services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write_services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.total_instance_count()?)?;
-        let mut services: BTreeMap<&str, Tags<'_>> = BTreeMap::new();
+        let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
         let mut host: Option<(&str, bool)> = None;
         view.each_service(|node, row| {
             let is_chosen = match host {
                 Some((name, is_chosen)) if name == node => is_chosen,
-                _ => self.has_host(view, node)?,
+                _ => self.selects_host(view, node)?,
             };
             host = Some((node, is_chosen));
-            if !is_chosen || !self.is_accepted(node, &row, view, page)? {
+            if !is_chosen || !self.passes_filter(node, &row, view, page)? {
                 return Ok(());
             }
-            if services.contains_key(row.value.name) || guard.shows_service(row.value.name) {
+            if services.contains_key(row.value.name) || guard.may_see_service(row.value.name) {
                 services.entry(row.value.name).or_default().add(row.value.tags.unwrap_or_default());
             }
             Ok::<(), LookupError>(())
         })?;
-        page.text("{");
+        page.write_literal("{");
         for (name, tags) in &services {
-            let write = |out: &mut Vec<u8>| list(out, &tags.in_order, |out, tag| string(out, tag.as_bytes()));
-            page.element(Some(name), None, write)?;
+            let write = |out: &mut Vec<u8>| {
+                write_comma_separated(out, &tags.in_order, |out, tag| write_string(out, tag.as_bytes()))
+            };
+            page.write_element(Some(name), None, write)?;
         }
-        page.text("}");
+        page.write_literal("}");
         Ok(())
     }
 
     /// Returns whether the filter accepts this instance.
-    fn is_accepted(
+    fn passes_filter(
         &self,
         node: &str,
         service: &Row<Service<'_>>,
@@ -202,35 +204,48 @@ impl CatalogLookup {
         let Some(filter) = &self.filter else { return Ok(true) };
         let Some(node) = view.node(node)? else { return Ok(false) };
         let instance = Instance { node, service: service.clone() };
-        page.accepts(filter, |out| json::instance(out, &instance, &self.datacenter))
+        page.passes_filter(filter, |out| json::write_instance(out, &instance, &self.datacenter))
     }
 
-    fn instances(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        let instances = instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
-        page.text("[");
-        for instance in instances.iter().filter(|one| self.selection.matches(one) && guard.shows_instance(one)) {
-            page.element(None, self.filter.as_ref(), |out| json::instance(out, instance, &self.datacenter))?;
+    fn write_instances(
+        &self,
+        name: &str,
+        view: &View,
+        guard: &Guard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
+        page.write_literal("[");
+        for instance in instances.iter().filter(|one| self.selection.matches(one) && guard.may_see_instance(one)) {
+            page.write_element(None, self.filter.as_ref(), |out| {
+                json::write_instance(out, instance, &self.datacenter)
+            })?;
         }
-        page.text("]");
+        page.write_literal("]");
         Ok(())
     }
 
     /// Writes checks, or instances with their checks.
     fn write_health(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
-            LookupKind::ServiceHealth { name, passing } => {
-                each_with_checks(view, (name, self.selection.near.as_ref()), page.rows_max(), |instance, checks| {
-                    let is_shown = self.selection.matches(instance) && guard.shows_instance(instance);
-                    let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-                    if is_shown && (!*passing || is_passing()) {
-                        let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
-                        page.element(None, self.filter.as_ref(), write)?;
-                    }
-                    Ok(ControlFlow::Continue(()))
-                })?;
+            LookupKind::ServiceHealth { name, only_passing } => {
+                for_each_with_checks(
+                    view,
+                    (name, self.selection.near.as_ref()),
+                    page.rows_max(),
+                    |instance, checks| {
+                        let is_shown = self.selection.matches(instance) && guard.may_see_instance(instance);
+                        let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
+                        if is_shown && (!*only_passing || is_passing()) {
+                            let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
+                            page.write_element(None, self.filter.as_ref(), write)?;
+                        }
+                        Ok(ControlFlow::Continue(()))
+                    },
+                )?;
             }
             LookupKind::ChecksOfService { name } => {
-                let instances = instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
+                let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
                 for of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
                     let mut checks = Vec::new();
                     for instance in of_host.iter().filter(|instance| self.selection.matches_node(&instance.node.value))
@@ -239,24 +254,24 @@ impl CatalogLookup {
                     }
                     // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
                     checks.sort_by_cached_key(|check| check.value.id.to_ascii_lowercase());
-                    self.checks(&checks, guard, page)?;
+                    self.write_checks(&checks, guard, page)?;
                 }
             }
             LookupKind::ChecksOfNode { name } => {
                 if view.node_rows_exceed(name, page.rows_max())? {
                     return Err(LookupError::LimitExceeded);
                 }
-                self.checks(&view.checks_of_node(name)?, guard, page)?;
+                self.write_checks(&view.checks_of_node(name)?, guard, page)?;
             }
-            LookupKind::ChecksInState { status, is_any } => {
+            LookupKind::ChecksInState { status, is_any_status } => {
                 page.check_row_count(view.check_count()?)?;
                 let mut checks = view.checks()?;
                 if let Some(near) = &self.selection.near {
-                    near.arrange(&mut checks, |row| (row.value.node, ""));
+                    near.shuffle_near_first(&mut checks, |row| (row.value.node, ""));
                 }
-                for check in checks.iter().filter(|check| *is_any || Some(check.value.status) == *status) {
-                    if self.has_host(view, check.value.node)? {
-                        self.checks(std::slice::from_ref(check), guard, page)?;
+                for check in checks.iter().filter(|check| *is_any_status || Some(check.value.status) == *status) {
+                    if self.selects_host(view, check.value.node)? {
+                        self.write_checks(std::slice::from_ref(check), guard, page)?;
                     }
                 }
             }
@@ -269,22 +284,29 @@ impl CatalogLookup {
         Ok(())
     }
 
-    fn checks(&self, checks: &[Row<Check<'_>>], guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        for check in checks.iter().filter(|check| guard.shows_check(&check.value)) {
-            page.element(None, self.filter.as_ref(), |out| json::check(out, check, NoTags::Empty))?;
+    fn write_checks(
+        &self,
+        checks: &[Row<Check<'_>>],
+        guard: &Guard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
+            page.write_element(None, self.filter.as_ref(), |out| {
+                json::write_check(out, check, UnsetTagsFormat::Empty)
+            })?;
         }
         Ok(())
     }
 
     /// Returns whether the selection contains the host with this name.
-    fn has_host(&self, view: &View, name: &str) -> Result<bool, StateError> {
+    fn selects_host(&self, view: &View, name: &str) -> Result<bool, StateError> {
         Ok(!self.selection.depends_on_hosts()
             || view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value)))
     }
 
     /// Writes the host with this name or id and its services, or `unknown` if the host does not exist. `around` has the brackets of an
     /// object or a list.
-    fn node(
+    fn write_node_services(
         &self,
         (name, unknown): (&str, &str),
         around: [&str; 2],
@@ -293,42 +315,42 @@ impl CatalogLookup {
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         let node = match view.node(name)? {
-            None if is_id(name) => view.node_with_id(name)?,
+            None if may_be_node_id(name) => view.node_with_id(name)?,
             named => named,
         };
-        let Some(node) = node.filter(|node| guard.shows_node(node.value.name)) else {
-            page.text(unknown);
+        let Some(node) = node.filter(|node| guard.may_see_node(node.value.name)) else {
+            page.write_literal(unknown);
             return Ok(());
         };
         let name = node.value.name;
         if view.node_rows_exceed(name, page.rows_max())? {
             return Err(LookupError::LimitExceeded);
         }
-        page.text("{\"Node\":");
-        page.write(|out| json::node(out, &node, &self.datacenter))?;
-        page.text(",\"Services\":");
-        page.text(around[0]);
-        for row in view.services_of_node(name)?.iter().filter(|row| guard.shows_service(row.value.name)) {
+        page.write_literal("{\"Node\":");
+        page.write_unfiltered(|out| json::write_node(out, &node, &self.datacenter))?;
+        page.write_literal(",\"Services\":");
+        page.write_literal(around[0]);
+        for row in view.services_of_node(name)?.iter().filter(|row| guard.may_see_service(row.value.name)) {
             let id = (around[0] == "{").then_some(row.value.id);
-            page.element(id, self.filter.as_ref(), |out| json::service(out, row, NoTags::Empty))?;
+            page.write_element(id, self.filter.as_ref(), |out| json::write_service(out, row, UnsetTagsFormat::Empty))?;
         }
-        page.text(around[1]);
-        page.text("}");
+        page.write_literal(around[1]);
+        page.write_literal("}");
         Ok(())
     }
 }
 
 /// Distinct tags, in the order in which they were found.
 #[derive(Debug, Default)]
-struct Tags<'v> {
+struct DistinctTags<'v> {
     in_order: Vec<&'v str>,
-    known: HashSet<&'v str>,
+    added_tags: HashSet<&'v str>,
 }
 
-impl<'v> Tags<'v> {
+impl<'v> DistinctTags<'v> {
     fn add(&mut self, tags: Vec<&'v str>) {
         for tag in tags {
-            if self.known.insert(tag) {
+            if self.added_tags.insert(tag) {
                 self.in_order.push(tag);
             }
         }

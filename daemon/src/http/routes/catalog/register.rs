@@ -4,8 +4,8 @@ use super::body::{CheckBody, NodeBody, ServiceBody};
 use super::owner::ReplacedRows;
 use super::{member, permissions};
 use crate::acl::Guard;
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{check_datacenter, quoted};
 use crate::http::protocol::upload::{self, Upload};
@@ -16,61 +16,61 @@ use konsul_state::{
 /// How often a registration is tried if the host changes the same rows at the same time.
 const TRIES_MAX: u32 = 20;
 
-pub(super) async fn register(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn register(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
-    let mut request: Register = object::read(&text)?;
+    let mut request: RegisterBody = object::parse_body(&text)?;
     check_datacenter(request.node.datacenter.as_bytes(), api_request.datacenter)?;
-    if let Some(why) = request.refusal() {
-        return Err(ApiError::refused(why));
+    if let Some(why) = request.validation_error() {
+        return Err(ApiError::refused_500(why));
     }
     member::keep_address(context, &mut request.node)?;
     request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
     let registration = request.registration();
     for check in &registration.checks {
-        member::protect_check(context, registration.node.name, check.id).await?;
+        member::refuse_serf_check_change(context, registration.node.name, check.id).await?;
     }
     let is_kept = registration.skip_node_update
         && context.cluster.consensus.state().view()?.node(registration.node.name)?.is_some();
     if !is_kept {
-        let wrong = permissions::new_identities(context, api_request, &[&registration.node]).await?;
+        let wrong = permissions::check_new_identities(context, api_request, &[&registration.node]).await?;
         wrong.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))?;
     }
-    write(context, api_request, &registration, is_kept).await?;
-    Ok(api_request.json(b"true".to_vec()))
+    propose_registration(context, api_request, &registration, is_kept).await?;
+    Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
 
 /// Proposes the registration. On a host of the cluster it becomes a transaction, which keeps the owners of rows. `keeps_node`: the row of the
 /// host exists and stays unchanged.
-async fn write(
-    context: &Context,
+async fn propose_registration(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     wanted: &Registration<'_>,
     keeps_node: bool,
 ) -> Result<(), ApiError> {
     if let Some(why) = wanted.invalid_reason() {
-        return Err(ApiError::refused(why));
+        return Err(ApiError::refused_500(why));
     }
-    let is_change = |view: &View| Ok(!permissions::repeats_host(view, wanted)?);
+    let is_change = |view: &View| Ok(!permissions::only_repeats_stored_host(view, wanted)?);
     if !context.target_exists(request, is_change).await? {
         return Ok(());
     }
-    let allows = |guard: &Guard, view: &View| permissions::register(guard, view, wanted);
+    let allows = |guard: &Guard, view: &View| permissions::authorize_register(guard, view, wanted);
     let changes = context.client_proposer(request);
-    let ops = operations(wanted, keeps_node);
+    let ops = to_txn_ops(wanted, keeps_node);
     for _ in 0..TRIES_MAX {
         let replaced = ReplacedRows::read(context, &ops).await?;
         if replaced.is_empty() {
             return changes.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
         }
-        let txn = replaced.txn(&ops)?;
+        let txn = replaced.owner_preserving_txn(&ops)?;
         if let Some(response) = txn.client_response(changes.propose(&txn.ops, allows).await?.outcome) {
-            return response.map(drop).map_err(refusal);
+            return response.map(drop).map_err(first_failure_error);
         }
     }
     Err(ApiError::conflict("the host repeatedly changes the same rows; nothing was written, try again".to_owned()))
 }
 
-fn operations<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>> {
+fn to_txn_ops<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>> {
     let node = wanted.node.name;
     let host = (!keeps_node).then(|| CatalogRow::Node(wanted.node.clone()));
     let service = wanted.service.clone().map(|service| CatalogRow::Service { node, service });
@@ -80,37 +80,37 @@ fn operations<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>>
 }
 
 /// Returns the first failure of a transaction with the text that a registration has for it.
-fn refusal(failures: Vec<TxnFailure>) -> ApiError {
+fn first_failure_error(failures: Vec<TxnFailure>) -> ApiError {
     let what = failures.into_iter().next().map(|failure| failure.what).unwrap_or_default();
-    ApiError::refused(if what.starts_with("Missing service") {
+    ApiError::refused_500(if what.starts_with("Missing service") {
         format!("failed inserting check: {what}")
     } else {
         what
     })
 }
 
-pub(super) async fn deregister(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
-    let request: Deregister = object::read(&text)?;
+    let request: DeregisterBody = object::parse_body(&text)?;
     check_datacenter(request.datacenter.as_bytes(), api_request.datacenter)?;
     if request.node.is_empty() {
-        return Err(ApiError::refused("Must provide node"));
+        return Err(ApiError::refused_500("Must provide node"));
     }
-    let Deregister { node, service_id, check_id, .. } = &request;
+    let DeregisterBody { node, service_id, check_id, .. } = &request;
     if service_id.is_empty() && check_id.is_empty() {
-        member::protect_node(context, node).await?;
+        member::refuse_host_removal(context, node).await?;
     } else if service_id.is_empty() {
-        member::protect_check(context, node, check_id).await?;
+        member::refuse_serf_check_change(context, node, check_id).await?;
     }
     let gone = Deregistration { node, service_id, check_id };
-    let allows = |guard: &Guard, view: &View| permissions::deregister(guard, view, &gone);
+    let allows = |guard: &Guard, view: &View| permissions::authorize_deregister(guard, view, &gone);
     context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
-    Ok(api_request.json(b"true".to_vec()))
+    Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
 
 /// The body of a registration.
 #[derive(Debug, Default)]
-pub(super) struct Register {
+pub(super) struct RegisterBody {
     node: NodeBody,
     skip_node_update: bool,
     service: Option<ServiceBody>,
@@ -118,24 +118,24 @@ pub(super) struct Register {
     checks: Vec<CheckBody>,
 }
 
-impl Object<'_> for Register {
-    const NAME: &'static str = "RegisterRequest";
+impl Object<'_> for RegisterBody {
+    const GO_NAME: &'static str = "RegisterRequest";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        self.node.shared_fields(list);
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        self.node.registration_fields(list);
         list.field("SkipNodeUpdate", &mut self.skip_node_update, "Do not change a host that exists.");
         list.field("Service", &mut self.service, "A service of the host.");
         list.field("Check", &mut self.check, "A check of the host or of one of its services.");
         list.field("Checks", &mut self.checks, "Several checks.");
-        list.ignored::<String>(&["Token"]);
-        list.unsupported(&["Namespace"]);
+        list.ignored_fields::<String>(&["Token"]);
+        list.unsupported_fields(&["Namespace"]);
     }
 }
 
-impl Register {
+impl RegisterBody {
     /// Returns the error if the registration is invalid regardless of the catalog's content.
-    fn refusal(&self) -> Option<String> {
-        let Register { node, skip_node_update, service, .. } = self;
+    fn validation_error(&self) -> Option<String> {
+        let RegisterBody { node, skip_node_update, service, .. } = self;
         if node.name.is_empty() {
             return Some("Must provide node".to_owned());
         }
@@ -166,10 +166,10 @@ impl Register {
 
     fn registration(&self) -> Registration<'_> {
         Registration {
-            node: self.node.row(),
+            node: self.node.to_row(),
             skip_node_update: self.skip_node_update,
-            service: self.service.as_ref().map(ServiceBody::row),
-            checks: self.checks().map(CheckBody::row).collect(),
+            service: self.service.as_ref().map(ServiceBody::to_row),
+            checks: self.checks().map(CheckBody::to_row).collect(),
             replace_checks: false,
         }
     }
@@ -177,24 +177,24 @@ impl Register {
 
 /// The body of a deregistration.
 #[derive(Debug, Default)]
-pub(super) struct Deregister {
+pub(super) struct DeregisterBody {
     datacenter: String,
     node: String,
     service_id: String,
     check_id: String,
 }
 
-impl Object<'_> for Deregister {
-    const NAME: &'static str = "DeregisterRequest";
+impl Object<'_> for DeregisterBody {
+    const GO_NAME: &'static str = "DeregisterRequest";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Node", &mut self.node, "The name of the host. Alone: the host is removed, with everything on it.");
         list.field("ServiceID", &mut self.service_id, "Remove only this service, with its checks.");
         list.field("CheckID", &mut self.check_id, "Remove only this check.");
         list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
-        list.ignored::<String>(&["Address", "Token"]);
-        list.unsupported(&["PeerName"]);
-        list.scope();
+        list.ignored_fields::<String>(&["Address", "Token"]);
+        list.unsupported_fields(&["PeerName"]);
+        list.enterprise_scope_fields();
         list.require(&["Node"]);
     }
 }
@@ -216,10 +216,11 @@ mod tests {
             (r#"{"Node":"x","Address":"a","Check":null,"Service":null,"Datacenter":"dc1"}"#, None),
         ];
         for (text, expected) in table {
-            let refusal = object::read::<Register>(text.as_bytes()).unwrap().refusal();
+            let refusal = object::parse_body::<RegisterBody>(text.as_bytes()).unwrap().validation_error();
             assert_eq!(refusal.as_deref(), expected, "{text}");
         }
-        let of_team = object::read::<Deregister>(br#"{"Node":"x","Namespace":"team"}"#).unwrap_err().to_string();
+        let of_team =
+            object::parse_body::<DeregisterBody>(br#"{"Node":"x","Namespace":"team"}"#).unwrap_err().to_string();
         assert_eq!(of_team, "unknown namespace \"team\"; there is only \"default\"");
     }
 }

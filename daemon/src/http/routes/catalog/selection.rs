@@ -28,20 +28,20 @@ pub(crate) struct Selection {
 
 /// Returns the location of the client, from which distances are measured.
 pub(crate) fn client_location(request: &ApiRequest<'_>) -> ClientLocation {
-    ClientLocation { host: request.node_name.into(), client: request.client.address() }
+    ClientLocation { agent_name: request.node_name.into(), ip: request.client.address() }
 }
 
 impl Selection {
-    pub(crate) fn of(request: &ApiRequest<'_>) -> Selection {
+    pub(crate) fn from_request(request: &ApiRequest<'_>) -> Selection {
         let meta = |text: String| match text.split_once(':') {
             Some((name, value)) => (name.to_owned(), value.to_owned()),
             None => (text, String::new()),
         };
-        let near = request.query.texts("near").next().filter(|near| !near.is_empty());
+        let near = request.query.all_texts("near").next().filter(|near| !near.is_empty());
         Selection {
-            tags: request.query.texts("tag").collect(),
-            node_meta: request.query.texts("node-meta").map(meta).collect(),
-            near: near.map(|near| Near::of(&near, &client_location(request))),
+            tags: request.query.all_texts("tag").collect(),
+            node_meta: request.query.all_texts("node-meta").map(meta).collect(),
+            near: near.map(|near| Near::parse(&near, &client_location(request))),
         }
     }
 

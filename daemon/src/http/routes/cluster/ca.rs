@@ -1,9 +1,9 @@
 //! `/v1/cluster/ca`: shows and replaces the cluster's own certificate authority. Errors are JSON with accurate status codes.
 
-use crate::cluster::ca::{Generation, Stage};
-use crate::cluster::identity::{ClusterCa, ClusterCaError, TrustState, pem};
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::cluster::ca::{Generation, RotationStage};
+use crate::cluster::identity::{ClusterCa, ClusterCaError, TrustState, encode_pem};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::telemetry::chain;
@@ -14,65 +14,65 @@ use konsul_api::time::rfc3339;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/ca", "Read the cluster's own certificate authority")
-        .handler(Handler::Member(|context, request, _| Box::pin(status(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(status(context, request)))),
     RouteBuilder::cluster_write(
         Method::Post,
         "/v1/cluster/ca/rotate",
         "Start to replace the cluster's own certificate authority",
     )
-    .handler(Handler::Member(|context, request, _| Box::pin(rotate(context, request)))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(rotate(context, request)))),
 ];
 
-fn cluster_ca(context: &Context) -> Result<&ClusterCa, ApiError> {
-    context.cluster.certificates.ca.as_ref().ok_or_else(|| refused(&ClusterCaError::NoCa))
+fn cluster_ca(context: &MemberContext) -> Result<&ClusterCa, ApiError> {
+    context.cluster.certificates.ca.as_ref().ok_or_else(|| to_api_error(&ClusterCaError::NoCa))
 }
 
 /// All of these errors depend on the present state of the cluster, so the same request may succeed later.
-fn refused(error: &ClusterCaError) -> ApiError {
+fn to_api_error(error: &ClusterCaError) -> ApiError {
     ApiError::conflict(chain(error))
 }
 
-async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let ca = cluster_ca(context)?;
-    let stored = ca.stored().map_err(|error| refused(&error))?;
-    let record = stored.ok_or_else(|| refused(&ClusterCaError::NoCa))?.record;
+    let stored = ca.read_record().map_err(|error| to_api_error(&error))?;
+    let record = stored.ok_or_else(|| to_api_error(&ClusterCaError::NoCa))?.record;
     let shown = ca.trust_state();
-    let authorities = record.generations().iter().map(|generation| describe(generation, &shown)).collect();
-    let waiting = ca.waiting().await.ok().map(|waiting| {
+    let authorities = record.generations().iter().map(|generation| describe_ca(generation, &shown)).collect();
+    let waiting = ca.rotation_blockers().await.ok().map(|waiting| {
         let one =
-            |w: crate::cluster::identity::PendingMember| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
+            |w: crate::cluster::identity::RotationBlocker| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
         waiting.into_iter().map(one).collect()
     });
-    Ok(request.respond_json(&CaStatus { authorities, rotating: !record.is_settled(), waiting }))
+    Ok(request.respond_json(&CaStatus { authorities, rotating: !record.is_rotation_idle(), waiting }))
 }
 
-fn describe(generation: &Generation, shown: &TrustState) -> CaInfo {
+fn describe_ca(generation: &Generation, shown: &TrustState) -> CaInfo {
     let Generation { number, stage, certificate, sealing_key, .. } = generation;
     let validity = CertInfo::parse(certificate).map(|facts| facts.validity);
     let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
     CaInfo {
         number: *number,
         stage: match stage {
-            Stage::Active => CaStage::Active,
-            Stage::Next => CaStage::Next,
-            Stage::Retiring => CaStage::Retiring,
+            RotationStage::Active => CaStage::Active,
+            RotationStage::Next => CaStage::Next,
+            RotationStage::Retiring => CaStage::Retiring,
         },
         fingerprint: hex(&fingerprint(certificate)),
         not_before: rfc3339(from),
         not_after: rfc3339(until),
         sealing_key: sealing_key.to_string(),
         can_sign: shown.sealing_keys.contains(sealing_key),
-        certificate: pem("CERTIFICATE", certificate),
+        certificate: encode_pem("CERTIFICATE", certificate),
     }
 }
 
-async fn rotate(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn rotate(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let ca = cluster_ca(context)?;
-    let mut attempt = Attempt::begin(context, request, "ca.rotate", "authority".to_owned());
-    let rotated = ca.rotate().await.map_err(|error| refused(&error));
+    let mut attempt = AuditedOperation::begin(context, request, "ca.rotate", "authority".to_owned());
+    let rotated = ca.request_rotation().await.map_err(|error| to_api_error(&error));
     if let Ok(number) = &rotated {
         attempt.set_description(format!("authority {number}"));
     }
-    attempt.end(&rotated);
+    attempt.record_result(&rotated);
     Ok(request.respond_json(&CaRotation { number: rotated? }))
 }

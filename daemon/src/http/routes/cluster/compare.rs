@@ -1,6 +1,6 @@
 //! `/v1/cluster/compare`: whether all members hold the same state.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::raft::{ComparisonResult, MemberDigest};
@@ -12,10 +12,10 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     "/v1/cluster/compare",
     "Compare the states of all members now; one that deviates from the majority is fenced",
 )
-.handler(Handler::Member(|context, request, _| Box::pin(compare(context, request))))];
+.handler(Handler::OnMember(|context, request, _| Box::pin(compare(context, request))))];
 
-async fn compare(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let comparison = context.cluster.consensus.comparison().compare().await.map_err(ApiError::Compare)?;
+async fn compare(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let comparison = context.cluster.consensus.comparison().compare().await.map_err(ApiError::CompareStates)?;
     Ok(request.respond_json(&to_api(comparison)))
 }
 

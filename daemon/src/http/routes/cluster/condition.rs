@@ -14,11 +14,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The health of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Condition {
+pub(super) struct MemberHealth {
     pub(super) state: MemberState,
     /// The reason why the member is not alive.
     pub(super) problem: Option<String>,
-    pub(super) lag: Option<u64>,
+    pub(super) lag_entries: Option<u64>,
     /// The index of the last log entry that it has.
     pub(super) last_index: Option<u64>,
     pub(super) last_contact: Option<Duration>,
@@ -26,19 +26,19 @@ pub(super) struct Condition {
 
 /// The health of all members, and the source of this information.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Conditions {
-    members: BTreeMap<u64, Condition>,
+pub(super) struct ClusterHealth {
+    members: BTreeMap<u64, MemberHealth>,
     /// Whether the leader reports them, which also knows how many members may fail. Otherwise, this node has observed them.
     pub(super) is_from_leader: bool,
 }
 
-impl Conditions {
+impl ClusterHealth {
     /// Asks for the health of all members. A follower with a stalled disk falls silent, but the leader has to be asked for its disk.
-    pub(super) async fn fetch(consensus: &Consensus, status: &Status) -> Conditions {
+    pub(super) async fn fetch(consensus: &Consensus, status: &Status) -> ClusterHealth {
         let leader = status.members.iter().find(|member| member.is_leader);
         let disk = async { consensus.member_disks().fault_of(leader?.clone()).await };
         let (mut conditions, disk) =
-            tokio::join!(Box::pin(Conditions::fetch_from_peers(consensus, status)), Box::pin(disk));
+            tokio::join!(Box::pin(ClusterHealth::fetch_from_peers(consensus, status)), Box::pin(disk));
         if let Some(MemberFault::DiskStalled(stall)) = disk
             && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
         {
@@ -48,38 +48,38 @@ impl Conditions {
     }
 
     /// Asks the leader, which has the most information, or else all other members.
-    async fn fetch_from_peers(consensus: &Consensus, status: &Status) -> Conditions {
+    async fn fetch_from_peers(consensus: &Consensus, status: &Status) -> ClusterHealth {
         // How long a member has been silent that has never answered a new leader is only in its report.
         let has_heard_all = status.members.iter().all(|member| member.is_leader || member.last_contact.is_some());
         if status.contact.is_leader && has_heard_all {
-            return Conditions::from_leader_status(status);
+            return ClusterHealth::from_leader_status(status);
         }
         if status.leader.is_some()
             && let Ok(Some(report)) =
                 tokio::time::timeout(REPORT_TIMEOUT, consensus.membership().fetch_autopilot_report()).await
         {
             match Report::decode(&report) {
-                Ok(report) => return Conditions::from_report(&report),
+                Ok(report) => return ClusterHealth::from_report(&report),
                 Err(error) => tracing::warn!(error = chain(&error), "the report of the leader cannot be read"),
             }
         }
         if status.contact.is_leader {
-            return Conditions::from_leader_status(status);
+            return ClusterHealth::from_leader_status(status);
         }
-        Conditions::from_probes(status.node.id, consensus.reachability().await)
+        ClusterHealth::from_probes(status.node.id, consensus.reachability().await)
     }
 
-    pub(super) fn from_leader_status(status: &Status) -> Conditions {
+    pub(super) fn from_leader_status(status: &Status) -> ClusterHealth {
         let one = |member: &MemberStatus| {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
             let fenced = member.is_fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
             let doubt = fenced.or_else(|| member.progress?.unhealthy_reason());
-            (member.peer.id, condition(silent, member.lag_entries, status.last_log_index, doubt))
+            (member.peer.id, rate_member(silent, member.lag_entries, status.last_log_index, doubt))
         };
-        Conditions { members: status.members.iter().map(one).collect(), is_from_leader: true }
+        ClusterHealth { members: status.members.iter().map(one).collect(), is_from_leader: true }
     }
 
-    pub(super) fn from_report(report: &Report) -> Conditions {
+    pub(super) fn from_report(report: &Report) -> ClusterHealth {
         let end = report.servers.iter().find(|server| server.leader).map_or(0, |leader| leader.last_index);
         let one = |server: &ServerReport| {
             let silent = if server.leader { Duration::ZERO } else { Duration::from_micros(server.last_contact_us) };
@@ -89,24 +89,24 @@ impl Conditions {
                 0 => "unhealthy: see `konsulctl doctor`".to_owned(),
                 lag => format!("{lag} entries behind"),
             });
-            (server.id, condition(Some(silent), Some(lag), end, doubt))
+            (server.id, rate_member(Some(silent), Some(lag), end, doubt))
         };
-        Conditions { members: report.servers.iter().map(one).collect(), is_from_leader: true }
+        ClusterHealth { members: report.servers.iter().map(one).collect(), is_from_leader: true }
     }
 
-    pub(super) fn from_probes(myself: u64, others: BTreeMap<u64, Result<(), String>>) -> Conditions {
+    pub(super) fn from_probes(myself: u64, others: BTreeMap<u64, Result<(), String>>) -> ClusterHealth {
         let one = |(id, response): (u64, Result<(), String>)| {
             let (state, problem) = match response {
                 Ok(()) => (MemberState::Alive, None),
                 Err(why) => (MemberState::Down, Some(why)),
             };
-            (id, Condition { state, problem, lag: None, last_index: None, last_contact: None })
+            (id, MemberHealth { state, problem, lag_entries: None, last_index: None, last_contact: None })
         };
         let all = others.into_iter().chain([(myself, Ok(()))]);
-        Conditions { members: all.map(one).collect(), is_from_leader: false }
+        ClusterHealth { members: all.map(one).collect(), is_from_leader: false }
     }
 
-    pub(super) fn get(&self, id: u64) -> Option<&Condition> {
+    pub(super) fn get(&self, id: u64) -> Option<&MemberHealth> {
         self.members.get(&id)
     }
 
@@ -118,8 +118,8 @@ impl Conditions {
 
 /// Rates a member by the time since its last response to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
 /// count on it although it answers.
-fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option<String>) -> Condition {
-    let (state, problem) = match (silent, lag) {
+fn rate_member(silent: Option<Duration>, lag_entries: Option<u64>, end: u64, doubt: Option<String>) -> MemberHealth {
+    let (state, problem) = match (silent, lag_entries) {
         (None, _) => (MemberState::Down, Some("it has not answered this leader yet".to_owned())),
         (Some(silent), _) if silent > LAST_CONTACT_THRESHOLD => {
             (MemberState::Down, Some(format!("silent for {} s", silent.as_secs())))
@@ -130,6 +130,6 @@ fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option
             None => (MemberState::Alive, None),
         },
     };
-    let last_index = lag.map(|lag| end.saturating_sub(lag));
-    Condition { state, problem, lag, last_index, last_contact: silent }
+    let last_index = lag_entries.map(|lag_entries| end.saturating_sub(lag_entries));
+    MemberHealth { state, problem, lag_entries, last_index, last_contact: silent }
 }

@@ -1,39 +1,39 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
-use crate::cluster::entry_requests::{EnterError, EntryKind, EntryOutcome, Requester};
+use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, Requester};
 use crate::cluster::token::{Purpose, Token, is_contact_address};
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::config::{DEFAULT_ADMIN_SOCKET, Host, ListenSocket, WaitingNode};
-use crate::http::context::{AgentNode, ApiRequest, Context};
-use crate::http::permissions::only_for_administrators;
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext, ListenSocket, WaitingNode};
+use crate::http::context::{AgentNode, ApiRequest, MemberContext};
+use crate::http::permissions::admin_only_error;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, ready_future};
-use crate::http::servers::Servers as _;
+use crate::http::servers::ServerApi as _;
 use hyper::Response;
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster").handler(
-        Handler::Node {
-            member: |context, _, _| ready_future(Err(already_member_error(context))),
-            waiting: |waiting, request, _| Box::pin(init_or_join(waiting, request, EntryKind::Init)),
+        Handler::OnAnyNode {
+            on_member: |context, _, _| ready_future(Err(already_member_error(context))),
+            before_join: |waiting, request, _| Box::pin(init_or_join(waiting, request, InitOrJoin::Init)),
         },
     ),
     RouteBuilder::cluster(Method::Post, "/v1/cluster/join", "Join a cluster with a token, on a node without a cluster")
         .body(RequestBody::json::<JoinClusterRequest>())
-        .handler(Handler::Node {
-            member: |context, request, body| Box::pin(replace_cluster(context, request, body)),
-            waiting: |waiting, request, body| {
+        .handler(Handler::OnAnyNode {
+            on_member: |context, request, body| Box::pin(replace_cluster(context, request, body)),
+            before_join: |waiting, request, body| {
                 Box::pin(async move { init_or_join(waiting, request, parse_join(body).await?).await })
             },
         }),
 ];
 
 impl Object<'_> for JoinClusterRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("token", &mut self.token, "The join token.");
         list.field("via", &mut self.via, "Members to ask first, as `host:port` of their peer listeners.");
         list.require(&["token"]);
@@ -41,10 +41,11 @@ impl Object<'_> for JoinClusterRequest {
 }
 
 /// The body has a token and a few addresses.
-const JOIN_LIMIT: Limit = Limit { bytes_max: 8192, advice: "The body consists of a token and a few addresses." };
+const JOIN_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 8192, error_advice: "The body consists of a token and a few addresses." };
 
 /// Lets a node join that has formed a cluster of its own, as it does without a configuration. Its cluster must have no data.
-async fn replace_cluster(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn replace_cluster(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let view = consensus.state().view()?;
     // The node itself is a service.
@@ -57,11 +58,11 @@ async fn replace_cluster(context: &Context, request: &ApiRequest<'_>, body: Uplo
         return Err(already_member_error(context));
     }
     let kind = parse_join(body).await?;
-    let by = administrator(&context.host, request)?;
-    context.cluster.entry_handle.request(kind, by).await.map_err(refused)?;
+    let by = require_administrator(&context.host, request)?;
+    context.cluster.entry_handle.request(kind, by).await.map_err(to_api_error)?;
     let identity = consensus.identity();
-    let found = EntryOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
-    Ok(entry_response(request, &context.host, &found, true))
+    let found = InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
+    Ok(joined_response(request, &context.host, &found, true))
 }
 
 /// Lets an agent join as an agent, if it has lost its servers, or as a server.
@@ -71,17 +72,17 @@ pub(crate) async fn join_from_agent(
     request: &ApiRequest<'_>,
     body: Upload,
 ) -> ApiResult {
-    let by = administrator(&agent.host, request)?;
+    let by = require_administrator(&agent.host, request)?;
     let kind = parse_join(body).await?;
-    let restarts = matches!(&kind, EntryKind::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
+    let restarts = matches!(&kind, InitOrJoin::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
     if restarts {
-        agent.admit(route, request).await?;
-        agent.remove(request, None).await?;
+        agent.admit_to_route(route, request).await?;
+        agent.remove_host(request, None).await?;
     } else if !agent.upstream.is_cut_off() {
         return Err(already_joined_error());
     }
-    let found = agent.entry_handle.request(kind, by).await.map_err(refused)?;
-    Ok(entry_response(request, &agent.host, &found, restarts))
+    let found = agent.entry_handle.request(kind, by).await.map_err(to_api_error)?;
+    Ok(joined_response(request, &agent.host, &found, restarts))
 }
 
 /// The error of an agent that need not join.
@@ -93,7 +94,7 @@ pub(crate) fn already_joined_error() -> ApiError {
 }
 
 /// The error of a node that is already a member.
-fn already_member_error(context: &Context) -> ApiError {
+fn already_member_error(context: &MemberContext) -> ApiError {
     let identity = context.cluster.consensus.identity();
     let cluster = uuid::Uuid::from_bytes(identity.cluster_id);
     let text = format!(
@@ -105,10 +106,10 @@ fn already_member_error(context: &Context) -> ApiError {
     ApiError::conflict(text)
 }
 
-async fn parse_join(body: Upload) -> Result<EntryKind, ApiError> {
+async fn parse_join(body: Upload) -> Result<InitOrJoin, ApiError> {
     let text = upload::read(body, JOIN_LIMIT).await?;
     // The error may quote the body, which contains the secret.
-    let request: JoinClusterRequest = object::read_native(&text).map_err(|_| {
+    let request: JoinClusterRequest = object::parse_konsul_body(&text).map_err(|_| {
         ApiError::bad_request(
             "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
         )
@@ -117,49 +118,54 @@ async fn parse_join(body: Upload) -> Result<EntryKind, ApiError> {
     if let Some(bad) = request.via.iter().find(|via| !is_contact_address(via)) {
         return Err(ApiError::bad_request(format!("join request: `{bad}` is not a host:port, as in 10.0.0.1:8300")));
     }
-    Ok(EntryKind::Join { token: Box::new(token), via: request.via })
+    Ok(InitOrJoin::Join { token: Box::new(token), preferred_contacts: request.via })
 }
 
 /// Returns whether konsulctl finds the admin socket of this host by itself.
-fn has_default_socket(host: &Host) -> bool {
+fn has_default_socket(host: &HostContext) -> bool {
     host.admin_sockets()
         .any(|listening: &ListenSocket| listening.is_from_systemd || listening.address == DEFAULT_ADMIN_SOCKET)
 }
 
 /// Returns the client of a host that is in no cluster yet. Every client may let it enter one.
-fn requester(host: &Host, request: &ApiRequest<'_>) -> Requester {
+fn requester(host: &HostContext, request: &ApiRequest<'_>) -> Requester {
     // Elsewhere, the commands that follow `init` must work without the socket, as they did before.
-    let has_admin_socket = matches!(request.client, Client::Local(_)) || has_default_socket(host);
-    Requester { who: request.client.audit_name(), from: request.client.to_string(), has_admin_socket }
+    let used_admin_socket = matches!(request.client, Client::AdminSocket(_)) || has_default_socket(host);
+    Requester { actor: request.client.audit_name(), address: request.client.to_string(), used_admin_socket }
 }
 
 /// Returns the client of a host that leaves its cluster for another one. Where konsulctl finds the admin socket by itself, that takes an
 /// administrator of the host.
-fn administrator(host: &Host, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
-    if !matches!(request.client, Client::Local(_)) && has_default_socket(host) {
-        return Err(only_for_administrators(host, "let it join another cluster", ""));
+fn require_administrator(host: &HostContext, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
+    if !matches!(request.client, Client::AdminSocket(_)) && has_default_socket(host) {
+        return Err(admin_only_error(host, "let it join another cluster", ""));
     }
     Ok(requester(host, request))
 }
 
-fn refused(error: EnterError) -> ApiError {
+fn to_api_error(error: InitOrJoinError) -> ApiError {
     let text = error.to_string();
     match error {
-        EnterError::Busy { .. } | EnterError::Refused { .. } => ApiError::conflict(text),
-        EnterError::Unreachable { .. } => ApiError::timed_out(text),
-        EnterError::Failed { .. } => ApiError::refused(text),
-        EnterError::Stopping => ApiError::no_cluster(text),
+        InitOrJoinError::Busy { .. } | InitOrJoinError::Refused { .. } => ApiError::conflict(text),
+        InitOrJoinError::Unreachable { .. } => ApiError::timed_out(text),
+        InitOrJoinError::Failed { .. } => ApiError::refused_500(text),
+        InitOrJoinError::Stopping => ApiError::no_cluster(text),
     }
 }
 
-async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: EntryKind) -> ApiResult {
+async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: InitOrJoin) -> ApiResult {
     let by = requester(&waiting.host, request);
-    let found = waiting.entry_handle.request(kind, by).await.map_err(refused)?;
-    Ok(entry_response(request, &waiting.host, &found, false))
+    let found = waiting.entry_handle.request(kind, by).await.map_err(to_api_error)?;
+    Ok(joined_response(request, &waiting.host, &found, false))
 }
 
 /// Describes the cluster that this host has entered. `restarts`: whether its process starts again for that.
-fn entry_response(request: &ApiRequest<'_>, host: &Host, found: &EntryOutcome, restarts: bool) -> Response<Body> {
+fn joined_response(
+    request: &ApiRequest<'_>,
+    host: &HostContext,
+    found: &InitOrJoinOutcome,
+    restarts: bool,
+) -> Response<Body> {
     let cluster_id = uuid::Uuid::from_bytes(found.cluster_id).to_string();
     let (node_id, name) = (found.node_id, host.node_name.clone());
     request.respond_json(&JoinedResponse { cluster_id, node_id, name, restarts })

@@ -4,14 +4,16 @@ use crate::cluster::audit::{self, event};
 use crate::cluster::ca::{self, CaRecord};
 use crate::cluster::identity::JoinSetupError;
 use crate::cluster::token::{self, Purpose, Token, TokenId};
-use crate::go_format::object::{self, FieldList, Object};
+use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::value;
 use crate::http::protocol::query;
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{
+    Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::tls::CertInfo;
@@ -32,35 +34,35 @@ use std::time::Duration;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster_write(Method::Post, "/v1/cluster/join-token", "Create a join token")
         // A node that joins gets a copy of all data.
-        .acl(Acl::Management)
+        .permission(RequiredPermission::Management)
         .body(RequestBody::optional_json::<JoinTokenRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(create(context, request, body)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/join-token", "List the join tokens, without their secrets")
-        .reads(ReadParams::Consistency)
-        .handler(Handler::Member(|context, request, _| Box::pin(list(context, request)))),
+        .read_params(ReadParams::Consistency)
+        .handler(Handler::OnMember(|context, request, _| Box::pin(list(context, request)))),
     RouteBuilder::cluster_write(Method::Delete, "/v1/cluster/join-token/{id}", "Revoke a join token")
-        .acl(Acl::Management)
+        .permission(RequiredPermission::Management)
         .params(&[ID, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(revoke(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(revoke(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/audit", "Read the audit, the oldest row first")
-        .reads(ReadParams::Consistency)
-        .params(&[LIMIT, AFTER, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(audit(context, request)))),
+        .read_params(ReadParams::Consistency)
+        .params(&[AUDIT_LIMIT_PARAM, AFTER_AUDIT_ID, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(list_audit_rows(context, request)))),
 ];
 
 const ID: Param = Param::new("id", "The id of the token.");
-const LIMIT: Param =
+const AUDIT_LIMIT_PARAM: Param =
     Param::new("limit", "Maximum number of rows: the newest ones, or those after `after`. Default: 100.");
-const AFTER: Param = Param::new("after", "Only rows after the one with this id.");
+const AFTER_AUDIT_ID: Param = Param::new("after", "Only rows after the one with this id.");
 
 impl Object<'_> for JoinTokenRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
-        let roles =
-            [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent].map(|role| (to_state(role).api_name(), Some(role)));
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        let roles = [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent]
+            .map(|role| (to_state_role(role).api_name(), Some(role)));
         list.field("ttl", &mut self.ttl, "The lifetime of the token, 1m to 720h. Default: 1h, and 24h for agents.");
         let uses = "The number of nodes that may join with it. Default: 1. For agents, 0 stands for any number and is the default.";
         list.field("uses", &mut self.uses, uses);
-        list.choice("role", &mut self.role, &roles, "The role of these nodes. Default: voter.");
+        list.enum_field("role", &mut self.role, &roles, "The role of these nodes. Default: voter.");
         let autoscale = "For agents of an autoscaling group: the token is valid until it is revoked, and its hosts are removed after one hour of silence.";
         list.field("autoscale", &mut self.autoscale, autoscale);
     }
@@ -73,10 +75,12 @@ const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// A joining node needs one address that answers. The others are alternatives.
 const CONTACT_POINTS_MAX: usize = 5;
-const AUDIT_LIMIT: u64 = 100;
+const AUDIT_LIMIT_DEFAULT: u64 = 100;
 const AUDIT_LIMIT_MAX: u64 = 10_000;
-const REQUEST_LIMIT: Limit =
-    Limit { bytes_max: 4096, advice: "The body is {\"ttl\", \"uses\", \"role\", \"autoscale\"}, all optional." };
+const REQUEST_LIMIT: BodyLimit = BodyLimit {
+    bytes_max: 4096,
+    error_advice: "The body is {\"ttl\", \"uses\", \"role\", \"autoscale\"}, all optional.",
+};
 
 /// A validated request for a join token.
 #[derive(Debug, PartialEq, Eq)]
@@ -84,13 +88,13 @@ struct NewJoinToken {
     /// `None`: until it is revoked.
     ttl: Option<Duration>,
     /// 0: any number.
-    uses: u32,
+    uses_max: u32,
     role: JoinRole,
 }
 
 impl NewJoinToken {
     fn parse(body: &[u8]) -> Result<NewJoinToken, ApiError> {
-        let request: JoinTokenRequest = object::read_native(body).map_err(|why| {
+        let request: JoinTokenRequest = object::parse_konsul_body(body).map_err(|why| {
             let example = r#"send {"ttl": "24h", "uses": 1, "role": "voter"}, or nothing"#;
             ApiError::bad_request(format!("token request: {why}; {example}"))
         })?;
@@ -101,16 +105,16 @@ impl NewJoinToken {
                             it is revoked, for any number of hosts";
                 return Err(ApiError::bad_request(text));
             }
-            return Ok(NewJoinToken { ttl: None, uses: 0, role });
+            return Ok(NewJoinToken { ttl: None, uses_max: 0, role });
         }
         let (ttl, uses_min) = if role == JoinRole::Agent { (AGENT_TOKEN_TTL, 0) } else { (TOKEN_TTL_DEFAULT, 1) };
         let ttl = request.ttl.as_deref().map_or(Ok(ttl), parse_ttl)?;
-        let uses = request.uses.unwrap_or(uses_min);
-        if !(uses_min..=JOIN_TOKEN_USES_MAX).contains(&uses) {
-            let text = format!("`uses` is {uses}; a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes");
+        let uses_max = request.uses.unwrap_or(uses_min);
+        if !(uses_min..=JOIN_TOKEN_USES_MAX).contains(&uses_max) {
+            let text = format!("`uses` is {uses_max}; a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes");
             return Err(ApiError::bad_request(text));
         }
-        Ok(NewJoinToken { ttl: Some(ttl), uses, role })
+        Ok(NewJoinToken { ttl: Some(ttl), uses_max, role })
     }
 }
 
@@ -122,29 +126,29 @@ fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     })
 }
 
-async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let options = NewJoinToken::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
     if let Some(setup) = &context.cluster.certificates.join_setup {
-        setup.complete().await.map_err(|error| match error {
+        setup.ensure_joinable().await.map_err(|error| match error {
             JoinSetupError::Stopping => ApiError::stopping(),
-            JoinSetupError::NotWritten => ApiError::timed_out(error.to_string()),
+            JoinSetupError::AddressNotCommitted => ApiError::timed_out(error.to_string()),
             error => ApiError::conflict(chain(&error)),
         })?;
     }
     let pin = ca_pin(context).await?;
     let purpose =
         if options.role == JoinRole::Agent { Purpose::Agent { ca_pin: pin } } else { Purpose::Join { ca_pin: pin } };
-    let token = token::generate(purpose, contacts(context), &SystemRandom::new())
+    let token = token::generate(purpose, contact_addresses(context), &SystemRandom::new())
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
     let expires_ms = options.ttl.map_or(JOIN_TOKEN_UNTIL_REVOKED, |ttl| created_ms.saturating_add(millis(ttl)));
     let (who, from) = (context.audit_name(request), request.client.to_string());
-    let origin = audit::origin(&from, &context.host.node_name);
+    let origin = audit::format_origin(&from, &context.host.node_name);
     let create = CreateJoinToken {
         id: token.id().bytes(),
         public_key: token::public_key(&token),
-        role: to_state(options.role),
-        uses_max: if options.uses == 0 { JOIN_TOKEN_USES_UNLIMITED } else { options.uses },
+        role: to_state_role(options.role),
+        uses_max: if options.uses_max == 0 { JOIN_TOKEN_USES_UNLIMITED } else { options.uses_max },
         created_ms,
         expires_ms,
         requested_by: &who,
@@ -152,9 +156,13 @@ async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
     };
     context.cluster.consensus.propose(&create).await.map_err(ApiError::conflict_if_refused)?;
     let ttl = options.ttl.map_or_else(|| "unlimited".to_owned(), |ttl| format!("{ttl:?}"));
-    let what =
-        format!("token {} role={} uses={} ttl={ttl}", token.id(), to_state(options.role).api_name(), options.uses);
-    audited::log_only(context, request, event::TOKEN_CREATE, what);
+    let what = format!(
+        "token {} role={} uses={} ttl={ttl}",
+        token.id(),
+        to_state_role(options.role).api_name(),
+        options.uses_max
+    );
+    audited::log_without_audit_row(context, request, event::TOKEN_CREATE, what);
     let mut response = request.respond_json(&to_api(&token, &options, expires_ms));
     // This is the only response that contains the secret, so no cache may store it.
     response.headers_mut().insert(CACHE_CONTROL, value::NO_STORE);
@@ -166,20 +174,20 @@ fn to_api(token: &Token, options: &NewJoinToken, expires_ms: u64) -> JoinTokenRe
         token: token.render(),
         id: token.id().to_string(),
         role: options.role,
-        uses: (options.uses > 0).then_some(options.uses),
-        expires_at: expiry(expires_ms),
+        uses: (options.uses_max > 0).then_some(options.uses_max),
+        expires_at: format_expiry(expires_ms),
     }
 }
 
 /// Returns the end of a token; `None`: it is valid until it is revoked.
-fn expiry(expires_ms: u64) -> Option<String> {
+fn format_expiry(expires_ms: u64) -> Option<String> {
     (expires_ms != JOIN_TOKEN_UNTIL_REVOKED).then(|| rfc3339(expires_ms))
 }
 
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
-async fn ca_pin(context: &Context) -> Result<[u8; 32], ApiError> {
+async fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
-    let Some((record, _)) = view.cluster_record(ca::KEY.as_bytes())? else {
+    let Some((record, _)) = view.cluster_record(ca::CA_RECORD_KEY.as_bytes())? else {
         let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: its \
                     nodes are listed in `cluster.peers`, or use certificates from files (`tls.cert_file`), or none \
                     (`tls.mode`). Configure the new node like them, with a certificate from the same CA. If this \
@@ -193,7 +201,7 @@ async fn ca_pin(context: &Context) -> Result<[u8; 32], ApiError> {
 }
 
 /// Returns the addresses that a joining node can contact. The leader is first, because it decides.
-fn contacts(context: &Context) -> Vec<String> {
+fn contact_addresses(context: &MemberContext) -> Vec<String> {
     let mut members = context.cluster.consensus.status().members;
     members.sort_by_key(|member| (!member.is_leader, !member.is_voter, member.peer.id));
     let rpc =
@@ -201,7 +209,7 @@ fn contacts(context: &Context) -> Vec<String> {
     rpc.take(CONTACT_POINTS_MAX).collect()
 }
 
-async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn revoke(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let text = String::from_utf8_lossy(request.path_suffix);
     let id = TokenId::parse(&text).ok_or_else(|| {
         let text = format!(
@@ -211,7 +219,7 @@ async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     })?;
     let (who, from) = (context.audit_name(request), request.client.to_string());
     let now_ms = context.host.clock.wall().as_millis();
-    let origin = audit::origin(&from, &context.host.node_name);
+    let origin = audit::format_origin(&from, &context.host.node_name);
     let revoke = RevokeJoinToken { id: id.bytes(), now_ms, requested_by: &who, client_address: &origin };
     let revoked = context.cluster.consensus.propose(&revoke).await.map_err(ApiError::conflict_if_refused)?;
     if !revoked.outcome {
@@ -219,21 +227,21 @@ async fn revoke(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
             format!("the token {id} does not exist: it has expired and was deleted, or belongs to another cluster");
         return Err(ApiError::not_found(text));
     }
-    audited::log_only(context, request, event::TOKEN_REVOKE, format!("token {id}"));
+    audited::log_without_audit_row(context, request, event::TOKEN_REVOKE, format!("token {id}"));
     Ok(request.respond_json(&JoinTokenRevoked { id: id.to_string() }))
 }
 
-async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let now_ms = context.host.clock.wall().as_millis();
     let (mut tokens, hosts) = (view.join_tokens()?, view.agent_hosts()?);
     tokens.sort_by_key(|token| (token.created_ms, token.id));
-    let infos: Vec<JoinTokenInfo> = tokens.iter().map(|token| info(token, &hosts, now_ms)).collect();
+    let infos: Vec<JoinTokenInfo> = tokens.iter().map(|token| describe_token(token, &hosts, now_ms)).collect();
     Ok(request.respond_json(&infos))
 }
 
 /// Describes a token. `hosts` are all agents.
-fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u64) -> JoinTokenInfo {
+fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u64) -> JoinTokenInfo {
     // The state of the token for a node that has not used it yet.
     let state = match token.authorize_join(now_ms, false) {
         Ok(_) => JoinTokenState::Valid,
@@ -243,7 +251,7 @@ fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u
     };
     let used_by = |name: &str, from: &str, at_ms: u64| JoinTokenUse {
         name: name.to_owned(),
-        from: address(from),
+        from: address_in_origin(from),
         at: rfc3339(at_ms),
     };
     let is_for_any = token.uses_max == JOIN_TOKEN_USES_UNLIMITED;
@@ -262,19 +270,19 @@ fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u
         uses: (!is_for_any).then_some(token.uses_max),
         used_by: listed.chain(joined).collect(),
         created_at: rfc3339(token.created_ms),
-        created_from: address(&token.client_address),
-        expires_at: expiry(token.expires_ms),
+        created_from: address_in_origin(&token.client_address),
+        expires_at: format_expiry(token.expires_ms),
         revoked_at: token.revoked.as_ref().map(|revoked| rfc3339(revoked.at_ms)),
     }
 }
 
 /// Returns the address in an origin, without the node.
-fn address(origin: &str) -> String {
+fn address_in_origin(origin: &str) -> String {
     audit::split_origin(origin).0.to_owned()
 }
 
-async fn audit(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let limit = request.query.uint("limit")?.unwrap_or(AUDIT_LIMIT);
+async fn list_audit_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let limit = request.query.uint("limit")?.unwrap_or(AUDIT_LIMIT_DEFAULT);
     if !(1..=AUDIT_LIMIT_MAX).contains(&limit) {
         return Err(ApiError::bad_request(format!(
             "`limit` is {limit}; 1 to {AUDIT_LIMIT_MAX} rows are returned at a time"
@@ -306,7 +314,7 @@ fn parse_audit_id(text: &[u8]) -> Result<AuditId, ApiError> {
     place.ok_or_else(|| ApiError::bad_request("`after` is the `id` of a row, as in after=1234.0"))
 }
 
-fn to_state(role: JoinRole) -> StateRole {
+fn to_state_role(role: JoinRole) -> StateRole {
     match role {
         JoinRole::Voter => StateRole::Voter,
         JoinRole::Learner => StateRole::Learner,
@@ -322,21 +330,21 @@ mod tests {
     #[test]
     fn by_default_a_token_admits_one_voter_within_an_hour() {
         let options = |body: &str| NewJoinToken::parse(body.as_bytes());
-        let usual = NewJoinToken { ttl: Some(TOKEN_TTL_DEFAULT), uses: 1, role: JoinRole::Voter };
+        let usual = NewJoinToken { ttl: Some(TOKEN_TTL_DEFAULT), uses_max: 1, role: JoinRole::Voter };
         for body in ["", " \n", "{}"] {
             assert_eq!(options(body).unwrap(), usual);
         }
         let other = options(r#"{"ttl":"24h","uses":1000,"role":"learner"}"#).unwrap();
         let ttl = Some(Duration::from_secs(86_400));
-        assert_eq!(other, NewJoinToken { ttl, uses: 1000, role: JoinRole::Learner });
+        assert_eq!(other, NewJoinToken { ttl, uses_max: 1000, role: JoinRole::Learner });
         for body in [r#"{"role":"agent"}"#, r#"{"role":"agent","uses":0}"#] {
             assert_eq!(
                 options(body).unwrap(),
-                NewJoinToken { ttl: Some(AGENT_TOKEN_TTL), uses: 0, role: JoinRole::Agent }
+                NewJoinToken { ttl: Some(AGENT_TOKEN_TTL), uses_max: 0, role: JoinRole::Agent }
             );
         }
         let autoscaled = options(r#"{"role":"agent","autoscale":true}"#).unwrap();
-        assert_eq!(autoscaled, NewJoinToken { ttl: None, uses: 0, role: JoinRole::Agent });
+        assert_eq!(autoscaled, NewJoinToken { ttl: None, uses_max: 0, role: JoinRole::Agent });
         for ttl in ["1m", "60s", "720h", "1h30m"] {
             assert!(options(&format!(r#"{{"ttl":"{ttl}"}}"#)).is_ok(), "{ttl}");
         }
@@ -395,18 +403,18 @@ mod tests {
             revoked: None,
             uses,
         };
-        assert_eq!(info(&token, &[], 1_999).state, JoinTokenState::Valid);
-        assert_eq!(info(&token, &[], 2_000).state, JoinTokenState::Expired);
+        assert_eq!(describe_token(&token, &[], 1_999).state, JoinTokenState::Valid);
+        assert_eq!(describe_token(&token, &[], 2_000).state, JoinTokenState::Expired);
         let used_up = konsul_state::JoinToken { uses_max: 1, ..token.clone() };
-        assert_eq!(info(&used_up, &[], 1_999).state, JoinTokenState::UsedUp);
+        assert_eq!(describe_token(&used_up, &[], 1_999).state, JoinTokenState::UsedUp);
         let for_any = konsul_state::JoinToken { uses_max: JOIN_TOKEN_USES_UNLIMITED, ..token.clone() };
-        assert_eq!([&token, &for_any].map(|token| info(token, &[], 1_999).uses), [Some(2), None]);
+        assert_eq!([&token, &for_any].map(|token| describe_token(token, &[], 1_999).uses), [Some(2), None]);
         let client = "http client".to_owned();
         let revoked = konsul_state::JoinToken {
             revoked: Some(konsul_state::JoinTokenRevocation { at_ms: 1_700, client }),
             ..token
         };
-        let reported = info(&revoked, &[], 9_000);
+        let reported = describe_token(&revoked, &[], 9_000);
         assert_eq!(reported.state, JoinTokenState::Revoked);
         assert_eq!(reported.revoked_at.as_deref(), Some("1970-01-01T00:00:01.700Z"));
         assert_eq!(

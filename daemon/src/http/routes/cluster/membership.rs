@@ -2,11 +2,11 @@
 //! Every node accepts these requests.
 
 use crate::cluster::audit::{self, event};
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::audited::{self, Attempt};
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::audited::{self, AuditedOperation};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder};
 use crate::raft::{Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 use konsul_api::cluster as api;
@@ -14,16 +14,20 @@ use konsul_state::RemoveAgent;
 
 pub(crate) const ROUTES: &[Route] = &[
     route("/v1/cluster/leave", "Remove a running node from the cluster: the named one, or the answering one").handler(
-        Handler::Member(|context, request, body| Box::pin(change(context, request, MembershipOp::Leave, body))),
+        Handler::OnMember(|context, request, body| {
+            Box::pin(handle_change(context, request, MembershipOp::Leave, body))
+        }),
     ),
     route("/v1/cluster/remove", "Remove a member or an agent permanently, whether it runs or not").handler(
-        Handler::Member(|context, request, body| Box::pin(change(context, request, MembershipOp::Remove, body))),
+        Handler::OnMember(|context, request, body| {
+            Box::pin(handle_change(context, request, MembershipOp::Remove, body))
+        }),
     ),
-    route("/v1/cluster/promote", "Make a learner a voter").handler(Handler::Member(|context, request, body| {
-        Box::pin(change(context, request, MembershipOp::Promote, body))
+    route("/v1/cluster/promote", "Make a learner a voter").handler(Handler::OnMember(|context, request, body| {
+        Box::pin(handle_change(context, request, MembershipOp::Promote, body))
     })),
-    route("/v1/cluster/demote", "Make a voter a learner").handler(Handler::Member(|context, request, body| {
-        Box::pin(change(context, request, MembershipOp::Demote, body))
+    route("/v1/cluster/demote", "Make a voter a learner").handler(Handler::OnMember(|context, request, body| {
+        Box::pin(handle_change(context, request, MembershipOp::Demote, body))
     })),
 ];
 
@@ -33,18 +37,24 @@ const fn route(template: &'static str, summary: &'static str) -> RouteBuilder {
 }
 
 impl Object<'_> for api::MembershipRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("node", &mut self.node, "The id or name of the node. Without it, the answering node leaves.");
         list.field("force", &mut self.force, "Allow that the cluster survives fewer failures afterwards.");
     }
 }
 
 /// For a body that only names a node.
-pub(crate) const NODE_LIMIT: Limit = Limit { bytes_max: 4096, advice: "The body consists of the name of a node." };
+pub(crate) const NODE_BODY_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 4096, error_advice: "The body consists of the name of a node." };
 
-async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipOp, body: Upload) -> ApiResult {
-    let text = upload::read(body, NODE_LIMIT).await?;
-    let request: api::MembershipRequest = object::read_native(&text).map_err(|why| {
+async fn handle_change(
+    context: &MemberContext,
+    api_request: &ApiRequest<'_>,
+    op: MembershipOp,
+    body: Upload,
+) -> ApiResult {
+    let text = upload::read(body, NODE_BODY_LIMIT).await?;
+    let request: api::MembershipRequest = object::parse_konsul_body(&text).map_err(|why| {
         ApiError::bad_request(format!("membership request: {why}; send {{\"node\": \"<id or name>\"}}"))
     })?;
     let node_id_or_name = match (request.node, op) {
@@ -58,7 +68,7 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
     };
     if op == MembershipOp::Remove && context.cluster.consensus.state().view()?.agent_host(&node_id_or_name)?.is_some() {
         remove_agent(context, api_request, &node_id_or_name).await?;
-        return Ok(api_request.respond_json(&removed_agent(node_id_or_name)));
+        return Ok(api_request.respond_json(&removed_agent_response(node_id_or_name)));
     }
     let done =
         apply_change(context, api_request, MembershipRequest { op, node_id_or_name, force: request.force }).await?;
@@ -66,9 +76,13 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
 }
 
 /// Removes an agent. The state machine writes the row of the audit.
-pub(crate) async fn remove_agent(context: &Context, request: &ApiRequest<'_>, name: &str) -> Result<(), ApiError> {
+pub(crate) async fn remove_agent(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    name: &str,
+) -> Result<(), ApiError> {
     let (who, from) = (context.audit_name(request), request.client.to_string());
-    let origin = audit::origin(&from, &context.host.node_name);
+    let origin = audit::format_origin(&from, &context.host.node_name);
     let remove = RemoveAgent {
         name,
         now_ms: context.host.clock.wall().as_millis(),
@@ -76,34 +90,34 @@ pub(crate) async fn remove_agent(context: &Context, request: &ApiRequest<'_>, na
         client_address: &origin,
     };
     context.cluster.consensus.propose(&remove).await.map_err(ApiError::conflict_if_refused)?;
-    audited::log_only(context, request, event::AGENT_REMOVE, format!("agent {name}"));
+    audited::log_without_audit_row(context, request, event::AGENT_REMOVE, format!("agent {name}"));
     Ok(())
 }
 
 /// Changes the membership, and records the client in the audit.
 pub(crate) async fn apply_change(
-    context: &Context,
+    context: &MemberContext,
     api_request: &ApiRequest<'_>,
     request: MembershipRequest,
 ) -> Result<MembershipOutcome, MembershipError> {
     let consensus = &context.cluster.consensus;
-    let attempt = |what: String| Attempt::begin(context, api_request, event_of(request.op), what);
+    let attempt = |what: String| AuditedOperation::begin(context, api_request, audit_event_name(request.op), what);
     let forced = if request.force { " by force" } else { "" };
     let myself = consensus.identity().node_id.to_string();
     if request.node_id_or_name == myself {
         // Recorded before the change, because a node that has left the cluster cannot write to the audit.
-        attempt(format!("node {myself} asked{forced}")).end(&Ok::<(), MembershipError>(()));
+        attempt(format!("node {myself} asked{forced}")).record_result(&Ok::<(), MembershipError>(()));
     }
     let mut attempt = attempt(format!("node {}{forced}", request.node_id_or_name));
     let done = consensus.membership().change_membership(request).await;
     if let Ok(done) = &done {
         attempt.set_description(format!("{} (node {}){forced}", done.name, done.id));
     }
-    attempt.end(&done);
+    attempt.record_result(&done);
     done
 }
 
-fn event_of(op: MembershipOp) -> &'static str {
+fn audit_event_name(op: MembershipOp) -> &'static str {
     match op {
         MembershipOp::Leave => event::MEMBER_LEAVE,
         MembershipOp::Remove => event::MEMBER_REMOVE,
@@ -113,7 +127,7 @@ fn event_of(op: MembershipOp) -> &'static str {
 }
 
 /// Returns the response after the removal of an agent.
-pub(crate) fn removed_agent(name: String) -> api::MembershipResponse {
+pub(crate) fn removed_agent_response(name: String) -> api::MembershipResponse {
     to_api(MembershipOutcome { id: 0, name, completion: Completion::Now, voter_count: 0, failure_tolerance: 0 })
 }
 

@@ -10,16 +10,16 @@ pub(crate) mod membership;
 pub(crate) mod sessions;
 pub(crate) mod upgrade;
 
-use crate::go_format::object::{self, FieldList, Object};
+use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
 use crate::http::config::{ListenSocket, WaitingNode};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::route::{Handler, Method, ReadParams, RequestBody, Route, RouteBuilder, ready_future};
 use crate::raft;
 use crate::telemetry::chain;
-use condition::Conditions;
+use condition::ClusterHealth;
 use konsul_api::ca::OwnCertificate;
 use konsul_api::cluster::{
     AgentCounts, ClusterStatus, DigestResponse, Leader, LeaderTransferRequest, LeaderTransferResponse, Listener,
@@ -34,61 +34,61 @@ use std::collections::BTreeSet;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/status", "Read the cluster's status as this node sees it").handler(
-        Handler::Node {
-            member: |context, request, _| Box::pin(status(context, request)),
-            waiting: |waiting, request, _| ready_future(Ok(request.respond_json(&without_cluster(waiting)))),
+        Handler::OnAnyNode {
+            on_member: |context, request, _| Box::pin(status(context, request)),
+            before_join: |waiting, request, _| ready_future(Ok(request.respond_json(&status_without_cluster(waiting)))),
         },
     ),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/leader", "Read the leader")
-        .handler(Handler::Member(|context, request, _| ready_future(leader(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| ready_future(read_leader(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/peers", "List the members")
-        .handler(Handler::Member(|context, request, _| Box::pin(peers(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(list_peers(context, request)))),
     RouteBuilder::cluster(Method::Get, "/v1/cluster/digest", "Compute a hash of the replicated state")
-        .reads(ReadParams::Index)
-        .handler(Handler::Member(|context, request, _| Box::pin(digest(context, request)))),
-    build_snapshot(Method::Put),
-    build_snapshot(Method::Post),
-    transfer_leadership(Method::Put),
-    transfer_leadership(Method::Post),
+        .read_params(ReadParams::WaitForIndex)
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_digest(context, request)))),
+    snapshot_route(Method::Put),
+    snapshot_route(Method::Post),
+    transfer_route(Method::Put),
+    transfer_route(Method::Post),
 ];
 
-const fn build_snapshot(method: Method) -> Route {
+const fn snapshot_route(method: Method) -> Route {
     let summary = "Build a snapshot of this node's state for itself, so that its log can be purged";
     RouteBuilder::cluster(method, "/v1/cluster/snapshot", summary)
-        .handler(Handler::Member(|context, request, _| Box::pin(snapshot(context, request))))
+        .handler(Handler::OnMember(|context, request, _| Box::pin(trigger_snapshot(context, request))))
 }
 
-const fn transfer_leadership(method: Method) -> Route {
+const fn transfer_route(method: Method) -> Route {
     let summary = "Transfer leadership to a named node, or to the best one";
     RouteBuilder::cluster(method, "/v1/cluster/transfer-leadership", summary)
         .body(RequestBody::optional_json::<LeaderTransferRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(transfer(context, request, body))))
+        .handler(Handler::OnMember(|context, request, body| Box::pin(transfer_leader(context, request, body))))
 }
 
 impl Object<'_> for LeaderTransferRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("to", &mut self.to, "The id or name of the new leader. Default: the best follower.");
     }
 }
 
-async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let mut described = describe(context).await;
-    described.node.listening = listeners(&context.host.sockets);
+async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let mut described = describe_cluster(context).await;
+    described.node.listening = listeners_to_api(&context.host.sockets);
     Ok(request.respond_json(&described))
 }
 
-fn leader(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let leader = context.cluster.consensus.leader();
-    let leader = leader.ok_or(ApiError::Transfer(raft::TransferError::NoLeader))?;
-    Ok(request.respond_json(&leader_of(leader)))
+    let leader = leader.ok_or(ApiError::LeaderTransfer(raft::TransferError::NoLeader))?;
+    Ok(request.respond_json(&leader_to_api(leader)))
 }
 
-async fn peers(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.respond_json(&describe(context).await.members))
+async fn list_peers(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    Ok(request.respond_json(&describe_cluster(context).await.members))
 }
 
 /// Returns a hash of the state. With `?index=N`, waits for a state that contains at least the entries up to N.
-async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_digest(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
     if let Some(index) = request.options.seen_index {
         let come = consensus.watches().until_applied(Index::new(index));
@@ -114,40 +114,40 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 /// Builds a snapshot of this node's state, so that its log can be purged.
-async fn snapshot(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn trigger_snapshot(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let info = context.cluster.consensus.build_snapshot().await?;
     let sha256 = hex(&info.sha256);
     Ok(request.respond_json(&SnapshotResponse { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
 }
 
-async fn transfer(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let text = upload::read(body, membership::NODE_LIMIT).await?;
-    let request: LeaderTransferRequest = object::read_native(&text)
+async fn transfer_leader(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, membership::NODE_BODY_LIMIT).await?;
+    let request: LeaderTransferRequest = object::parse_konsul_body(&text)
         .map_err(|why| ApiError::bad_request(format!("transfer request: {why}; send {{\"to\": \"<node>\"}}")))?;
-    let moved = audited::transfer(context, api_request, request.to.as_deref()).await;
-    let (from, to, took) = moved.map_err(ApiError::Transfer)?;
+    let moved = audited::transfer_leadership(context, api_request, request.to.as_deref()).await;
+    let (from, to, took) = moved.map_err(ApiError::LeaderTransfer)?;
     Ok(api_request.respond_json(&LeaderTransferResponse {
-        from: leader_of(from),
-        to: leader_of(to),
+        from: leader_to_api(from),
+        to: leader_to_api(to),
         took_ms: millis(took),
     }))
 }
 
 /// The status of a node that is in no cluster yet.
-fn without_cluster(waiting: &WaitingNode) -> ClusterStatus {
+fn status_without_cluster(waiting: &WaitingNode) -> ClusterStatus {
     let doing = waiting.entry_handle.activity();
     let node = NodeStatus {
         name: waiting.host.node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         waiting: Some(doing.description),
         contacts: doing.contacts,
-        listening: listeners(&waiting.host.sockets),
+        listening: listeners_to_api(&waiting.host.sockets),
         ..NodeStatus::default()
     };
     ClusterStatus { node, ..ClusterStatus::default() }
 }
 
-fn listeners(listening: &[ListenSocket]) -> Vec<Listener> {
+fn listeners_to_api(listening: &[ListenSocket]) -> Vec<Listener> {
     let one = |found: &ListenSocket| Listener {
         name: found.name.to_owned(),
         address: found.address.clone(),
@@ -157,19 +157,19 @@ fn listeners(listening: &[ListenSocket]) -> Vec<Listener> {
 }
 
 /// Describes the cluster as this node sees it, with the data that the leader reports.
-pub(crate) async fn describe(context: &Context) -> ClusterStatus {
+pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     let (consensus, certificates) = (&context.cluster.consensus, &context.cluster.certificates);
     let status = consensus.status();
-    let conditions = Conditions::fetch(consensus, &status).await;
+    let conditions = ClusterHealth::fetch(consensus, &status).await;
     let mut described = cluster_status(status, &conditions);
     let newest = consensus.state().view().and_then(|view| view.last_command_times()).map_or(0, |times| times.wall_ms);
     described.node.newest_write = (newest > 0).then(|| rfc3339(newest));
     described.node.warnings = certificates.warnings();
     described.node.certificate = certificates.certificate().map(|own| OwnCertificate {
-        not_before: rfc3339(own.facts.validity.not_before_ms),
-        not_after: rfc3339(own.facts.validity.not_after_ms),
-        expires_in_s: own.remaining.as_secs(),
-        authority: own.ca,
+        not_before: rfc3339(own.info.validity.not_before_ms),
+        not_after: rfc3339(own.info.validity.not_after_ms),
+        expires_in_s: own.expires_in.as_secs(),
+        authority: own.ca_generation,
     });
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
@@ -179,7 +179,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
             None => None,
         };
     }
-    described.agents = consensus.state().view().and_then(|view| agents(&view)).unwrap_or_else(|error| {
+    described.agents = consensus.state().view().and_then(|view| count_agents(&view)).unwrap_or_else(|error| {
         tracing::warn!(error = chain(&error), "the agents cannot be counted");
         None
     });
@@ -187,7 +187,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
 }
 
 /// Counts the agents; `None`: there are none.
-fn agents(view: &View) -> Result<Option<AgentCounts>, StateError> {
+fn count_agents(view: &View) -> Result<Option<AgentCounts>, StateError> {
     let hosts = view.agent_hosts()?;
     let mut silent = 0;
     for host in &hosts {
@@ -197,7 +197,7 @@ fn agents(view: &View) -> Result<Option<AgentCounts>, StateError> {
     Ok((!hosts.is_empty()).then(|| AgentCounts { count: to_u64(hosts.len()), silent }))
 }
 
-fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
+fn cluster_status(status: raft::Status, conditions: &ClusterHealth) -> ClusterStatus {
     let can_vote = |id: &u64| conditions.can_vote(*id);
     let spare = |set: &BTreeSet<u64>| set.iter().filter(|id| can_vote(id)).count().saturating_sub(majority(set.len()));
     let tolerance = status.voter_sets.iter().map(spare).min().unwrap_or(0);
@@ -210,8 +210,8 @@ fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatu
         has_quorum: status.contact.is_leader_known,
         failure_tolerance: u32::try_from(tolerance).unwrap_or(u32::MAX),
         healthy: conditions.is_from_leader.then_some(healthy),
-        leader: status.leader.map(leader_of),
-        members: status.members.into_iter().map(|member| member_of(member, conditions)).collect(),
+        leader: status.leader.map(leader_to_api),
+        members: status.members.into_iter().map(|member| member_to_api(member, conditions)).collect(),
         agents: None,
         node: NodeStatus {
             id: status.node.id,
@@ -231,11 +231,11 @@ fn cluster_status(status: raft::Status, conditions: &Conditions) -> ClusterStatu
     }
 }
 
-fn leader_of(peer: raft::Peer) -> Leader {
+fn leader_to_api(peer: raft::Peer) -> Leader {
     Leader { id: peer.id, name: peer.info.name, rpc: peer.info.peer_address, http: peer.info.http_url }
 }
 
-fn member_of(member: raft::MemberStatus, conditions: &Conditions) -> Member {
+fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Member {
     let condition = conditions.get(member.peer.id);
     let role = match (member.is_leader, member.is_voter) {
         (true, _) => Role::Leader,
@@ -249,7 +249,7 @@ fn member_of(member: raft::MemberStatus, conditions: &Conditions) -> Member {
         http: member.peer.info.http_url,
         role,
         voter: member.is_voter,
-        lag: condition.and_then(|known| known.lag),
+        lag: condition.and_then(|known| known.lag_entries),
         behind_ms: None,
         last_contact_ms: condition.and_then(|known| known.last_contact).map(millis),
         encryption: None,
@@ -280,7 +280,7 @@ mod tests {
     }
 
     fn leader_report(status: raft::Status) -> ClusterStatus {
-        let conditions = Conditions::from_leader_status(&status);
+        let conditions = ClusterHealth::from_leader_status(&status);
         cluster_status(status, &conditions)
     }
 
@@ -358,8 +358,8 @@ mod tests {
         ServerReport {
             id,
             name: format!("n{id}"),
-            rpc: String::new(),
-            http: String::new(),
+            rpc_address: String::new(),
+            http_address: String::new(),
             leader: id == 1,
             voter: true,
             stays_learner: false,
@@ -377,7 +377,7 @@ mod tests {
         let reported = |second: ServerReport, third: ServerReport| {
             let servers = vec![server(1, 0, 5_000, true), second, third];
             let report = Report { term: 3, servers, notes: Vec::new() };
-            cluster_status(follower(), &Conditions::from_report(&report))
+            cluster_status(follower(), &ClusterHealth::from_report(&report))
         };
         let whole = reported(server(2, 40, 4_999, true), server(3, 40, 5_000, true));
         assert_eq!((whole.healthy, whole.failure_tolerance), (Some(true), 1));
@@ -399,7 +399,7 @@ mod tests {
         let mut status = follower();
         (status.leader, status.contact.is_leader_known) = (None, false);
         let others = BTreeMap::from([(1, Err("connection refused".to_owned())), (3, Ok(()))]);
-        let status = cluster_status(status, &Conditions::from_probes(2, others));
+        let status = cluster_status(status, &ClusterHealth::from_probes(2, others));
         assert_eq!((status.healthy, status.failure_tolerance), (None, 0));
         assert_eq!(status.node.last_contact_ms, Some(7));
         assert_eq!(status.cluster_id, "abababab-abab-abab-abab-abababababab");

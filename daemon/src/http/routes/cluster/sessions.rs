@@ -1,6 +1,6 @@
 //! `/v1/cluster/sessions`: information about sessions that Consul's API does not have: their expiry, and the keys that they hold.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
 use crate::http::routes::session::id;
@@ -15,24 +15,24 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     "/v1/cluster/sessions",
     "List sessions, when they expire, and the keys that they hold",
 )
-.reads(ReadParams::Consistency)
-.params(&[ID, AFTER, NODE, PRETTY])
-.handler(Handler::Member(|context, request, _| Box::pin(list(context, request))))];
+.read_params(ReadParams::Consistency)
+.params(&[ID, AFTER_SESSION, NODE, PRETTY])
+.handler(Handler::OnMember(|context, request, _| Box::pin(list(context, request))))];
 
 const ID: Param = Param::new("id", "Only the session with this UUID.");
-const AFTER: Param = Param::new("after", "Only sessions after this UUID, the last one of the previous page.");
+const AFTER_SESSION: Param = Param::new("after", "Only sessions after this UUID, the last one of the previous page.");
 const NODE: Param = Param::new("node", "Only sessions of this host.");
 
 /// Replaces the name of a key that the client may not read.
-const HIDDEN: &str = "<hidden>";
+const KEY_PLACEHOLDER: &str = "<hidden>";
 
-const SESSIONS_MAX: usize = 1_000;
+const SESSIONS_PER_PAGE_MAX: usize = 1_000;
 /// The most locks that are listed per session.
-const LOCKS_MAX: usize = 100;
+const LOCKS_PER_SESSION_MAX: usize = 100;
 /// A page also ends after this many locks.
-const LOCKS_OF_PAGE_MAX: usize = 5_000;
+const LOCKS_PER_PAGE_MAX: usize = 5_000;
 
-async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let session = |name: &str| {
         let given = request.query.non_empty(name).map(id::parse);
@@ -42,12 +42,14 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let node = node.map(String::from_utf8_lossy);
     let mut page = match id {
         Some(id) => SessionPage { sessions: find_session(&view, id)?, ..SessionPage::default() },
-        None => page(&view, after, node.as_deref())?,
+        None => read_page(&view, after, node.as_deref())?,
     };
     drop(view);
-    let guard = context.guard(request)?;
+    let guard = context.acl_guard(request)?;
     let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
-    locks.filter(|lock| !guard.shows_key(lock.key.as_bytes())).for_each(|lock| HIDDEN.clone_into(&mut lock.key));
+    locks
+        .filter(|lock| !guard.may_see_key(lock.key.as_bytes()))
+        .for_each(|lock| KEY_PLACEHOLDER.clone_into(&mut lock.key));
     // Without a leader, no session expires and none is renewed.
     if context.leader_contact().is_leader_known {
         let ids: Vec<[u8; 16]> =
@@ -64,35 +66,35 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 fn find_session(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateError> {
-    view.session(id)?.iter().map(|row| status(view, &row.value)).collect()
+    view.session(id)?.iter().map(|row| describe_session(view, &row.value)).collect()
 }
 
 /// Returns the sessions after the one with this id, which may all be of one host.
-fn page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result<SessionPage, StateError> {
+fn read_page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result<SessionPage, StateError> {
     let (mut page, mut locks) = (SessionPage::default(), 0);
     for session in view.sessions_after(after.as_ref())? {
         let session = session?.value;
         if node.is_some_and(|node| !node.eq_ignore_ascii_case(session.node)) {
             continue;
         }
-        if page.sessions.len() == SESSIONS_MAX || locks >= LOCKS_OF_PAGE_MAX {
+        if page.sessions.len() == SESSIONS_PER_PAGE_MAX || locks >= LOCKS_PER_PAGE_MAX {
             page.more = true;
             break;
         }
-        let status = status(view, &session)?;
+        let status = describe_session(view, &session)?;
         locks += status.locks.len();
         page.sessions.push(status);
     }
     Ok(page)
 }
 
-fn status(view: &View, session: &Session<'_>) -> Result<SessionStatus, StateError> {
+fn describe_session(view: &View, session: &Session<'_>) -> Result<SessionStatus, StateError> {
     let locks = view
-        .keys_of_session(session.id, LOCKS_MAX)?
+        .keys_of_session(session.id, LOCKS_PER_SESSION_MAX)?
         .into_iter()
         .map(|entry| HeldLock { key: String::from_utf8_lossy(entry.key).into_owned(), lock_index: entry.lock_index });
     Ok(SessionStatus {
-        id: id::text(session.id),
+        id: id::to_text(session.id),
         name: session.name.to_owned(),
         node: session.node.to_owned(),
         ttl: if session.ttl_ms == 0 { String::new() } else { session.ttl.to_owned() },

@@ -4,8 +4,8 @@
 use crate::cluster::audit::event;
 use crate::cluster::clock_skew;
 use crate::cluster::restart_permit::{self, RestartLockError};
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::raft::{self, MemberBinary, UpgradeError};
@@ -21,21 +21,23 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/cluster/upgrade",
         "Read the version of every member, and whether an upgrade is complete",
     )
-    .handler(Handler::Member(|context, request, _| Box::pin(status(context, request)))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(status(context, request)))),
     RouteBuilder::cluster_write(
         Method::Post,
         "/v1/cluster/upgrade",
         "Raise the cluster version to the newest that all members support",
     )
-    .handler(Handler::Member(|context, request, _| Box::pin(finalize(context, request)))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(finalize(context, request)))),
     RouteBuilder::cluster(Method::Post, "/v1/cluster/restart-turn", "Take the restart lock")
-        .handler(Handler::Member(|context, request, _| Box::pin(take_restart_lock(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(take_restart_lock(context, request)))),
 ];
 
-async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
-    let (state, skews) =
-        tokio::join!(raft::upgrade_state(consensus), clock_skew::measure(consensus, context.host.clock));
+    let (state, skews) = tokio::join!(
+        raft::upgrade_state(consensus),
+        clock_skew::measure_skew_ms_by_node(consensus, context.host.clock)
+    );
     let state = state?;
     let (now, newest) = (state.cluster_version, state.newest_supported_version());
     Ok(request.respond_json(&UpgradeStatus {
@@ -43,11 +45,11 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         newest,
         brings: (now + 1..=newest).filter_map(version_features).map(str::to_owned).collect(),
         blocked: state.blockers(),
-        members: state.members.into_iter().map(|program| member(program, &skews)).collect(),
+        members: state.members.into_iter().map(|program| member_to_api(program, &skews)).collect(),
     }))
 }
 
-fn member(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
+fn member_to_api(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
     let (found, why) = match binary {
         Ok(binary) => (Some(binary), None),
         Err(why) => (None, Some(why)),
@@ -65,16 +67,16 @@ fn member(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &BTreeMa
     }
 }
 
-async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let mut attempt = Attempt::begin(context, request, event::CLUSTER_UPGRADE, "cluster version".to_owned());
+async fn finalize(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let mut attempt = AuditedOperation::begin(context, request, event::CLUSTER_UPGRADE, "cluster version".to_owned());
     let finalized = raft::finalize_upgrade(&context.cluster.consensus).await;
     match &finalized {
         Ok((before, now)) if before == now => attempt.discard(),
         Ok((before, now)) => {
             attempt.set_description(format!("cluster version {before} to {now}"));
-            attempt.end(&finalized);
+            attempt.record_result(&finalized);
         }
-        Err(_) => attempt.end(&finalized),
+        Err(_) => attempt.record_result(&finalized),
     }
     let (from, to) = finalized.map_err(|error| match error {
         UpgradeError::StateUnreadable { source } => ApiError::from(source),
@@ -85,10 +87,10 @@ async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 /// Reserves the restart for this node, so that no other node restarts at the same time.
-async fn take_restart_lock(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn take_restart_lock(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let now_ms = context.host.clock.wall().as_millis();
     let turn = restart_permit::acquire(&context.cluster.consensus, now_ms).await?;
-    Ok(request.respond_json(&RestartPermit { node: turn.name, until: rfc3339(turn.until_ms) }))
+    Ok(request.respond_json(&RestartPermit { node: turn.name, until: rfc3339(turn.expires_at_ms) }))
 }
 
 impl From<RestartLockError> for ApiError {
@@ -97,7 +99,9 @@ impl From<RestartLockError> for ApiError {
             RestartLockError::State(source) => source.into(),
             RestartLockError::Read(source) => source.into(),
             RestartLockError::Propose(source) => source.into(),
-            RestartLockError::Held { .. } | RestartLockError::Busy => ApiError::conflict(error.to_string()),
+            RestartLockError::HeldByOtherNode { .. } | RestartLockError::TooManyContenders => {
+                ApiError::conflict(error.to_string())
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Clients: programs that get signed tokens from a tenant.
 
-use super::{api_error, audited, body, name};
-use crate::http::context::{ApiRequest, Context};
+use super::{api_error, apply_and_audit, name, parse_body};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
@@ -28,7 +28,7 @@ fn to_api(id: &str, client: &Client) -> Shown {
 }
 
 /// Returns the tenant and the client in the path.
-fn names_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<(&'a str, &'a str), ApiError> {
+fn tenant_and_client_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<(&'a str, &'a str), ApiError> {
     let names = name(request)?.split_once('/').filter(|(tenant, id)| !tenant.is_empty() && !id.is_empty());
     names.ok_or_else(|| {
         ApiError::bad_request("the path has to end with the names of a tenant and a client, as in acme/web")
@@ -43,15 +43,19 @@ fn new_secret() -> Result<String, ApiError> {
 }
 
 /// Describes the client in the path. `secret`: its new secret, which no other response contains.
-pub(super) async fn respond(context: &Context, request: &ApiRequest<'_>, secret: Option<String>) -> ApiResult {
-    let (tenant, id) = names_in_path(request)?;
+pub(super) async fn client_response(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    secret: Option<String>,
+) -> ApiResult {
+    let (tenant, id) = tenant_and_client_in_path(request)?;
     let client = context.cluster.issuer.records().client(tenant, id).await.map_err(api_error)?;
     let mut response = request.respond_json(&Shown { secret, ..to_api(id, &client) });
-    headers::no_store(response.headers_mut());
+    headers::forbid_caching(response.headers_mut());
     Ok(response)
 }
 
-pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let clients = context.cluster.issuer.records().clients(name(request)?).await.map_err(api_error)?;
     Ok(request.respond_json(&clients.iter().map(|(id, client)| to_api(id, client)).collect::<Vec<_>>()))
 }
@@ -61,7 +65,7 @@ fn to_change(ClientRequest { audiences, scopes, enabled }: ClientRequest) -> Cli
 }
 
 /// Describes a change for the audit.
-fn describe(change: &ClientChange) -> String {
+fn describe_for_audit(change: &ClientChange) -> String {
     let ClientChange { audiences, scopes, is_enabled } = change;
     let texts =
         |name: &str, texts: &Option<Vec<String>>| texts.as_ref().map(|texts| format!("{name}={}", texts.join(",")));
@@ -69,40 +73,41 @@ fn describe(change: &ClientChange) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let change = to_change(body(upload).await?);
-    let ((tenant, id), secret) = (names_in_path(request)?, new_secret()?);
-    let what = format!("client {tenant}/{id} created {}", describe(&change));
-    let created = context.cluster.issuer.create_client(tenant, id, &change, permissions::hash(secret.as_bytes()));
-    audited(context, request, what, created).await?;
-    respond(context, request, Some(secret)).await
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
+    let change = to_change(parse_body(upload).await?);
+    let ((tenant, id), secret) = (tenant_and_client_in_path(request)?, new_secret()?);
+    let what = format!("client {tenant}/{id} created {}", describe_for_audit(&change));
+    let created =
+        context.cluster.issuer.create_client(tenant, id, &change, permissions::hash_secret(secret.as_bytes()));
+    apply_and_audit(context, request, what, created).await?;
+    client_response(context, request, Some(secret)).await
 }
 
-pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let change = to_change(body(upload).await?);
-    let (tenant, id) = names_in_path(request)?;
-    let what = format!("client {tenant}/{id} changed {}", describe(&change));
-    audited(context, request, what, context.cluster.issuer.set_client(tenant, id, &change)).await?;
-    respond(context, request, None).await
+pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
+    let change = to_change(parse_body(upload).await?);
+    let (tenant, id) = tenant_and_client_in_path(request)?;
+    let what = format!("client {tenant}/{id} changed {}", describe_for_audit(&change));
+    apply_and_audit(context, request, what, context.cluster.issuer.set_client_options(tenant, id, &change)).await?;
+    client_response(context, request, None).await
 }
 
-pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, id) = names_in_path(request)?;
+pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let (tenant, id) = tenant_and_client_in_path(request)?;
     let deleted = context.cluster.issuer.delete_client(tenant, id);
-    audited(context, request, format!("client {tenant}/{id} deleted"), deleted).await?;
+    apply_and_audit(context, request, format!("client {tenant}/{id} deleted"), deleted).await?;
     Ok(request.respond_json(&DeleteResponse { deleted: id.to_owned() }))
 }
 
-pub(super) async fn add_secret(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let ((tenant, id), secret) = (names_in_path(request)?, new_secret()?);
-    let added = context.cluster.issuer.add_secret(tenant, id, permissions::hash(secret.as_bytes()));
-    audited(context, request, format!("client {tenant}/{id}: new secret"), added).await?;
-    respond(context, request, Some(secret)).await
+pub(super) async fn add_secret(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let ((tenant, id), secret) = (tenant_and_client_in_path(request)?, new_secret()?);
+    let added = context.cluster.issuer.add_secret(tenant, id, permissions::hash_secret(secret.as_bytes()));
+    apply_and_audit(context, request, format!("client {tenant}/{id}: new secret"), added).await?;
+    client_response(context, request, Some(secret)).await
 }
 
-pub(super) async fn drop_secrets(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, id) = names_in_path(request)?;
+pub(super) async fn drop_old_secrets(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let (tenant, id) = tenant_and_client_in_path(request)?;
     let dropped = context.cluster.issuer.drop_old_secrets(tenant, id);
-    audited(context, request, format!("client {tenant}/{id}: old secret deleted"), dropped).await?;
-    respond(context, request, None).await
+    apply_and_audit(context, request, format!("client {tenant}/{id}: old secret deleted"), dropped).await?;
+    client_response(context, request, None).await
 }

@@ -5,79 +5,86 @@ mod client;
 mod tenant;
 
 use crate::cluster::audit::event;
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::issuer::IssuerError;
 use crate::telemetry::chain;
 use konsul_api::identity::{ClientRequest, KeyRotationRequest, TenantRequest};
 use konsul_state::Resource;
 
 pub(crate) const ROUTES: &[Route] = &[
-    read("/v1/identity/tenants", "List all tenants with their signing keys")
+    read_route("/v1/identity/tenants", "List all tenants with their signing keys")
         .params(&[PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(tenant::list(context, request)))),
-    read("/v1/identity/tenant/{tenant}", "Read a tenant with its signing keys")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(tenant::list(context, request)))),
+    read_route("/v1/identity/tenant/{tenant}", "Read a tenant with its signing keys")
         .params(&[TENANT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(tenant::read(context, request)))),
-    write(Method::Post, "/v1/identity/tenant/{tenant}", "Create a tenant")
-        .params(&[TENANT, PRETTY])
-        .body(RequestBody::json::<TenantRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(tenant::create(context, request, body)))),
-    write(Method::Put, "/v1/identity/tenant/{tenant}", "Change how long the tokens of a tenant are valid")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(tenant::read(context, request)))),
+    write_route(Method::Post, "/v1/identity/tenant/{tenant}", "Create a tenant")
         .params(&[TENANT, PRETTY])
         .body(RequestBody::json::<TenantRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(tenant::change(context, request, body)))),
-    write(Method::Delete, "/v1/identity/tenant/{tenant}", "Delete a tenant with its keys and clients")
+        .handler(Handler::OnMember(|context, request, body| Box::pin(tenant::create(context, request, body)))),
+    write_route(Method::Put, "/v1/identity/tenant/{tenant}", "Change how long the tokens of a tenant are valid")
         .params(&[TENANT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(tenant::delete(context, request)))),
-    write(Method::Post, "/v1/identity/rotate/{tenant}", "Replace the signing key of a tenant by the next one")
+        .body(RequestBody::json::<TenantRequest>())
+        .handler(Handler::OnMember(|context, request, body| Box::pin(tenant::update(context, request, body)))),
+    write_route(Method::Delete, "/v1/identity/tenant/{tenant}", "Delete a tenant with its keys and clients")
+        .params(&[TENANT, PRETTY])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(tenant::delete(context, request)))),
+    write_route(Method::Post, "/v1/identity/rotate/{tenant}", "Replace the signing key of a tenant by the next one")
         .params(&[TENANT, PRETTY])
         .body(RequestBody::optional_json::<KeyRotationRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(tenant::rotate(context, request, body)))),
-    read("/v1/identity/clients/{tenant}", "List the clients of a tenant")
+        .handler(Handler::OnMember(|context, request, body| Box::pin(tenant::rotate_keys(context, request, body)))),
+    read_route("/v1/identity/clients/{tenant}", "List the clients of a tenant")
         .params(&[TENANT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::list(context, request)))),
-    read("/v1/identity/client/{client}", "Read a client, without its secrets")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(client::list(context, request)))),
+    read_route("/v1/identity/client/{client}", "Read a client, without its secrets")
         .params(&[CLIENT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::respond(context, request, None)))),
-    write(Method::Post, "/v1/identity/client/{client}", "Create a client; only this response contains its secret")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(client::client_response(context, request, None)))),
+    write_route(
+        Method::Post,
+        "/v1/identity/client/{client}",
+        "Create a client; only this response contains its secret",
+    )
+    .params(&[CLIENT, PRETTY])
+    .body(RequestBody::json::<ClientRequest>())
+    .handler(Handler::OnMember(|context, request, body| Box::pin(client::create(context, request, body)))),
+    write_route(Method::Put, "/v1/identity/client/{client}", "Change the audiences and scopes of a client")
         .params(&[CLIENT, PRETTY])
         .body(RequestBody::json::<ClientRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(client::create(context, request, body)))),
-    write(Method::Put, "/v1/identity/client/{client}", "Change the audiences and scopes of a client")
+        .handler(Handler::OnMember(|context, request, body| Box::pin(client::update(context, request, body)))),
+    write_route(Method::Delete, "/v1/identity/client/{client}", "Delete a client")
         .params(&[CLIENT, PRETTY])
-        .body(RequestBody::json::<ClientRequest>())
-        .handler(Handler::Member(|context, request, body| Box::pin(client::change(context, request, body)))),
-    write(Method::Delete, "/v1/identity/client/{client}", "Delete a client")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(client::delete(context, request)))),
+    write_route(Method::Post, "/v1/identity/secret/{client}", "Create a second secret for a client")
         .params(&[CLIENT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::delete(context, request)))),
-    write(Method::Post, "/v1/identity/secret/{client}", "Create a second secret for a client")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(client::add_secret(context, request)))),
+    write_route(Method::Delete, "/v1/identity/secret/{client}", "Delete the older secret of a client")
         .params(&[CLIENT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::add_secret(context, request)))),
-    write(Method::Delete, "/v1/identity/secret/{client}", "Delete the older secret of a client")
-        .params(&[CLIENT, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(client::drop_secrets(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(client::drop_old_secrets(context, request)))),
 ];
 
 const TENANT: Param = Param::new("tenant", "The name of the tenant.");
 const CLIENT: Param = Param::new("client", "The names of tenant and client, as in `acme/web`.");
 
-const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Acl)).with_json_errors()
+const fn read_route(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).permission(RequiredPermission::Read(Resource::Acl)).with_json_errors()
 }
 
-const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::write(method, template, summary).acl(Acl::Write(Resource::Acl)).with_json_errors()
+const fn write_route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::write(method, template, summary)
+        .permission(RequiredPermission::Write(Resource::Acl))
+        .with_json_errors()
 }
 
-const BODY_LIMIT: Limit = Limit { bytes_max: 64 << 10, advice: "See /v1/openapi.json for what it may contain." };
+const BODY_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 64 << 10, error_advice: "See /v1/openapi.json for what it may contain." };
 
 impl Object<'_> for TenantRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field(
             "issuer",
             &mut self.issuer,
@@ -88,7 +95,7 @@ impl Object<'_> for TenantRequest {
 }
 
 impl Object<'_> for KeyRotationRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field(
             "compromised",
             &mut self.compromised,
@@ -98,7 +105,7 @@ impl Object<'_> for KeyRotationRequest {
 }
 
 impl Object<'_> for ClientRequest {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field(
             "audiences",
             &mut self.audiences,
@@ -109,9 +116,9 @@ impl Object<'_> for ClientRequest {
     }
 }
 
-async fn body<T: for<'j> Object<'j>>(body: Upload) -> Result<T, ApiError> {
+async fn parse_body<T: for<'j> Object<'j>>(body: Upload) -> Result<T, ApiError> {
     let text = upload::read(body, BODY_LIMIT).await?;
-    object::read_native(&text).map_err(|why| ApiError::bad_request(format!("the body cannot be read: {why}")))
+    object::parse_konsul_body(&text).map_err(|why| ApiError::bad_request(format!("the body cannot be read: {why}")))
 }
 
 fn name<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
@@ -120,8 +127,8 @@ fn name<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
 
 fn api_error(error: IssuerError) -> ApiError {
     match error {
-        IssuerError::Invalid(text) => ApiError::bad_request(text),
-        IssuerError::Absent(text) => ApiError::not_found(text),
+        IssuerError::InvalidRequest(text) => ApiError::bad_request(text),
+        IssuerError::NotFound(text) => ApiError::not_found(text),
         IssuerError::Read(error) => error.into(),
         IssuerError::Propose(error) => error.into(),
         error => ApiError::conflict(chain(&error)),
@@ -129,14 +136,14 @@ fn api_error(error: IssuerError) -> ApiError {
 }
 
 /// Performs the change, and records it in the audit.
-async fn audited<T>(
-    context: &Context,
+async fn apply_and_audit<T>(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     what: String,
     change: impl Future<Output = Result<T, IssuerError>>,
 ) -> Result<T, ApiError> {
-    let attempt = Attempt::begin(context, request, event::IDENTITY_CHANGE, what);
+    let attempt = AuditedOperation::begin(context, request, event::IDENTITY_CHANGE, what);
     let changed = change.await.map_err(api_error);
-    attempt.end(&changed);
+    attempt.record_result(&changed);
     changed
 }

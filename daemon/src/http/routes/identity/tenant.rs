@@ -1,12 +1,12 @@
 //! Creates, changes and deletes tenants.
 
-use super::{api_error, audited, body, name};
+use super::{api_error, apply_and_audit, name, parse_body};
 use crate::cluster::identity::JoinSetupError;
 use crate::go_format::duration;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::issuer::{Key, KeySet, NewTenant, Rotation, Stage, Tenant};
+use crate::issuer::{Key, KeySet, NewTenant, RotationReason, Stage, Tenant};
 use crate::telemetry::chain;
 use hyper::Uri;
 use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant as Shown, TenantKey, TenantRequest};
@@ -21,24 +21,24 @@ fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
             Stage::Active => KeyStage::Active,
             Stage::Retired => KeyStage::Retired,
         },
-        since: rfc3339(key.since_ms),
+        since: rfc3339(key.stage_since_ms),
     };
     Shown {
         name: tenant.name.clone(),
-        issuer: tenant.issuer.clone(),
-        token_ttl: duration::format_like_go(tenant.lifetime),
+        issuer: tenant.issuer_url.clone(),
+        token_ttl: duration::format_like_go(tenant.token_lifetime),
         created_at: rfc3339(tenant.created_ms),
         keys: keys.keys().iter().map(key).collect(),
     }
 }
 
-pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, keys) = context.cluster.issuer.records().tenant(name(request)?).await.map_err(api_error)?;
+pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let (tenant, keys) = context.cluster.issuer.records().tenant_with_keys(name(request)?).await.map_err(api_error)?;
     Ok(request.respond_json(&to_api(&tenant, &keys)))
 }
 
-pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let all = context.cluster.issuer.records().all_tenants().await.map_err(api_error)?;
+pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let all = context.cluster.issuer.records().tenants_with_keys().await.map_err(api_error)?;
     Ok(request.respond_json(&all.iter().map(|(tenant, keys)| to_api(tenant, keys)).collect::<Vec<_>>()))
 }
 
@@ -50,7 +50,7 @@ fn parse_lifetime(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
 }
 
 /// Returns the host names at which clients reach the API of the cluster's nodes.
-fn api_host_names(context: &Context) -> Vec<String> {
+fn api_host_names(context: &MemberContext) -> Vec<String> {
     let members = context.cluster.consensus.status().members;
     let host = |url: &str| url.parse::<Uri>().ok().and_then(|uri| uri.host().map(str::to_owned));
     let named =
@@ -58,15 +58,15 @@ fn api_host_names(context: &Context) -> Vec<String> {
     named.flatten().chain(context.host.limits.current().allowed_hosts.iter().cloned()).collect()
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let TenantRequest { issuer, token_ttl } = body(upload).await?;
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
+    let TenantRequest { issuer, token_ttl } = parse_body(upload).await?;
     let name = name(request)?;
     let issuer = issuer.ok_or_else(|| {
         ApiError::bad_request(format!(
             "`issuer` is missing: the address of the tenant, as in https://id.example.net/t/{name}"
         ))
     })?;
-    let lifetime = parse_lifetime(token_ttl.as_deref())?;
+    let token_lifetime = parse_lifetime(token_ttl.as_deref())?;
     // A single node that was started for a trial gets its certificate authority now.
     if let Some(setup) = &context.cluster.certificates.join_setup {
         setup.ensure_ca().await.map_err(|error| match error {
@@ -74,44 +74,46 @@ pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, upload: 
             error => ApiError::conflict(chain(&error)),
         })?;
     }
-    let new = NewTenant { name, issuer: &issuer, lifetime, own_hosts: &api_host_names(context) };
+    let new = NewTenant { name, issuer_url: &issuer, token_lifetime, api_host_names: &api_host_names(context) };
     let created = context.cluster.issuer.create_tenant(&new);
-    audited(context, request, format!("tenant {name} created with issuer {issuer}"), created).await?;
+    apply_and_audit(context, request, format!("tenant {name} created with issuer {issuer}"), created).await?;
     read(context, request).await
 }
 
-pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let TenantRequest { issuer, token_ttl } = body(upload).await?;
+pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
+    let TenantRequest { issuer, token_ttl } = parse_body(upload).await?;
     let name = name(request)?;
-    let (before, _) = context.cluster.issuer.records().tenant(name).await.map_err(api_error)?;
-    if issuer.is_some_and(|issuer| issuer.trim_end_matches('/') != before.issuer) {
+    let (before, _) = context.cluster.issuer.records().tenant_with_keys(name).await.map_err(api_error)?;
+    if issuer.is_some_and(|issuer| issuer.trim_end_matches('/') != before.issuer_url) {
         let text = format!(
             "the issuer of {name:?} stays {}, because verifiers trust this address; create another tenant",
-            before.issuer
+            before.issuer_url
         );
         return Err(ApiError::conflict(text));
     }
     if let Some(life) = parse_lifetime(token_ttl.as_deref())? {
         let what = format!("tenant {name}: tokens are valid for {}", duration::format_like_go(life));
-        audited(context, request, what, context.cluster.issuer.set_lifetime(name, life)).await?;
+        apply_and_audit(context, request, what, context.cluster.issuer.set_token_lifetime(name, life)).await?;
     }
     read(context, request).await
 }
 
-pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let name = name(request)?;
-    audited(context, request, format!("tenant {name} deleted"), context.cluster.issuer.delete_tenant(name)).await?;
+    apply_and_audit(context, request, format!("tenant {name} deleted"), context.cluster.issuer.delete_tenant(name))
+        .await?;
     Ok(request.respond_json(&DeleteResponse { deleted: name.to_owned() }))
 }
 
-pub(super) async fn rotate(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
-    let KeyRotationRequest { compromised } = body(upload).await?;
+pub(super) async fn rotate_keys(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
+    let KeyRotationRequest { compromised } = parse_body(upload).await?;
     let name = name(request)?;
-    drop(context.cluster.issuer.records().tenant(name).await.map_err(api_error)?);
+    drop(context.cluster.issuer.records().tenant_with_keys(name).await.map_err(api_error)?);
     let (how, what) = match compromised {
-        true => (Rotation::Compromised, "all signing keys replaced"),
-        false => (Rotation::Regular, "signing keys rotated"),
+        true => (RotationReason::Compromised, "all signing keys replaced"),
+        false => (RotationReason::Regular, "signing keys rotated"),
     };
-    audited(context, request, format!("tenant {name}: {what}"), context.cluster.issuer.rotate(name, how)).await?;
+    apply_and_audit(context, request, format!("tenant {name}: {what}"), context.cluster.issuer.rotate(name, how))
+        .await?;
     read(context, request).await
 }

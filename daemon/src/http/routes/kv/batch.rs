@@ -1,12 +1,12 @@
 //! `/v1/batch`: many key/value writes in one log entry.
 
 use crate::acl::Guard;
-use crate::go_format::object::{self, FieldList, JsonError, Object};
+use crate::go_format::object::{self, FieldVisitor, JsonError, Object};
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteBuilder};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::kv;
 use crate::http::routes::kv::command_cost;
 use crate::raft::Consistency;
@@ -19,11 +19,11 @@ pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
 
 const fn route(method: Method) -> Route {
     RouteBuilder::write(method, "/v1/batch", "Write many keys in one log entry")
-        .acl(Acl::PerOperation)
+        .permission(RequiredPermission::PerOperation)
         .params(&[UNDOABLE])
-        .body(RequestBody::json::<Batch<'static>>())
+        .body(RequestBody::json::<BatchBody<'static>>())
         .with_json_errors()
-        .handler(Handler::Member(|context, request, body| Box::pin(write(context, request, body))))
+        .handler(Handler::OnMember(|context, request, body| Box::pin(write(context, request, body))))
 }
 
 const UNDOABLE: Param = Param::new(
@@ -34,14 +34,14 @@ const UNDOABLE: Param = Param::new(
 
 /// The body of a batch.
 #[derive(Debug, Default)]
-struct Batch<'b> {
+struct BatchBody<'b> {
     atomic: bool,
-    ops: Option<Vec<Write<'b>>>,
+    ops: Option<Vec<BatchOpBody<'b>>>,
 }
 
 /// One write. Which fields it has depends on `op`.
 #[derive(Debug, Default)]
-struct Write<'b> {
+struct BatchOpBody<'b> {
     op: Cow<'b, [u8]>,
     key: Option<Cow<'b, [u8]>>,
     prefix: Option<Cow<'b, [u8]>>,
@@ -50,18 +50,18 @@ struct Write<'b> {
     index: Option<u64>,
 }
 
-impl<'b> Object<'b> for Batch<'b> {
-    fn fields(&mut self, list: &mut FieldList<'b>) {
+impl<'b> Object<'b> for BatchBody<'b> {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         list.field("atomic", &mut self.atomic, "One write that does not apply undoes the others.");
         list.field("ops", &mut self.ops, "The writes, in the order in which they are applied.");
         list.require(&["ops"]);
     }
 }
 
-impl<'b> Object<'b> for Write<'b> {
-    fn fields(&mut self, list: &mut FieldList<'b>) {
+impl<'b> Object<'b> for BatchOpBody<'b> {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         let ops = ["set", "cas", "delete", "delete-cas", "delete-tree"];
-        list.one_of("op", &mut self.op, &ops, "What the write does.");
+        list.unchecked_enum_field("op", &mut self.op, &ops, "What the write does.");
         list.field("key", &mut self.key, "The key; every write but `delete-tree` has one.");
         list.field("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
         list.field("value", &mut self.value, "The value, for `set` and `cas`.");
@@ -71,9 +71,9 @@ impl<'b> Object<'b> for Write<'b> {
     }
 }
 
-impl Write<'_> {
+impl BatchOpBody<'_> {
     /// Returns the write, or `None` if its fields are not those of its `op`.
-    fn command(&self) -> Option<KvWrite<'_>> {
+    fn to_kv_write(&self) -> Option<KvWrite<'_>> {
         let (value, flags) = (self.value.as_deref().unwrap_or_default(), self.flags.unwrap_or_default());
         let has_value = self.value.is_some() || self.flags.is_some();
         match (&*self.op, self.key.as_deref(), self.prefix.as_deref(), self.index) {
@@ -88,12 +88,14 @@ impl Write<'_> {
     }
 }
 
-async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let limits = context.host.limits.current_owned();
-    let limit = Limit { bytes_max: limits.batch_bytes_max, advice: "Raise `http.batch_bytes_max` to accept it." };
+    let limit =
+        BodyLimit { bytes_max: limits.batch_bytes_max, error_advice: "Raise `http.batch_bytes_max` to accept it." };
     let text = upload::read(body, limit).await?;
     let bad = |why: String| ApiError::bad_request(format!("batch: {why}"));
-    let Batch { atomic, ops } = object::read(&text).map_err(|wrong: JsonError| bad(wrong.plain_message()))?;
+    let BatchBody { atomic, ops } =
+        object::parse_body(&text).map_err(|wrong: JsonError| bad(wrong.human_readable_message()))?;
     let ops = ops.ok_or_else(|| bad("`ops` is missing".to_owned()))?;
     let batch = KvBatch { atomic, ops: validate_writes(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
     if batch.ops.iter().any(|op| matches!(op, KvWrite::DeleteTree { .. })) {
@@ -119,18 +121,22 @@ async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) ->
     let mut response =
         api_request.respond_json(&BatchResponse { applied, index: committed.index.get(), results: conditions_held });
     if undone {
-        *response.status_mut() = status::ROLLED_BACK;
+        *response.status_mut() = status::STATUS_ROLLED_BACK;
     }
     Ok(response)
 }
 
 /// Refuses a batch that deletes values which the history cannot keep. This is not decided when the batch is applied, because older members
 /// would apply it. If other clients delete many values at the same moment, some may still be lost.
-async fn check_undoable(context: &Context, request: &ApiRequest<'_>, batch: &KvBatch<'_>) -> Result<(), ApiError> {
+async fn check_undoable(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    batch: &KvBatch<'_>,
+) -> Result<(), ApiError> {
     let consensus = &context.cluster.consensus;
     let permit = consensus.permit(Consistency::Leader).await?;
     // First, because the reason of a refusal depends on the values.
-    let guard = context.fresh_guard(request).await?;
+    let guard = context.fresh_acl_guard(request).await?;
     batch.ops.iter().try_for_each(|write| kv::authorize(&guard, write))?;
     let mut deleted = Vec::new();
     for write in &batch.ops {
@@ -151,7 +157,7 @@ async fn check_undoable(context: &Context, request: &ApiRequest<'_>, batch: &KvB
 
 /// Returns the writes, if there are not too many, and each is valid.
 fn validate_writes<'b>(
-    ops: &'b [Write<'_>],
+    ops: &'b [BatchOpBody<'_>],
     ops_max: usize,
     value_bytes_max: u64,
 ) -> Result<Vec<KvWrite<'b>>, ApiError> {
@@ -161,12 +167,12 @@ fn validate_writes<'b>(
     let mut writes = Vec::with_capacity(ops.len());
     for (n, op) in ops.iter().enumerate() {
         let bad = |why: &str| ApiError::bad_request(format!("batch: operation {n}: {why}"));
-        let write = op.command().ok_or_else(|| bad(OP_USAGE))?;
+        let write = op.to_kv_write().ok_or_else(|| bad(OP_FIELDS_HELP))?;
         let key = op.key.as_deref().or(op.prefix.as_deref()).unwrap_or_default();
         if key.is_empty() && op.prefix.is_none() {
             return Err(bad("Missing key name"));
         }
-        if let Some(text) = kv::too_long(key) {
+        if let Some(text) = kv::key_length_error(key) {
             return Err(bad(&text));
         }
         let bytes = to_u64(op.value.as_ref().map_or(0, Vec::len));
@@ -180,7 +186,7 @@ fn validate_writes<'b>(
 }
 
 /// Explains which fields a write has.
-const OP_USAGE: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
+const OP_FIELDS_HELP: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
                      `delete-tree` has a prefix";
 
 #[cfg(test)]
@@ -190,7 +196,7 @@ mod tests {
     #[test]
     fn a_batch_is_checked_before_it_is_proposed() {
         let error = |text: &str| {
-            let ops: Vec<Write<'_>> = object::read(text.as_bytes()).unwrap();
+            let ops: Vec<BatchOpBody<'_>> = object::parse_body(text.as_bytes()).unwrap();
             validate_writes(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))
         };
         let writes = error(r#"[{"op":"set","key":"a","value":"b25l"},{"op":"delete-tree","prefix":""}]"#);

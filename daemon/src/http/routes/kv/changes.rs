@@ -16,14 +16,14 @@ const GROUP_WINDOW_MS: u64 = 60_000;
 /// The number of keys that a group names.
 const LISTED_KEYS_MAX: usize = 6;
 /// Number of groups of changes in the overview.
-const OVERVIEW_GROUPS: usize = 5;
+const OVERVIEW_GROUPS_MAX: usize = 5;
 /// Number of changes among which those are searched that the client may read. An import may have made as many.
 const SCANNED_CHANGES_MAX: usize = 10_000;
 
 /// The newest groups of changes.
-pub(crate) struct Groups<'v> {
+pub(crate) struct NewestGroups<'v> {
     items: Vec<Group<'v>>,
-    max: usize,
+    count_max: usize,
 }
 
 struct Group<'v> {
@@ -32,14 +32,14 @@ struct Group<'v> {
     keys: BTreeSet<&'v [u8]>,
 }
 
-impl<'v> Groups<'v> {
-    pub(crate) fn new(max: usize) -> Groups<'v> {
-        Groups { items: Vec::new(), max }
+impl<'v> NewestGroups<'v> {
+    pub(crate) fn new(count_max: usize) -> NewestGroups<'v> {
+        NewestGroups { items: Vec::new(), count_max }
     }
 
     /// Adds a change that is older than all others. Breaks if it would begin another group than the wanted ones.
     pub(crate) fn add(&mut self, change: konsul_state::KeyChange<'v>) -> ControlFlow<()> {
-        let is_full = self.items.len() == self.max;
+        let is_full = self.items.len() == self.count_max;
         match self.items.last_mut().filter(|last| last.contains(&change)) {
             Some(last) => {
                 last.keys.insert(change.key);
@@ -107,11 +107,12 @@ fn top_prefix(key: &[u8]) -> &[u8] {
 
 /// Returns the newest changes of all keys that the client may read, without old values. Konsul's own record of notifications would fill the
 /// list while something fails, so it is left out.
-pub(crate) fn newest(view: &View, guard: &Guard) -> Result<Vec<KeyChange>, StateError> {
-    let mut groups = Groups::new(OVERVIEW_GROUPS);
+pub(crate) fn newest_visible_changes(view: &View, guard: &Guard) -> Result<Vec<KeyChange>, StateError> {
+    let mut groups = NewestGroups::new(OVERVIEW_GROUPS_MAX);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
-        if change.key != NOTIFICATIONS_KEY.as_bytes() && guard.shows_key(change.key) && groups.add(change).is_break() {
+        if change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key) && groups.add(change).is_break()
+        {
             break;
         }
     }
@@ -128,7 +129,7 @@ pub(crate) fn to_api(
         Ok::<_, StateError>(OldValue {
             index: old.write_info.index.get(),
             time: old.write_info.time_ms,
-            writer: writer(view, &old.write_info)?,
+            writer: describe_writer(view, &old.write_info)?,
             flags: old.flags,
             size: u64::try_from(old.value.len()).expect("usize is at most 64 bits"),
             value: (value_bytes_max > 0 && old.value.len() <= value_bytes_max).then(|| old.value.to_vec()),
@@ -139,7 +140,7 @@ pub(crate) fn to_api(
         key_base64: if std::str::from_utf8(change.key).is_ok() { Vec::new() } else { change.key.to_vec() },
         index: change.write_info.index.get(),
         time: change.write_info.time_ms,
-        writer: writer(view, &change.write_info)?,
+        writer: describe_writer(view, &change.write_info)?,
         kind: match change.kind {
             ChangeKind::Created => Kind::Created,
             ChangeKind::Changed => Kind::Changed,
@@ -151,7 +152,7 @@ pub(crate) fn to_api(
 }
 
 /// Describes the client that wrote something.
-pub(crate) fn writer(view: &View, written: &WriteInfo<'_>) -> Result<ChangeAuthor, StateError> {
+pub(crate) fn describe_writer(view: &View, written: &WriteInfo<'_>) -> Result<ChangeAuthor, StateError> {
     Ok(match written.author {
         Author::Unknown => ChangeAuthor { kind: AuthorKind::Unknown, id: String::new(), name: String::new() },
         Author::Restore => ChangeAuthor { kind: AuthorKind::Restore, id: String::new(), name: String::new() },
@@ -196,7 +197,7 @@ mod tests {
             change("app/pool", Changed, 128, OTHER_AUTHOR),
             change("top", Changed, 1, OTHER_AUTHOR),
         ];
-        let mut groups = Groups::new(5);
+        let mut groups = NewestGroups::new(5);
         let taken = newest_first.iter().take_while(|change| groups.add(**change).is_continue()).count();
         assert_eq!(taken, 7);
         let about: Vec<ChangeGroup> = groups.items.iter().map(Group::summary).collect();

@@ -1,7 +1,7 @@
 //! `DELETE /v1/kv/<prefix>?recurse`. A small tree is deleted by one command. A large tree is deleted in steps, and other clients can read
 //! and write in between, so they may see a part of it.
 
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions::ClientProposer;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::large::Workers;
@@ -18,16 +18,21 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 const BUSY_TRIES_MAX: u32 = 100;
 
 /// Deletes the tree. Returns the outcome of the last command.
-pub(crate) async fn delete(context: &Context, request: &ApiRequest<'_>, prefix: &[u8]) -> Result<bool, ApiError> {
+pub(crate) async fn delete(context: &MemberContext, request: &ApiRequest<'_>, prefix: &[u8]) -> Result<bool, ApiError> {
     let (consensus, proposer) = (&context.cluster.consensus, context.client_proposer(request));
     let permit = consensus.permit(Consistency::Stale).await?;
     let count = consensus.view(&permit)?.kv_count(prefix, INLINE_KEYS_MAX)?;
     if count < INLINE_KEYS_MAX {
         return Ok(propose(&proposer, prefix, &KvWrite::DeleteTree { prefix }).await?.outcome);
     }
-    let workers = context.reader.large_responses.workers.clone();
-    let steps =
-        TreeDeletion { consensus: consensus.clone(), proposer, workers, prefix: prefix.to_vec(), is_begun: false };
+    let workers = context.large_reader.large_responses.workers.clone();
+    let steps = TreeDeletion {
+        consensus: consensus.clone(),
+        proposer,
+        workers,
+        prefix: prefix.to_vec(),
+        has_deleted_keys: false,
+    };
     // Runs in its own task, so that a client that disconnects does not leave half of the tree behind.
     let deleting = context.tasks.spawn(steps.run());
     deleting.await?
@@ -39,7 +44,7 @@ async fn propose<P: Proposal>(
     prefix: &[u8],
     command: &P,
 ) -> Result<Committed<P::Outcome>, ApiError> {
-    changes.propose(command, |guard, _| Ok(guard.require_tree(prefix)?)).await
+    changes.propose(command, |guard, _| Ok(guard.require_delete_tree(prefix)?)).await
 }
 
 struct TreeDeletion {
@@ -48,31 +53,31 @@ struct TreeDeletion {
     workers: Workers,
     prefix: Vec<u8>,
     /// Whether a step has deleted something.
-    is_begun: bool,
+    has_deleted_keys: bool,
 }
 
 impl TreeDeletion {
     async fn run(mut self) -> Result<bool, ApiError> {
-        while let Some(parts) = self.next().await? {
+        while let Some(parts) = self.plan_next_step().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
             self.proposer = self.proposer.clone().with_history(KeepHistory::Never);
             let ops = parts.iter().map(DeletionTarget::to_delete_write).collect();
             let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;
-            self.is_begun = true;
+            self.has_deleted_keys = true;
             let applied = self.consensus.watches().until_applied(index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
-                return Err(self.interrupted(&"this node is too far behind the log"));
+                return Err(self.interrupted_error(&"this node is too far behind the log"));
             }
         }
         Ok(self.propose(&KvWrite::DeleteTree { prefix: &self.prefix }).await?.outcome)
     }
 
     /// Returns what the next step deletes, or `None` if one command can delete the rest.
-    async fn next(&self) -> Result<Option<Vec<DeletionTarget>>, ApiError> {
+    async fn plan_next_step(&self) -> Result<Option<Vec<DeletionTarget>>, ApiError> {
         let permit = self.consensus.permit(Consistency::Stale).await?;
         let (view, prefix) = (self.consensus.view(&permit)?, self.prefix.clone());
         let mut turn = self.workers.begin_job();
-        let found = self.workers.run(&mut turn, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
+        let found = self.workers.run_step(&mut turn, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
         Ok(found.await.ok_or_else(ApiError::stopping)??)
     }
 
@@ -84,13 +89,13 @@ impl TreeDeletion {
                     tries += 1;
                     tokio::time::sleep(BUSY_RETRY_DELAY).await;
                 }
-                Err(error) if self.is_begun => return Err(self.interrupted(&error)),
+                Err(error) if self.has_deleted_keys => return Err(self.interrupted_error(&error)),
                 result => return result,
             }
         }
     }
 
-    fn interrupted(&self, why: &dyn std::fmt::Display) -> ApiError {
+    fn interrupted_error(&self, why: &dyn std::fmt::Display) -> ApiError {
         let text = format!("only a part of the keys was deleted: {why}; repeat the request to delete the rest");
         ApiError::timed_out(text)
     }

@@ -1,55 +1,55 @@
 //! `/v1/cluster/history/<key>`: who changed a key, and its old values.
 
-use super::changes::{Groups, to_api};
-use super::{LITERAL, bool_response, check_key};
+use super::changes::{NewestGroups, to_api};
+use super::{LITERAL_KEY, bool_response, check_key};
 use crate::acl::Guard;
 use crate::cluster::audit::event;
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{QueryString, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_api::history::{History, KeyChange};
 use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, WatchKind};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, PATH, "Read the changes of a key, or of all keys under a prefix")
-        .acl(Acl::Read(Resource::Key))
-        .reads(ReadParams::Blocking)
-        .params(&[KEY, RECURSE, LIMIT, BEFORE, BEFORE_KEY, SINCE, FULL, GROUPED, LITERAL, PRETTY])
-        .handler(Handler::Query(read)),
+    RouteBuilder::cluster(Method::Get, PATH_TEMPLATE, "Read the changes of a key, or of all keys under a prefix")
+        .permission(RequiredPermission::Read(Resource::Key))
+        .read_params(ReadParams::Blocking)
+        .params(&[KEY, RECURSE, LIMIT, BEFORE_INDEX, BEFORE_KEY, SINCE_MS, FULL_VALUES, GROUPED, LITERAL_KEY, PRETTY])
+        .handler(Handler::StateQuery(parse_query)),
     RouteBuilder::cluster_write(
         Method::Delete,
-        PATH,
+        PATH_TEMPLATE,
         "Delete the old values of a key, or of all keys under a prefix, but not the current ones",
     )
-    .acl(Acl::Write(Resource::Key))
-    .params(&[KEY, RECURSE, ALWAYS, LITERAL, PRETTY])
-    .handler(Handler::Member(|context, request, _| Box::pin(forget(context, request)))),
+    .permission(RequiredPermission::Write(Resource::Key))
+    .params(&[KEY, RECURSE, FORGET_ALWAYS, LITERAL_KEY, PRETTY])
+    .handler(Handler::OnMember(|context, request, _| Box::pin(forget_old_values(context, request)))),
 ];
 
-const PATH: &str = "/v1/cluster/history/{key}";
+const PATH_TEMPLATE: &str = "/v1/cluster/history/{key}";
 const KEY: Param = Param::new("key", "A key, or a prefix.");
 const RECURSE: Param = Param::new("recurse", "Every key that starts with the path.");
 const LIMIT: Param = Param::new("limit", "Maximum number of changes of a prefix, up to 1000 [default: 100].");
-const BEFORE: Param = Param::new("before", "Only changes of a prefix with a lower index.");
+const BEFORE_INDEX: Param = Param::new("before", "Only changes of a prefix with a lower index.");
 const BEFORE_KEY: Param = Param::new(
     "before_key",
     "With `before`: also changes with this index whose keys are ordered before this one. Index and key of the last \
      change in one page select the next page. The last page is empty.",
 );
-const SINCE: Param = Param::new("since", "Only changes of a prefix after this time, in milliseconds since 1970.");
-const FULL: Param = Param::new("full", "Add the old values to a list, and those over 64 KiB.");
+const SINCE_MS: Param = Param::new("since", "Only changes of a prefix after this time, in milliseconds since 1970.");
+const FULL_VALUES: Param = Param::new("full", "Add the old values to a list, and those over 64 KiB.");
 const GROUPED: Param = Param::new(
     "grouped",
     "One change for all that a client changed within a minute in one top-level prefix, or deleted at once. Its `group` \
      has the number of keys, and the position of the oldest change for `before` and `before_key`.",
 );
-const ALWAYS: Param =
+const FORGET_ALWAYS: Param =
     Param::new("always", "Keep no old values from now on; `false`: keep them again, and delete none.");
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -64,8 +64,8 @@ const LIST_BYTES_MAX: usize = 8 << 20;
 struct HistoryQuery {
     path: Box<[u8]>,
     /// The range of a list; `None`: all changes of one key.
-    list: Option<ListRange>,
-    has_full_values: bool,
+    list_range: Option<ListRange>,
+    wants_full_values: bool,
     pretty: bool,
 }
 
@@ -74,42 +74,42 @@ struct HistoryQuery {
 struct ListRange {
     limit: usize,
     /// The index and the key of a change: only those before it. With an empty key, all of them have a lower index.
-    before: Option<(u64, Box<[u8]>)>,
+    before_change: Option<(u64, Box<[u8]>)>,
     since_ms: u64,
     is_grouped: bool,
 }
 
-fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let query = &request.query;
-    let list = if query.has("recurse") { Some(list(query)?) } else { None };
-    check_key(request.path_suffix, list.is_some())?;
+    let list_range = if query.has("recurse") { Some(parse_list_range(query)?) } else { None };
+    check_key(request.path_suffix, list_range.is_some())?;
     Ok(Arc::new(HistoryQuery {
         path: request.path_suffix.into(),
-        list,
-        has_full_values: query.has("full"),
-        pretty: request.pretty(),
+        list_range,
+        wants_full_values: query.has("full"),
+        pretty: request.wants_pretty(),
     }))
 }
 
-fn number(query: &QueryString<'_>, name: &str) -> Result<Option<u64>, ApiError> {
+fn parse_number_param(query: &QueryString<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     query.uint(name).map_err(|error| ApiError::bad_request(format!("{name}: {error}")))
 }
 
-fn list(query: &QueryString<'_>) -> Result<ListRange, ApiError> {
-    let limit = number(query, "limit")?.unwrap_or(LIMIT_DEFAULT);
+fn parse_list_range(query: &QueryString<'_>) -> Result<ListRange, ApiError> {
+    let limit = parse_number_param(query, "limit")?.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(ApiError::bad_request(format!("limit: {limit} is not between 1 and {LIMIT_MAX}")));
     }
     let before_key = query.first("before_key").unwrap_or_default();
-    let before = number(query, "before")?.map(|index| (index, before_key.into()));
+    let before_change = parse_number_param(query, "before")?.map(|index| (index, before_key.into()));
     let limit = usize::try_from(limit).expect("a small number");
-    let since_ms = number(query, "since")?.unwrap_or(0);
-    Ok(ListRange { limit, before, since_ms, is_grouped: query.has("grouped") })
+    let since_ms = parse_number_param(query, "since")?.unwrap_or(0);
+    Ok(ListRange { limit, before_change, since_ms, is_grouped: query.has("grouped") })
 }
 
 impl Query for HistoryQuery {
     fn topics(&self) -> Vec<Topic> {
-        vec![match self.list {
+        vec![match self.list_range {
             Some(_) => Topic::prefix(WatchKind::Kv, &self.path),
             None => Topic::key(WatchKind::Kv, &self.path),
         }]
@@ -125,40 +125,41 @@ impl Query for HistoryQuery {
         self.authorize(guard)?;
         let index = self.index_of(view)?;
         // A list has to search all changes, and the old values of a key may be long.
-        if (self.list.is_some() || self.has_full_values) && index.get() > seen {
+        if (self.list_range.is_some() || self.wants_full_values) && index.get() > seen {
             return Ok(None);
         }
-        ReadResult::of(index, seen, || self.response(view, guard, limits)).map(Some)
+        ReadResult::encode_if_newer(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
     fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         self.authorize(guard)?;
-        ReadResult::of(self.index_of(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Whole)
+        ReadResult::encode_if_newer(self.index_of(view)?, 0, || self.response(view, guard, limits))
+            .map(LargeRead::Complete)
     }
 }
 
 impl HistoryQuery {
     /// Old values need the same permission as the current one.
     fn authorize(&self, guard: &Guard) -> Result<(), ApiError> {
-        match self.list {
+        match self.list_range {
             Some(_) => Ok(guard.require_list(&self.path)?),
             None => Ok(guard.require(Resource::Key, &self.path, Level::Read)?),
         }
     }
 
     fn index_of(&self, view: &View) -> Result<Index, ApiError> {
-        Ok(match self.list {
+        Ok(match self.list_range {
             Some(_) => view.kv_changes_index()?,
             None => view.kv_get(&self.path)?.1.max(view.kv_history_forget_index()?),
         })
     }
 
     fn response(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
-        let changes = match &self.list {
+        let changes = match &self.list_range {
             Some(list) => self.list_changes(view, guard, list)?,
             None => {
                 let changes = view.kv_history(&self.path)?;
-                let bytes_max = if self.has_full_values { usize::MAX } else { VALUE_BYTES_MAX };
+                let bytes_max = if self.wants_full_values { usize::MAX } else { VALUE_BYTES_MAX };
                 changes.iter().map(|change| to_api(view, change, bytes_max)).collect::<Result<_, _>>()?
             }
         };
@@ -168,19 +169,19 @@ impl HistoryQuery {
     }
 
     fn list_changes(&self, view: &View, guard: &Guard, list: &ListRange) -> Result<Vec<KeyChange>, ApiError> {
-        if !guard.shows_tree(&self.path) {
+        if !guard.may_see_tree(&self.path) {
             // Also if nothing is left out. Otherwise the mark would reveal, prefix by prefix, the names of changed keys.
             guard.mark_filtered();
         }
-        let before = list.before.as_ref().map(|(index, key)| (Index::new(*index), &**key));
+        let before = list.before_change.as_ref().map(|(index, key)| (Index::new(*index), &**key));
         let (mut found, mut bytes) = (Vec::new(), 0);
-        let mut groups = Groups::new(list.limit);
+        let mut groups = NewestGroups::new(list.limit);
         for change in view.kv_changes(before)? {
             let change = change?;
             if change.write_info.time_ms.is_some_and(|time_ms| time_ms < list.since_ms) {
                 break;
             }
-            if !change.key.starts_with(&self.path) || !guard.shows_key(change.key) {
+            if !change.key.starts_with(&self.path) || !guard.may_see_key(change.key) {
                 continue;
             }
             if list.is_grouped {
@@ -189,8 +190,8 @@ impl HistoryQuery {
                 }
                 continue;
             }
-            found.push(to_api(view, &change, if self.has_full_values { usize::MAX } else { 0 })?);
-            bytes += change.old.filter(|_| self.has_full_values).map_or(0, |old| old.value.len());
+            found.push(to_api(view, &change, if self.wants_full_values { usize::MAX } else { 0 })?);
+            bytes += change.old.filter(|_| self.wants_full_values).map_or(0, |old| old.value.len());
             if found.len() == list.limit || bytes > LIST_BYTES_MAX {
                 break;
             }
@@ -206,7 +207,7 @@ impl HistoryQuery {
                        `konsulctl upgrade finalize`";
             return Ok(Some(why.to_owned()));
         }
-        let is_tree = self.list.is_some();
+        let is_tree = self.list_range.is_some();
         if is_tree && !guard.may_list(&self.path) {
             return Ok(None);
         }
@@ -219,7 +220,7 @@ impl HistoryQuery {
 }
 
 /// `DELETE`: removes old values.
-async fn forget(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn forget_old_values(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let (path, is_tree) = (request.path_suffix, request.query.has("recurse"));
     check_key(path, is_tree)?;
     let keeps_future_history = match request.query.first("always") {
@@ -230,20 +231,24 @@ async fn forget(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     };
     if keeps_future_history.is_none() && !context.cluster.consensus.state().view()?.has_kv_history()? {
         // Nothing was kept yet.
-        return Ok(bool_response(true, request.pretty()));
+        return Ok(bool_response(true, request.wants_pretty()));
     }
     let what = format!("old values of {}{}", if is_tree { "the keys under " } else { "" }, quoted(path));
-    let attempt = Attempt::begin(context, request, event::KV_FORGET, what);
-    let forgotten = forget_all(context, request, ForgetHistory { path, is_tree, keeps_future_history }).await;
-    attempt.end(&forgotten);
-    forgotten.map(|()| bool_response(true, request.pretty()))
+    let attempt = AuditedOperation::begin(context, request, event::KV_FORGET_HISTORY, what);
+    let forgotten = forget_in_steps(context, request, ForgetHistory { path, is_tree, keeps_future_history }).await;
+    attempt.record_result(&forgotten);
+    forgotten.map(|()| bool_response(true, request.wants_pretty()))
 }
 
 /// Removes old values in steps, because a node applies nothing else during a command.
-async fn forget_all(context: &Context, request: &ApiRequest<'_>, command: ForgetHistory<'_>) -> Result<(), ApiError> {
+async fn forget_in_steps(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    command: ForgetHistory<'_>,
+) -> Result<(), ApiError> {
     let may_forget = |guard: &Guard, _: &View| {
         let allowed = if command.is_tree {
-            guard.require_tree(command.path)
+            guard.require_delete_tree(command.path)
         } else {
             guard.require(Resource::Key, command.path, Level::Write)
         };
@@ -290,9 +295,10 @@ mod tests {
             let rule = AgentRule { resource, name: readable.to_owned(), is_prefix: true, level };
             let guard =
                 Guard::from_agent_permissions(&AgentPermissions { rules: vec![rule], ..AgentPermissions::default() });
-            let list = Some(ListRange { limit: 9, before: None, since_ms: 0, is_grouped: false });
-            let query = HistoryQuery { path: path.as_bytes().into(), list, has_full_values: false, pretty: false };
-            (format!("{:?}", query.response(&view, &guard, &limits).unwrap()), guard.has_hidden())
+            let list_range = Some(ListRange { limit: 9, before_change: None, since_ms: 0, is_grouped: false });
+            let query =
+                HistoryQuery { path: path.as_bytes().into(), list_range, wants_full_values: false, pretty: false };
+            (format!("{:?}", query.response(&view, &guard, &limits).unwrap()), guard.has_filtered_results())
         };
         let nothing = seen("app/", "none/");
         assert!(nothing.1 && nothing.0.contains("true"), "{nothing:?}");

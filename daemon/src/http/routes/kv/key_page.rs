@@ -1,13 +1,13 @@
 //! `/v1/cluster/keys/<prefix>`: one level of the tree of keys, page by page. Reads only the entries that it returns, however many keys
 //! there are.
 
-use super::{KEY, LITERAL, changes, check_key};
+use super::{KEY, LITERAL_KEY, changes, check_key};
 use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::session::id;
 use crate::watch::Topic;
 use konsul_api::key_page::{KeyPage, KeySummary};
@@ -18,12 +18,12 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::cluster(Method::Get, "/v1/cluster/keys/{key}", "List one level of the tree of keys, page by page")
-        .acl(Acl::Read(Resource::Key))
-        .reads(ReadParams::Blocking)
-        .params(&[KEY, AFTER, LIMIT, LITERAL, PRETTY])
-        .handler(Handler::Query(read))];
+        .permission(RequiredPermission::Read(Resource::Key))
+        .read_params(ReadParams::Blocking)
+        .params(&[KEY, AFTER_KEY, LIMIT, LITERAL_KEY, PRETTY])
+        .handler(Handler::StateQuery(parse_query))];
 
-const AFTER: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
+const AFTER_KEY: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
 const LIMIT: Param = Param::new("limit", "Number of keys and prefixes per page, at most 1000. Default: 200.");
 
 const SEPARATOR: &[u8] = b"/";
@@ -35,12 +35,12 @@ const PREVIEW_CHARS: usize = 80;
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct KeyPageQuery {
     prefix: Box<[u8]>,
-    after: Option<Box<[u8]>>,
+    after_key: Option<Box<[u8]>>,
     limit: usize,
     pretty: bool,
 }
 
-fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let prefix = request.path_suffix;
     check_key(prefix, true)?;
     let after = request.query.non_empty("after");
@@ -52,7 +52,12 @@ fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
         Some(limit @ 1..=LIMIT_MAX) => usize::try_from(limit).unwrap_or(LIMIT_DEFAULT),
         Some(_) => return Err(ApiError::bad_request(format!("`limit` must be between 1 and {LIMIT_MAX}"))),
     };
-    Ok(Arc::new(KeyPageQuery { prefix: prefix.into(), after: after.map(Into::into), limit, pretty: request.pretty() }))
+    Ok(Arc::new(KeyPageQuery {
+        prefix: prefix.into(),
+        after_key: after.map(Into::into),
+        limit,
+        pretty: request.wants_pretty(),
+    }))
 }
 
 /// Returns the index of all keys. That of one level would be the newest of all keys below it, which would all have to be read. So a client
@@ -80,16 +85,16 @@ impl Query for KeyPageQuery {
         guard.require_list(&self.prefix)?;
         let index = index(view)?;
         // Before a client gets the first key that it may see, many others may be skipped.
-        let is_short = self.limit <= LIMIT_DEFAULT && guard.shows_tree(&self.prefix);
+        let is_short = self.limit <= LIMIT_DEFAULT && guard.may_see_tree(&self.prefix);
         if !is_short && index.get() > seen {
             return Ok(None);
         }
-        ReadResult::of(index, seen, || self.response(view, guard, limits)).map(Some)
+        ReadResult::encode_if_newer(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
     fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         guard.require_list(&self.prefix)?;
-        ReadResult::of(index(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Whole)
+        ReadResult::encode_if_newer(index(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Complete)
     }
 }
 
@@ -102,7 +107,7 @@ impl KeyPageQuery {
         let mut keys: Vec<&[u8]> = Vec::new();
         let mut has_more = false;
         if guard.may_list(&self.prefix) {
-            let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after.as_deref(), |key| {
+            let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after_key.as_deref(), |key| {
                 if !self.is_visible(guard, key) {
                     return ControlFlow::Continue(());
                 }
@@ -116,7 +121,7 @@ impl KeyPageQuery {
         } else {
             guard.mark_filtered();
         }
-        let next = keys.last().filter(|_| has_more).map(|key| text(key));
+        let next = keys.last().filter(|_| has_more).map(|key| lossy_text(key));
         let entries = keys.into_iter().map(|key| self.summary(view, key)).collect::<Result<_, _>>()?;
         Ok(KeyPage { entries, next })
     }
@@ -133,7 +138,7 @@ impl KeyPageQuery {
     /// Returns whether the client may see this key, or anything in this prefix.
     fn is_visible(&self, guard: &Guard, key: &[u8]) -> bool {
         if !self.is_prefix(key) {
-            return guard.shows_key(key);
+            return guard.may_see_key(key);
         }
         let is_shown = guard.may_list(key);
         if !is_shown {
@@ -147,26 +152,26 @@ impl KeyPageQuery {
         let entry = if is_directory { None } else { view.kv_get(key)?.0 };
         let written = if is_directory { None } else { view.kv_write_info(key)? };
         Ok(KeySummary {
-            name: text(&key[self.parent_prefix_len()..]),
-            key: text(key),
+            name: lossy_text(&key[self.parent_prefix_len()..]),
+            key: lossy_text(key),
             is_folder: is_directory,
             size: entry.map_or(0, |entry| to_u64(entry.value.len())),
-            preview: entry.and_then(|entry| preview(entry.value)),
+            preview: entry.and_then(|entry| text_preview(entry.value)),
             flags: entry.map_or(0, |entry| entry.flags),
             index: entry.map_or(0, |entry| entry.modify_index.get()),
             time: written.as_ref().and_then(|written| written.time_ms),
-            writer: written.map(|written| changes::writer(view, &written)).transpose()?,
-            lock: entry.and_then(|entry| entry.session).map(id::text),
+            writer: written.map(|written| changes::describe_writer(view, &written)).transpose()?,
+            lock: entry.and_then(|entry| entry.session).map(id::to_text),
         })
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Returns the beginning of a text; `None`: the value is no text.
-fn preview(value: &[u8]) -> Option<String> {
+fn text_preview(value: &[u8]) -> Option<String> {
     // No character has more than four bytes.
     let head = &value[..value.len().min(4 * PREVIEW_CHARS)];
     let valid = match std::str::from_utf8(head) {
@@ -210,9 +215,9 @@ mod tests {
         keys.extend(["app/", "app/a", "app/z", "other"].map(str::to_owned));
         let (_dir, scratch) = state_with(&keys.iter().map(String::as_str).collect::<Vec<_>>());
         let view = scratch.store().view().unwrap();
-        let page = |prefix: &str, after: Option<&str>, limit| {
-            let after = after.map(|after| after.as_bytes().into());
-            KeyPageQuery { prefix: prefix.as_bytes().into(), after, limit, pretty: false }
+        let page = |prefix: &str, after_key: Option<&str>, limit| {
+            let after_key = after_key.map(|after_key| after_key.as_bytes().into());
+            KeyPageQuery { prefix: prefix.as_bytes().into(), after_key, limit, pretty: false }
                 .page(&view, &Guard::ALLOW_ALL)
                 .unwrap()
         };
@@ -239,11 +244,11 @@ mod tests {
             (long.as_bytes(), Some("é".repeat(PREVIEW_CHARS))),
         ];
         for (value, expected) in table {
-            assert_eq!(preview(value), expected, "{value:?}");
+            assert_eq!(text_preview(value), expected, "{value:?}");
         }
         // A character that is cut by the end of what is read.
         let cut = format!("a{}", "€".repeat(500));
-        assert_eq!(preview(cut.as_bytes()).map(|text| text.chars().count()), Some(PREVIEW_CHARS));
-        assert_eq!(preview(&cut.as_bytes()[..3]), None);
+        assert_eq!(text_preview(cut.as_bytes()).map(|text| text.chars().count()), Some(PREVIEW_CHARS));
+        assert_eq!(text_preview(&cut.as_bytes()[..3]), None);
     }
 }

@@ -10,49 +10,49 @@ mod query;
 
 use crate::acl::Guard;
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::query::QueryString;
-use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::Query;
 use crate::http::route::{
-    Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder, ready_future,
+    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
 };
 use crate::http::routes::session::id;
 use bytes::Bytes;
 use hyper::Response;
 use konsul_api::number::to_u64;
 use konsul_state::{KEY_BYTES_MAX, KeepHistory, KvWrite, Level, LockWrite, Resource};
-use query::{KvQuery, Shape};
+use query::{KvQuery, ResponseShape};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::get(PATH, "Read a key, a tree or a list of keys")
-        .reads(ReadParams::Blocking)
-        .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL, DC, PRETTY])
-        .acl(Acl::Read(Resource::Key))
-        .handler(Handler::Query(read)),
-    RouteBuilder::write(Method::Put, PATH, "Write a key; the body is the value")
-        .reads(ReadParams::ValidatedOnly)
-        .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL, DC])
-        .acl(Acl::Write(Resource::Key))
+    RouteBuilder::get(PATH_TEMPLATE, "Read a key, a tree or a list of keys")
+        .read_params(ReadParams::Blocking)
+        .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL_KEY, DC, PRETTY])
+        .permission(RequiredPermission::Read(Resource::Key))
+        .handler(Handler::StateQuery(parse_query)),
+    RouteBuilder::write(Method::Put, PATH_TEMPLATE, "Write a key; the body is the value")
+        .read_params(ReadParams::ValidatedOnly)
+        .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL_KEY, DC])
+        .permission(RequiredPermission::Write(Resource::Key))
         .body(RequestBody::Bytes { description: "The value." })
-        .handler(Handler::Member(|context, request, body| Box::pin(put(context, request, body)))),
-    RouteBuilder::write(Method::Delete, PATH, "Delete a key or a tree")
-        .reads(ReadParams::ValidatedOnly)
-        .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL, DC])
-        .acl(Acl::Write(Resource::Key))
-        .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(put(context, request, body)))),
+    RouteBuilder::write(Method::Delete, PATH_TEMPLATE, "Delete a key or a tree")
+        .read_params(ReadParams::ValidatedOnly)
+        .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL_KEY, DC])
+        .permission(RequiredPermission::Write(Resource::Key))
+        .handler(Handler::OnMember(|context, request, _| Box::pin(delete(context, request)))),
     RouteBuilder::get("/v1/internal/validate/key", "Check whether a key and a value of these sizes can be written")
         .params(&[KEY_BYTES, VALUE_BYTES])
-        .acl(Acl::OwnToken)
+        .permission(RequiredPermission::OwnToken)
         .with_json_errors()
-        .handler(Handler::Member(|context, request, _| ready_future(validate(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| ready_future(validate_sizes(context, request)))),
 ];
 
-const PATH: &str = "/v1/kv/{key}";
+const PATH_TEMPLATE: &str = "/v1/kv/{key}";
 const KEY: Param = Param::new("key", "A key of up to 1024 bytes, or a prefix; it may contain slashes.");
 const CAS_PUT: Param = Param::new("cas", "Write only if the key's ModifyIndex is this; 0: only if it is absent.");
 const CAS_DELETE: Param = Param::new("cas", "Delete only if the key's ModifyIndex is this.");
@@ -63,7 +63,7 @@ const RECURSE_GET: Param = Param::new("recurse", "Every entry whose key starts w
 const RECURSE_DELETE: Param = Param::new("recurse", "Delete every key that starts with the path.");
 const KEYS: Param = Param::new("keys", "Only the keys that start with the path.");
 const SEPARATOR: Param = Param::new("separator", "Cut each key after the first separator behind the prefix.");
-const LITERAL: Param = Param::new(
+const LITERAL_KEY: Param = Param::new(
     konsul_api::kv::LITERAL_KEY_PARAMETER,
     "Use the key exactly as in the path, decoded once, even if it begins with `/` or contains `//`, `.`, `..` or \
      unprintable characters. Escape its slashes (%2F), so that libraries and proxies do not change the path.",
@@ -75,31 +75,31 @@ const KEY_BYTES: Param = Param::new("key_bytes", "The length of the key.");
 const VALUE_BYTES: Param = Param::new("value_bytes", "The length of the value.");
 
 /// `GET`: reads one entry, a value, a tree, or a list of keys.
-fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let shape = shape(request);
-    check_key(request.path_suffix, matches!(shape, Shape::Tree | Shape::Keys { .. }))?;
-    Ok(Arc::new(KvQuery { shape, pretty: request.pretty(), key: request.path_suffix.into() }))
+fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let shape = requested_shape(request);
+    check_key(request.path_suffix, matches!(shape, ResponseShape::Tree | ResponseShape::Keys { .. }))?;
+    Ok(Arc::new(KvQuery { shape, pretty: request.wants_pretty(), key: request.path_suffix.into() }))
 }
 
-fn shape(request: &ApiRequest<'_>) -> Shape {
+fn requested_shape(request: &ApiRequest<'_>) -> ResponseShape {
     let query = &request.query;
     if query.has("keys") {
         let separator = query.first("separator").filter(|separator| !separator.is_empty());
         // Consul's API has always accepted this misspelling.
         let separator = separator.or_else(|| query.first("seperator")).unwrap_or_default();
-        return Shape::Keys { separator: separator.into() };
+        return ResponseShape::Keys { separator: separator.into() };
     }
     if query.has("recurse") {
-        Shape::Tree
+        ResponseShape::Tree
     } else if query.has("raw") {
-        Shape::Raw
+        ResponseShape::Raw
     } else {
-        Shape::Entry
+        ResponseShape::Entry
     }
 }
 
 /// `PUT`: writes the body as the value.
-async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<Response<Body>, ApiError> {
+async fn put(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> Result<Response<Body>, ApiError> {
     let key = request.path_suffix;
     check_key(key, false)?;
     request.query.check_exclusive(&["cas", "acquire", "release"])?;
@@ -111,8 +111,9 @@ async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Resul
     let value = upload::read(body, context.value_limit()).await?;
     if let Some((acquire, session)) = lock {
         let write = LockWrite { acquire, key, value: &value, flags, session };
-        let locked = context.client_proposer(request).propose(&write, |guard, _| may_write(guard, key)).await?;
-        return Ok(bool_response(locked.outcome, request.pretty()));
+        let locked =
+            context.client_proposer(request).propose(&write, |guard, _| authorize_key_write(guard, key)).await?;
+        return Ok(bool_response(locked.outcome, request.wants_pretty()));
     }
     let write = match cas {
         None => KvWrite::Set { key, value: &value, flags },
@@ -128,11 +129,11 @@ fn lock_params(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiE
         (None, Some(session)) => (false, session),
         (None, None) => return Ok(None),
     };
-    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused)
+    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused_500)
 }
 
 /// `DELETE`: deletes a key, or with `?recurse` everything under a prefix.
-async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
+async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
     let key = request.path_suffix;
     request.query.check_exclusive(&["recurse", "cas"])?;
     let recurse = request.query.has("recurse");
@@ -143,7 +144,7 @@ async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<
         _ if recurse => {
             let deleting = delete_tree::delete(context, request, key);
             let deleted = audited::audit_deletion(context, request, &[key], deleting, |is_done| *is_done).await?;
-            return Ok(bool_response(deleted, request.pretty()));
+            return Ok(bool_response(deleted, request.wants_pretty()));
         }
         None => KvWrite::Delete { key },
         Some(index) => KvWrite::DeleteCas { key, index },
@@ -151,7 +152,11 @@ async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<
     propose(context, request, write).await
 }
 
-async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>) -> Result<Response<Body>, ApiError> {
+async fn propose(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    write: KvWrite<'_>,
+) -> Result<Response<Body>, ApiError> {
     let is_undoable = request.query.has("undoable");
     let changes = context.client_proposer(request).with_history(if is_undoable {
         KeepHistory::Required
@@ -165,26 +170,26 @@ async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>
     };
     let trees = audited::deleted_trees([&write]);
     let written = audited::audit_deletion(context, request, &trees, proposed, |written| written.outcome).await?;
-    Ok(bool_response(written.outcome, request.pretty()))
+    Ok(bool_response(written.outcome, request.wants_pretty()))
 }
 
 /// Checks sizes against the limits of a write, so that a client finds a mistake before its first write.
-fn validate(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
+fn validate_sizes(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
     let key_bytes = request.query.uint(KEY_BYTES.name)?.unwrap_or(0);
     let value_bytes = request.query.uint(VALUE_BYTES.name)?.unwrap_or(0);
-    let Limit { bytes_max, advice } = context.value_limit();
+    let BodyLimit { bytes_max, error_advice } = context.value_limit();
     if key_bytes > to_u64(KEY_BYTES_MAX) {
         let text = format!("the key has {key_bytes} bytes; at most {KEY_BYTES_MAX} are accepted");
         return Err(ApiError::bad_request(text));
     }
     if value_bytes > bytes_max {
-        let text = format!("the value has {value_bytes} bytes; at most {bytes_max} are accepted. {advice}");
+        let text = format!("the value has {value_bytes} bytes; at most {bytes_max} are accepted. {error_advice}");
         return Err(ApiError::bad_request(text));
     }
     Ok(bool_response(true, false))
 }
 
-fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
+fn authorize_key_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Key, key, Level::Write)?)
 }
 
@@ -194,8 +199,8 @@ pub(crate) fn authorize(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiErr
         KvWrite::Set { key, .. }
         | KvWrite::Cas { key, .. }
         | KvWrite::Delete { key }
-        | KvWrite::DeleteCas { key, .. } => may_write(guard, key),
-        KvWrite::DeleteTree { prefix } => Ok(guard.require_tree(prefix)?),
+        | KvWrite::DeleteCas { key, .. } => authorize_key_write(guard, key),
+        KvWrite::DeleteTree { prefix } => Ok(guard.require_delete_tree(prefix)?),
     }
 }
 
@@ -207,12 +212,12 @@ fn bool_response(applied: bool, pretty: bool) -> Response<Body> {
         (true, true) => b"true\n",
         (false, true) => b"false\n",
     };
-    headers::ok(value::JSON, Body::Full(Bytes::from_static(text)))
+    headers::ok_response(value::MIME_JSON, Body::Full(Bytes::from_static(text)))
 }
 
 /// Checks a key or a prefix. Only a prefix may be empty. Consul has no limit for the length, but the store has one.
 fn check_key(key: &[u8], is_prefix: bool) -> Result<(), ApiError> {
-    match too_long(key) {
+    match key_length_error(key) {
         _ if key.is_empty() && !is_prefix => Err(ApiError::bad_request("Missing key name")),
         Some(text) => Err(ApiError::bad_request(text)),
         None => Ok(()),
@@ -220,7 +225,7 @@ fn check_key(key: &[u8], is_prefix: bool) -> Result<(), ApiError> {
 }
 
 /// Returns the error if the key is too long.
-pub(crate) fn too_long(key: &[u8]) -> Option<String> {
+pub(crate) fn key_length_error(key: &[u8]) -> Option<String> {
     (key.len() > KEY_BYTES_MAX)
         .then(|| format!("Key is too long: {} bytes, at most {KEY_BYTES_MAX} bytes are accepted", key.len()))
 }
@@ -237,12 +242,12 @@ mod tests {
     #[test]
     fn the_parameters_determine_the_form_of_the_response() {
         let (uri, headers) = (Uri::default(), HeaderMap::new());
-        let client = Client::Remote(([10, 0, 0, 1], 1).into());
-        let keys = |separator: &str| Shape::Keys { separator: separator.as_bytes().into() };
+        let client = Client::PlainTcp(([10, 0, 0, 1], 1).into());
+        let keys = |separator: &str| ResponseShape::Keys { separator: separator.as_bytes().into() };
         let table = [
-            ("", Shape::Entry),
-            ("raw&pretty", Shape::Raw),
-            ("recurse&raw", Shape::Tree),
+            ("", ResponseShape::Entry),
+            ("raw&pretty", ResponseShape::Raw),
+            ("recurse&raw", ResponseShape::Tree),
             ("keys&recurse", keys("")),
             ("keys&separator=/", keys("/")),
             ("keys&seperator=%2F", keys("/")),
@@ -251,7 +256,7 @@ mod tests {
             let query = QueryString::parse(Some(raw)).unwrap();
             let request = ApiRequest {
                 client: &client,
-                caller: Caller::of(Principal::Anonymous),
+                caller: Caller::without_address(Principal::Anonymous),
                 uri: &uri,
                 headers: &headers,
                 path_suffix: b"",
@@ -260,7 +265,7 @@ mod tests {
                 node_name: "n1",
                 options: ReadOptions::default(),
             };
-            assert_eq!(shape(&request), expected, "{raw}");
+            assert_eq!(requested_shape(&request), expected, "{raw}");
         }
     }
 

@@ -4,7 +4,7 @@ use crate::acl::Guard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
-use crate::http::read::large::{Document, PIECE_BYTES, Part};
+use crate::http::read::large::{DocumentPart, ListDocument, PIECE_BYTES};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::watch::Topic;
 use konsul_state::{Entry, Index, Level, ListIndexScan, ListLimit, Resource, View, WatchKind};
@@ -17,7 +17,7 @@ const INLINE_VALUE_BYTES_MAX: usize = 1 << 20;
 /// A read of the key/value store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct KvQuery {
-    pub(crate) shape: Shape,
+    pub(crate) shape: ResponseShape,
     /// Whether the JSON is indented (`?pretty`).
     pub(crate) pretty: bool,
     /// The key, or the prefix.
@@ -26,7 +26,7 @@ pub(crate) struct KvQuery {
 
 /// The selected part of the data, and its form in the response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Shape {
+pub(crate) enum ResponseShape {
     /// One entry, as JSON.
     Entry,
     /// The value of one entry, unencoded.
@@ -40,8 +40,8 @@ pub(crate) enum Shape {
 impl Query for KvQuery {
     fn topics(&self) -> Vec<Topic> {
         let topic = match self.shape {
-            Shape::Entry | Shape::Raw => Topic::key(WatchKind::Kv, &self.key),
-            Shape::Tree | Shape::Keys { .. } => Topic::prefix(WatchKind::Kv, &self.key),
+            ResponseShape::Entry | ResponseShape::Raw => Topic::key(WatchKind::Kv, &self.key),
+            ResponseShape::Tree | ResponseShape::Keys { .. } => Topic::prefix(WatchKind::Kv, &self.key),
         };
         vec![topic]
     }
@@ -55,43 +55,43 @@ impl Query for KvQuery {
     ) -> Result<Option<ReadResult>, ApiError> {
         let KvQuery { shape, pretty, key } = self;
         let look = match shape {
-            Shape::Entry | Shape::Raw => {
+            ResponseShape::Entry | ResponseShape::Raw => {
                 // Also required for a key that does not exist.
                 guard.require(Resource::Key, key, Level::Read)?;
                 let (entry, index) = view.kv_get(key)?;
                 if entry.is_some_and(|entry| entry.value.len() > INLINE_VALUE_BYTES_MAX) && index.get() > seen {
                     return Ok(None);
                 }
-                ReadResult::of(index, seen, || self.entry_response(entry.as_ref(), limits))
+                ReadResult::encode_if_newer(index, seen, || self.entry_response(entry.as_ref(), limits))
             }
-            Shape::Tree => {
+            ResponseShape::Tree => {
                 guard.require_list(key)?;
                 let Some(mut listed) = view.kv_list(key, INLINE_LIMIT)? else { return Ok(None) };
                 if !guard.allows_all() {
-                    listed.entries.retain(|entry| guard.shows_key(entry.key));
-                    if listed.entries.is_empty() && !guard.shows_tree(key) {
+                    listed.entries.retain(|entry| guard.may_see_key(entry.key));
+                    if listed.entries.is_empty() && !guard.may_see_tree(key) {
                         listed.index = hidden_list_index(view, guard)?;
                     }
                 }
-                ReadResult::of(listed.index, seen, || match listed.entries.as_slice() {
+                ReadResult::encode_if_newer(listed.index, seen, || match listed.entries.as_slice() {
                     [] => Ok(QueryResponse::Absent),
-                    found => entries(found, *pretty, limits),
+                    found => entries_response(found, *pretty, limits),
                 })
             }
-            Shape::Keys { separator } => {
+            ResponseShape::Keys { separator } => {
                 guard.require_list(key)?;
                 let Some(mut found) = view.kv_keys(key, separator, INLINE_LIMIT)? else { return Ok(None) };
                 if !guard.allows_all() {
-                    found.keys.retain(|key| guard.shows_key(key));
-                    if found.keys.is_empty() && !guard.shows_tree(key) {
+                    found.keys.retain(|key| guard.may_see_key(key));
+                    if found.keys.is_empty() && !guard.may_see_tree(key) {
                         found.index = hidden_list_index(view, guard)?;
                     }
                 }
-                ReadResult::of(found.index, seen, || {
-                    if found.keys.is_empty() && self.is_absent_if_empty() {
+                ReadResult::encode_if_newer(found.index, seen, || {
+                    if found.keys.is_empty() && self.is_not_found_if_empty() {
                         Ok(QueryResponse::Absent)
                     } else {
-                        keys(&found.keys, *pretty, limits)
+                        keys_response(&found.keys, *pretty, limits)
                     }
                 })
             }
@@ -102,38 +102,39 @@ impl Query for KvQuery {
     fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         let prefix = self.key.clone();
         let list = match &self.shape {
-            Shape::Entry | Shape::Raw => {
+            ResponseShape::Entry | ResponseShape::Raw => {
                 guard.require(Resource::Key, &self.key, Level::Read)?;
                 let (entry, index) = view.kv_get(&self.key)?;
-                return ReadResult::of(index, 0, || self.entry_response(entry.as_ref(), limits)).map(LargeRead::Whole);
+                return ReadResult::encode_if_newer(index, 0, || self.entry_response(entry.as_ref(), limits))
+                    .map(LargeRead::Complete);
             }
-            Shape::Tree => Part::Entries { prefix },
-            Shape::Keys { separator } => Part::Keys { prefix, separator: separator.clone() },
+            ResponseShape::Tree => DocumentPart::Entries { prefix },
+            ResponseShape::Keys { separator } => DocumentPart::Keys { prefix, separator: separator.clone() },
         };
         guard.require_list(&self.key)?;
-        let parts = vec![Part::Text(b"[".to_vec()), list, Part::Text(b"]".to_vec())];
+        let parts = vec![DocumentPart::Verbatim(b"[".to_vec()), list, DocumentPart::Verbatim(b"]".to_vec())];
         Ok(LargeRead::List {
             index: ListIndexScan::for_prefix(&self.key),
-            document: Document { parts, element_wrapper: ["", ""], pretty: self.pretty, guard: guard.clone() },
-            is_absent_if_empty: self.is_absent_if_empty(),
-            is_hidden: !guard.may_list(&self.key),
+            document: ListDocument { parts, element_wrapper: ["", ""], pretty: self.pretty, guard: guard.clone() },
+            is_absent_if_empty: self.is_not_found_if_empty(),
+            is_hidden_by_acls: !guard.may_list(&self.key),
         })
     }
 }
 
 impl KvQuery {
     /// Returns whether an empty result is a 404. For a list of keys at the root, Consul returns an empty list instead.
-    fn is_absent_if_empty(&self) -> bool {
-        !matches!(self.shape, Shape::Keys { .. }) || !self.key.is_empty()
+    fn is_not_found_if_empty(&self) -> bool {
+        !matches!(self.shape, ResponseShape::Keys { .. }) || !self.key.is_empty()
     }
 
     fn entry_response(&self, entry: Option<&Entry<'_>>, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         match entry {
             None => Ok(QueryResponse::Absent),
-            Some(entry) if self.shape == Shape::Raw => {
+            Some(entry) if self.shape == ResponseShape::Raw => {
                 Ok(QueryResponse::Raw(limits.reserve_response(entry.value.to_vec().into())?))
             }
-            Some(entry) => entries(std::slice::from_ref(entry), self.pretty, limits),
+            Some(entry) => entries_response(std::slice::from_ref(entry), self.pretty, limits),
         }
     }
 }
@@ -147,18 +148,18 @@ fn hidden_list_index(view: &View, guard: &Guard) -> Result<Index, ApiError> {
 }
 
 /// The size of an entry's JSON without key and value.
-const ENTRY_BYTES: usize = 160;
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
-fn entries(entries: &[Entry<'_>], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
-    let size: usize = entries.iter().map(|e| ENTRY_BYTES + e.key.len() + e.value.len().div_ceil(3) * 4).sum();
+fn entries_response(entries: &[Entry<'_>], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
+    let size: usize = entries.iter().map(|e| ENTRY_OVERHEAD_BYTES + e.key.len() + e.value.len().div_ceil(3) * 4).sum();
     let mut out = Vec::with_capacity(size + 2);
-    json::list(&mut out, entries, json::entry);
+    json::write_comma_separated(&mut out, entries, json::write_kv_entry);
     QueryResponse::json(out, pretty, limits)
 }
 
-fn keys(keys: &[&[u8]], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
+fn keys_response(keys: &[&[u8]], pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
     let mut out = Vec::with_capacity(keys.iter().map(|key| key.len() + 3).sum::<usize>() + 2);
-    json::list(&mut out, keys, |out, key| json::string(out, key));
+    json::write_comma_separated(&mut out, keys, |out, key| json::write_string(out, key));
     QueryResponse::json(out, pretty, limits)
 }
 
@@ -196,19 +197,19 @@ mod tests {
             r#"{"LockIndex":2,"Key":"b","Flags":3,"Value":null,"Session":"11111111-1111-1111-1111-111111111111","#,
             r#""CreateIndex":7,"ModifyIndex":9}]"#
         );
-        assert_eq!(text(entries(&[entry(b"a&", b"hello"), locked], false, &limits())), expected);
+        assert_eq!(text(entries_response(&[entry(b"a&", b"hello"), locked], false, &limits())), expected);
     }
 
     #[test]
     fn the_response_deserializes_into_the_api_type() {
         let read: Vec<konsul_api::kv::KvEntry> =
-            serde_json::from_str(&text(entries(&[entry(b"a", b"\xff\x00")], true, &limits()))).unwrap();
+            serde_json::from_str(&text(entries_response(&[entry(b"a", b"\xff\x00")], true, &limits()))).unwrap();
         assert_eq!((read[0].key.as_str(), read[0].value.as_slice(), read[0].modify_index), ("a", &b"\xff\x00"[..], 9));
     }
 
     #[test]
     fn keys_are_a_list_of_strings() {
-        assert_eq!(text(keys(&[b"a/", "é\"".as_bytes()], false, &limits())), "[\"a/\",\"é\\\"\"]");
-        assert_eq!(text(keys(&[], true, &limits())), "[]\n");
+        assert_eq!(text(keys_response(&[b"a/", "é\"".as_bytes()], false, &limits())), "[\"a/\",\"é\\\"\"]");
+        assert_eq!(text(keys_response(&[], true, &limits())), "[]\n");
     }
 }

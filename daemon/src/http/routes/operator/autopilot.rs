@@ -3,15 +3,17 @@
 use crate::cluster::audit::event;
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
-use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object};
-use crate::http::audited::{Attempt, describe_changes};
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object};
+use crate::http::audited::{AuditedOperation, describe_changes};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::value;
 use crate::http::protocol::query::{self, parse_nanos};
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
-use crate::http::routes::operator::raft::uuid;
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
+use crate::http::routes::operator::raft::member_uuid;
 use crate::leader::{CONSUL_VERSION, Report, ServerReport};
 use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordWriteError, Status, StoredAutopilotConfig};
 use crate::raft_types::NodeInfo;
@@ -24,36 +26,40 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] = &[
-    read("/v1/operator/autopilot/configuration", "Read the configuration of autopilot")
-        .reads(ReadParams::Consistency)
-        .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
+    read_route("/v1/operator/autopilot/configuration", "Read the configuration of autopilot")
+        .read_params(ReadParams::Consistency)
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_configuration(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/operator/autopilot/configuration", "Configure autopilot")
-        .acl(Acl::Write(Resource::Operator))
+        .permission(RequiredPermission::Write(Resource::Operator))
         .params(&[CAS, DC, PRETTY])
         .body(RequestBody::json::<AutopilotConfig>())
-        .handler(Handler::Member(|context, request, body| Box::pin(configure(context, request, body)))),
-    read("/v1/operator/autopilot/health", "Read the health of the servers; 429 if one is not healthy")
-        .handler(Handler::Member(|context, request, _| Box::pin(health(context, request)))),
-    read("/v1/operator/autopilot/state", "Read the health and the roles of the servers, and what autopilot waits for")
-        .handler(Handler::Member(|context, request, _| Box::pin(state(context, request)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(put_configuration(context, request, body)))),
+    read_route("/v1/operator/autopilot/health", "Read the health of the servers; 429 if one is not healthy")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_health(context, request)))),
+    read_route(
+        "/v1/operator/autopilot/state",
+        "Read the health and the roles of the servers, and what autopilot waits for",
+    )
+    .handler(Handler::OnMember(|context, request, _| Box::pin(read_state(context, request)))),
 ];
 
 const CAS: Param = Param::new("cas", "Write only if the configuration's ModifyIndex is this.");
 
-const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
-    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Operator)).params(&[DC, PRETTY])
+const fn read_route(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).permission(RequiredPermission::Read(Resource::Operator)).params(&[DC, PRETTY])
 }
 
-const LIMIT: Limit = Limit { bytes_max: 64 * 1024, advice: "The body is the configuration of autopilot." };
+const BODY_LIMIT: BodyLimit =
+    BodyLimit { bytes_max: 64 * 1024, error_advice: "The body is the configuration of autopilot." };
 /// The most attempts of an unconditional write while other clients write as well.
-const TRIES: usize = 8;
+const WRITE_TRIES_MAX: usize = 8;
 /// How often, and at which interval, a new leader is asked for its first report.
 const REPORT_POLLS_MAX: usize = 10;
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A server that is silent for a shorter time is never called dead, even if the configuration says so, because an election takes a second.
 const DEAD_THRESHOLD_MIN: Duration = Duration::from_secs(2);
 
-async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let stored = context.cluster.consensus.membership().autopilot_config_in(&view)?;
     Ok(request.respond_json(&to_api(&stored)))
@@ -80,34 +86,34 @@ fn to_api(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
 
 /// Replaces the whole configuration: members that the body lacks get their defaults. Returns whether the configuration was written, which
 /// is only false if the condition of `?cas=` fails.
-async fn configure(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let text = upload::read(body, LIMIT).await?;
-    let policy = parse(&text)
+async fn put_configuration(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, BODY_LIMIT).await?;
+    let policy = parse_config(&text)
         .map_err(|why| ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {why}")))?;
     let cas = request.query.first("cas").map(query::parse_uint).transpose();
     let cas = cas.map_err(|why| ApiError::bad_request(format!("Bad request: Error parsing cas value: {why}")))?;
     let consensus = &context.cluster.consensus;
-    let mut attempt = Attempt::begin(context, request, event::AUTOPILOT_SET, "the configuration".to_owned());
-    let written = write(consensus, &policy, cas, &mut attempt).await;
+    let mut attempt = AuditedOperation::begin(context, request, event::AUTOPILOT_SET, "the configuration".to_owned());
+    let written = store_config(consensus, &policy, cas, &mut attempt).await;
     match &written {
-        Ok(false) => attempt.end(&Err::<(), _>("it is no longer the one in `cas`")),
-        Ok(true) | Err(_) => attempt.end(&written),
+        Ok(false) => attempt.record_result(&Err::<(), _>("it is no longer the one in `cas`")),
+        Ok(true) | Err(_) => attempt.record_result(&written),
     }
     Ok(request.respond_json(&written?))
 }
 
 /// Writes the configuration. Returns false only if the condition `cas` fails.
-async fn write(
+async fn store_config(
     consensus: &Consensus,
     policy: &AutopilotConfig,
     cas: Option<u64>,
-    attempt: &mut Attempt,
+    attempt: &mut AuditedOperation,
 ) -> Result<bool, ApiError> {
     let plain = |stored: &StoredAutopilotConfig| {
         let of_any_time = StoredAutopilotConfig { create_index: 0, modify_index: 0, ..stored.clone() };
         serde_json::to_value(to_api(&of_any_time)).expect("strings and numbers are JSON")
     };
-    for _ in 0..TRIES {
+    for _ in 0..WRITE_TRIES_MAX {
         // Read through the leader, because the state of this node may be older than the one that the client compares with.
         let permit = consensus.permit(Consistency::Leader).await?;
         let before = consensus.membership().autopilot_config_in(&consensus.view(&permit)?)?;
@@ -116,14 +122,14 @@ async fn write(
         }
         let after = StoredAutopilotConfig { config: policy.clone(), ..before.clone() };
         attempt.set_description(describe_changes(&plain(&before), &plain(&after)));
-        if consensus.membership().set_autopilot_config(&before, policy).await.map_err(refused)? {
+        if consensus.membership().set_autopilot_config(&before, policy).await.map_err(to_api_error)? {
             return Ok(true);
         }
     }
-    Err(ApiError::refused("other clients repeatedly changed the configuration of autopilot; try again"))
+    Err(ApiError::refused_500("other clients repeatedly changed the configuration of autopilot; try again"))
 }
 
-fn refused(error: RecordWriteError) -> ApiError {
+fn to_api_error(error: RecordWriteError) -> ApiError {
     match error {
         RecordWriteError::ReadState { source } => source.into(),
         RecordWriteError::Propose { source, .. } => source.into(),
@@ -132,30 +138,45 @@ fn refused(error: RecordWriteError) -> ApiError {
 }
 
 impl Object<'_> for AutopilotConfig {
-    const NAME: &'static str = "AutopilotConfiguration";
+    const GO_NAME: &'static str = "AutopilotConfiguration";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let about = "Whether dead servers lose their votes, and are removed after 72 hours.";
         list.field("CleanupDeadServers", &mut self.cleanup_dead_servers, about);
         let about = "A server that was silent for longer is not healthy.";
-        list.field_as::<Nanos, _>("LastContactThreshold", &mut self.last_contact_threshold, millis, about);
+        list.field_with_reader::<Nanos, _>(
+            "LastContactThreshold",
+            &mut self.last_contact_threshold,
+            parse_whole_millis,
+            about,
+        );
         let about = "A server that is further behind than this many entries is not healthy.";
         list.field("MaxTrailingLogs", &mut self.max_trailing_logs, about);
         list.field("MinQuorum", &mut self.min_quorum, "The minimum number of voters that a clean-up leaves.");
         let about = "The time for which a new server must be healthy before it votes.";
-        list.field_as::<Nanos, _>("ServerStabilizationTime", &mut self.server_stabilization, millis, about);
+        list.field_with_reader::<Nanos, _>(
+            "ServerStabilizationTime",
+            &mut self.server_stabilization,
+            parse_whole_millis,
+            about,
+        );
         let about = "A server that was silent for this long is dead, until it returns. At least 2s.";
-        list.field_as::<Nanos, _>("DeadServerThreshold", &mut self.dead_server_after, millis, about);
+        list.field_with_reader::<Nanos, _>(
+            "DeadServerThreshold",
+            &mut self.dead_server_after,
+            parse_whole_millis,
+            about,
+        );
         list.field("RedundancyZoneTag", &mut self.redundancy_zone_tag, "Stored without effect.");
         list.field("DisableUpgradeMigration", &mut self.disable_upgrade_migration, "Stored without effect.");
         list.field("UpgradeVersionTag", &mut self.upgrade_version_tag, "Stored without effect.");
         // Clients send back the members that they have read.
-        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.ignored_fields::<u64>(&["CreateIndex", "ModifyIndex"]);
     }
 }
 
-fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
-    let policy: AutopilotConfig = object::read(text).map_err(|wrong| wrong.to_string())?;
+fn parse_config(text: &[u8]) -> Result<AutopilotConfig, String> {
+    let policy: AutopilotConfig = object::parse_body(text).map_err(|wrong| wrong.to_string())?;
     if policy.dead_server_after < DEAD_THRESHOLD_MIN {
         return Err(
             "DeadServerThreshold has to be at least 2s, because servers are without a leader during an election"
@@ -166,7 +187,7 @@ fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
 }
 
 /// Reads a duration, and truncates it to whole milliseconds.
-fn millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> {
+fn parse_whole_millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> {
     let nanos = match value.kind() {
         Kind::String => parse_nanos(&value.string().unwrap_or_default()),
         Kind::Number | Kind::Null | Kind::Object | Kind::Array | Kind::Bool => Some(Nanos::read(value, place)?.0),
@@ -178,7 +199,7 @@ fn millis(value: Value<'_>, place: FieldContext) -> Result<Duration, JsonError> 
 }
 
 /// Returns the last report of the leader's autopilot. Without a leader, fails like every other read that needs one.
-async fn report(context: &Context) -> Result<(Status, Option<Report>), ApiError> {
+async fn fetch_leader_report(context: &MemberContext) -> Result<(Status, Option<Report>), ApiError> {
     let consensus = &context.cluster.consensus;
     consensus.permit(Consistency::Leader).await?;
     let mut report = consensus.membership().fetch_autopilot_report().await;
@@ -194,8 +215,8 @@ async fn report(context: &Context) -> Result<(Status, Option<Report>), ApiError>
     Ok((consensus.status(), report.map(decode).transpose()?))
 }
 
-async fn health(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (status, report) = report(context).await?;
+async fn read_health(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let (status, report) = fetch_leader_report(context).await?;
     let health = match report {
         None => AutopilotHealth { healthy: false, failure_tolerance: 0, servers: None },
         Some(report) => AutopilotHealth {
@@ -206,19 +227,23 @@ async fn health(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     };
     let mut response = request.respond_json(&health);
     if !health.healthy {
-        *response.status_mut() = status::UNHEALTHY;
+        *response.status_mut() = status::STATUS_UNHEALTHY;
         // As in Consul, which writes the status before it sets the content type.
-        response.headers_mut().insert(CONTENT_TYPE, value::TEXT);
+        response.headers_mut().insert(CONTENT_TYPE, value::MIME_TEXT);
     }
     Ok(response)
 }
 
 fn rpc_address(server: &ServerReport) -> String {
-    let info = NodeInfo { name: server.name.clone(), peer_address: server.rpc.clone(), http_url: server.http.clone() };
+    let info = NodeInfo {
+        name: server.name.clone(),
+        peer_address: server.rpc_address.clone(),
+        http_url: server.http_address.clone(),
+    };
     info.peer_or_client_address().to_owned()
 }
 
-fn condition(server: &ServerReport) -> String {
+fn serf_status(server: &ServerReport) -> String {
     if server.alive { "alive" } else { "failed" }.to_owned()
 }
 
@@ -228,10 +253,10 @@ fn last_contact(server: &ServerReport) -> String {
 
 fn server_health(status: &Status, server: &ServerReport) -> ServerHealth {
     ServerHealth {
-        id: uuid(status, server.id),
+        id: member_uuid(status, server.id),
         name: server.name.clone(),
         address: rpc_address(server),
-        serf_status: condition(server),
+        serf_status: serf_status(server),
         version: CONSUL_VERSION.to_owned(),
         leader: server.leader,
         last_contact: last_contact(server),
@@ -243,13 +268,14 @@ fn server_health(status: &Status, server: &ServerReport) -> ServerHealth {
     }
 }
 
-async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let (status, report) = report(context).await?;
-    let report = report.ok_or_else(|| ApiError::refused("the leader is new and has not checked its servers yet"))?;
+async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let (status, report) = fetch_leader_report(context).await?;
+    let report =
+        report.ok_or_else(|| ApiError::refused_500("the leader is new and has not checked its servers yet"))?;
     let ids = |chosen: fn(&ServerReport) -> bool| {
-        report.servers.iter().filter(move |server| chosen(server)).map(|server| uuid(&status, server.id))
+        report.servers.iter().filter(move |server| chosen(server)).map(|server| member_uuid(&status, server.id))
     };
-    let servers = report.servers.iter().map(|server| (uuid(&status, server.id), server_state(&status, server)));
+    let servers = report.servers.iter().map(|server| (member_uuid(&status, server.id), server_state(&status, server)));
     Ok(request.respond_json(&AutopilotState {
         healthy: report.is_healthy(),
         failure_tolerance: report.failure_tolerance(),
@@ -268,10 +294,10 @@ fn server_state(status: &Status, server: &ServerReport) -> ServerState {
         (false, false) => "non-voter",
     };
     ServerState {
-        id: uuid(status, server.id),
+        id: member_uuid(status, server.id),
         name: server.name.clone(),
         address: rpc_address(server),
-        node_status: condition(server),
+        node_status: serf_status(server),
         version: CONSUL_VERSION.to_owned(),
         last_contact: last_contact(server),
         last_term: server.last_term,
@@ -291,7 +317,7 @@ mod tests {
 
     #[test]
     fn missing_fields_have_defaults_and_names_have_any_case() {
-        assert_eq!(parse(b"{}"), Ok(AutopilotConfig::default()));
+        assert_eq!(parse_config(b"{}"), Ok(AutopilotConfig::default()));
         let text = br#"{"cleanupdeadservers":false,"LASTCONTACTTHRESHOLD":"500ms","MaxTrailingLogs":100,
             "ServerStabilizationTime":5000000000,"MinQuorum":3,"DeadServerThreshold":"1m","CreateIndex":7,"ModifyIndex":9,
             "RedundancyZoneTag":"z","DisableUpgradeMigration":true,"UpgradeVersionTag":"v"}"#;
@@ -306,9 +332,13 @@ mod tests {
             disable_upgrade_migration: true,
             upgrade_version_tag: "v".to_owned(),
         };
-        assert_eq!(parse(text).as_ref(), Ok(&policy));
+        assert_eq!(parse_config(text).as_ref(), Ok(&policy));
         let shown = to_api(&StoredAutopilotConfig { config: policy.clone(), create_index: 7, modify_index: 9 });
-        assert_eq!(parse(&serde_json::to_vec(&shown).unwrap()), Ok(policy), "a client may send back what it got");
+        assert_eq!(
+            parse_config(&serde_json::to_vec(&shown).unwrap()),
+            Ok(policy),
+            "a client may send back what it got"
+        );
     }
 
     #[test]
@@ -327,7 +357,7 @@ mod tests {
             ("{\"DeadServerThreshold\":\"1s\"}", "at least 2s"),
         ];
         for (text, why) in table {
-            let error = parse(text.as_bytes()).unwrap_err();
+            let error = parse_config(text.as_bytes()).unwrap_err();
             assert!(error.contains(why), "{text}: {error}");
         }
     }

@@ -1,11 +1,11 @@
 //! `/v1/operator/raft/*`: the Raft members, in Consul's format. Errors are text, and nearly all have the status 500.
 
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::query::quoted;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
+use crate::http::route::{DC, Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
 use crate::leader::Report;
 use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
@@ -15,40 +15,40 @@ use std::collections::BTreeMap;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/operator/raft/configuration", "List the members, in Consul's format")
-        .acl(Acl::Read(Resource::Operator))
-        .reads(ReadParams::Consistency)
+        .permission(RequiredPermission::Read(Resource::Operator))
+        .read_params(ReadParams::Consistency)
         .params(&[DC, PRETTY])
-        .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(read_configuration(context, request)))),
     RouteBuilder::new(Method::Delete, "/v1/operator/raft/peer", "Remove a member permanently")
-        .acl(Acl::Write(Resource::Operator))
+        .permission(RequiredPermission::Write(Resource::Operator))
         .params(&[PEER_ID, PEER_ADDRESS, DC])
-        .handler(Handler::Member(|context, request, _| Box::pin(remove_peer(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(remove_peer(context, request)))),
     RouteBuilder::new(
         Method::Post,
         "/v1/operator/raft/transfer-leader",
         "Transfer leadership to a named node, or to the best one",
     )
-    .acl(Acl::Write(Resource::Operator))
+    .permission(RequiredPermission::Write(Resource::Operator))
     .params(&[PEER_ID, DC, PRETTY])
-    .handler(Handler::Member(|context, request, _| Box::pin(transfer_leader(context, request)))),
+    .handler(Handler::OnMember(|context, request, _| Box::pin(transfer_leader(context, request)))),
 ];
 
 const PEER_ID: Param = Param::new("id", "UUID of the member, or its node id.");
 const PEER_ADDRESS: Param = Param::new("address", "`IP:port` of the member's peer port.");
 
 /// The version of Consul's Raft protocol that clients expect.
-const PROTOCOL: &str = "3";
+const RAFT_PROTOCOL_VERSION: &str = "3";
 
-async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     context.permit(request.options).await?;
     let status = context.cluster.consensus.status();
     let last_indexes = last_indexes(context, &status).await;
     let servers = status.members.iter().map(|member| RaftServer {
-        id: uuid(&status, member.peer.id),
+        id: member_uuid(&status, member.peer.id),
         node: member.peer.info.name.clone(),
         address: member.peer.info.peer_or_client_address().to_owned(),
         leader: member.is_leader,
-        protocol_version: PROTOCOL.to_owned(),
+        protocol_version: RAFT_PROTOCOL_VERSION.to_owned(),
         voter: member.is_voter,
         last_index: last_indexes.get(&member.peer.id).copied().unwrap_or(0),
     });
@@ -56,7 +56,7 @@ async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult
 }
 
 /// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
-async fn last_indexes(context: &Context, status: &raft::Status) -> BTreeMap<u64, u64> {
+async fn last_indexes(context: &MemberContext, status: &raft::Status) -> BTreeMap<u64, u64> {
     let last = status.last_log_index;
     let known =
         status.members.iter().filter_map(|member| Some((member.peer.id, last.saturating_sub(member.lag_entries?))));
@@ -78,12 +78,12 @@ async fn last_indexes(context: &Context, status: &raft::Status) -> BTreeMap<u64,
 }
 
 /// Returns a UUID for a node id, because Consul's clients expect one.
-pub(crate) fn uuid(status: &raft::Status, node_id: u64) -> String {
+pub(crate) fn member_uuid(status: &raft::Status, node_id: u64) -> String {
     node_uuid(status.cluster_id.unwrap_or_default(), node_id)
 }
 
 /// `DELETE …/peer`: removes a member by id or address. Unlike Consul, refuses a removal that would stop the cluster.
-async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResult {
+async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> ApiResult {
     let (what, wanted) = match (api_request.query.non_empty("id"), api_request.query.non_empty("address")) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
@@ -102,32 +102,36 @@ async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResu
         _ => member.peer.info.peer_or_client_address().as_bytes() == wanted,
     });
     let Some(member) = found else {
-        return Err(ApiError::refused(format!("{what} {} was not found in the Raft configuration", quoted(wanted))));
+        return Err(ApiError::refused_500(format!(
+            "{what} {} was not found in the Raft configuration",
+            quoted(wanted)
+        )));
     };
     let node_id_or_name = member.peer.id.to_string();
     let request = MembershipRequest { op: MembershipOp::Remove, node_id_or_name, force: false };
     let done = membership::apply_change(context, api_request, request).await;
-    done.map_err(|error| ApiError::refused(error.to_string()))?;
+    done.map_err(|error| ApiError::refused_500(error.to_string()))?;
     Ok(headers::empty_ok())
 }
 
 /// Returns whether `wanted` is the UUID of this member, or its node id, which only Konsul accepts.
 fn matches_id(status: &raft::Status, member: &raft::MemberStatus, wanted: &[u8]) -> bool {
-    uuid(status, member.peer.id).as_bytes() == wanted || member.peer.id.to_string().as_bytes() == wanted
+    member_uuid(status, member.peer.id).as_bytes() == wanted || member.peer.id.to_string().as_bytes() == wanted
 }
 
 /// `POST …/transfer-leader[?id]`.
-async fn transfer_leader(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn transfer_leader(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let to = match request.query.non_empty("id") {
         None => None,
         Some(id) => {
             let status = context.cluster.consensus.status();
             let found = status.members.iter().find(|member| matches_id(&status, member, id));
-            let missing = || ApiError::refused(format!("id {} was not found in the Raft configuration", quoted(id)));
+            let missing =
+                || ApiError::refused_500(format!("id {} was not found in the Raft configuration", quoted(id)));
             Some(found.ok_or_else(missing)?.peer.id.to_string())
         }
     };
-    let moved = audited::transfer(context, request, to.as_deref()).await;
-    moved.map_err(|error| ApiError::refused(error.to_string()))?;
+    let moved = audited::transfer_leadership(context, request, to.as_deref()).await;
+    moved.map_err(|error| ApiError::refused_500(error.to_string()))?;
     Ok(request.respond_json(&TransferLeaderResult { success: true }))
 }

@@ -1,32 +1,36 @@
 //! Prepared queries in the bodies of requests.
 
-use crate::go_format::object::{self, FieldList, Object};
+use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::{parse_nanos, quoted};
-use crate::prepared_query::template::{self, PREFIX_MATCH};
+use crate::prepared_query::template::{self, PREFIX_MATCH_TYPE};
 use konsul_api::prepared_query::{Failover, PreparedQuery, QueryDns, ServiceQuery, Template};
 use uuid::Uuid;
 
 /// Parses a query and checks that it can be stored.
 pub(super) fn parse(text: &[u8], datacenter: &str) -> Result<PreparedQuery, ApiError> {
-    let query: PreparedQuery = object::read(text)?;
-    match refusal(&query, datacenter) {
-        Some(why) => Err(ApiError::refused(why)),
+    let query: PreparedQuery = object::parse_body(text)?;
+    match validation_error(&query, datacenter) {
+        Some(why) => Err(ApiError::refused_500(why)),
         None => Ok(query),
     }
 }
 
 /// Returns the JSON that is stored in addition to the query's id and name.
-pub(super) fn definition(query: &PreparedQuery) -> String {
+pub(super) fn definition_json(query: &PreparedQuery) -> String {
     let stored = PreparedQuery { id: String::new(), create_index: 0, modify_index: 0, ..query.clone() };
     serde_json::to_string(&stored).expect("wire types have string keys only and no failing serializer")
 }
 
-pub(super) fn row<'a>(query: &'a PreparedQuery, id: [u8; 16], definition: &'a str) -> konsul_state::PreparedQuery<'a> {
+pub(super) fn to_row<'a>(
+    query: &'a PreparedQuery,
+    id: [u8; 16],
+    definition: &'a str,
+) -> konsul_state::PreparedQuery<'a> {
     konsul_state::PreparedQuery { id, name: &query.name, is_template: !query.template.kind.is_empty(), definition }
 }
 
-fn refusal(query: &PreparedQuery, datacenter: &str) -> Option<String> {
+fn validation_error(query: &PreparedQuery, datacenter: &str) -> Option<String> {
     let PreparedQuery { name, session, template, service, dns, .. } = query;
     let invalid = |why: &str| Some(format!("Invalid prepared query: {why}"));
     if !session.is_empty() {
@@ -61,16 +65,16 @@ fn refusal(query: &PreparedQuery, datacenter: &str) -> Option<String> {
     }
     let compiled = match template.kind.as_str() {
         "" => Ok(()),
-        PREFIX_MATCH => template::check(query),
+        PREFIX_MATCH_TYPE => template::check(query),
         other => Err(format!("Bad Template.Type '{other}'")),
     };
     compiled.err().map(|why| format!("failed compiling template: {why}"))
 }
 
 impl Object<'_> for PreparedQuery {
-    const NAME: &'static str = "PreparedQuery";
+    const GO_NAME: &'static str = "PreparedQuery";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the query that is updated.");
         list.field("Name", &mut self.name, "Clients can use the name instead of the id.");
         list.field("Session", &mut self.session, "Not supported; leave it out.");
@@ -78,15 +82,15 @@ impl Object<'_> for PreparedQuery {
         list.field("Template", &mut self.template, "Lets the query answer for other names as well.");
         list.field("Service", &mut self.service, "The service and the filters for its instances.");
         list.field("DNS", &mut self.dns, "Settings for answers by DNS.");
-        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.ignored_fields::<u64>(&["CreateIndex", "ModifyIndex"]);
         list.require(&["Service"]);
     }
 }
 
 impl Object<'_> for Template {
-    const NAME: &'static str = "Template";
+    const GO_NAME: &'static str = "Template";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Type", &mut self.kind, "`name_prefix_match`: answer for every name that begins with the query's.");
         list.field("Regexp", &mut self.regexp, "Matched against the name. Its groups replace `${match(N)}`.");
         list.field("RemoveEmptyTags", &mut self.remove_empty_tags, "Remove tags that became empty.");
@@ -94,9 +98,9 @@ impl Object<'_> for Template {
 }
 
 impl Object<'_> for ServiceQuery {
-    const NAME: &'static str = "Service";
+    const GO_NAME: &'static str = "Service";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Service", &mut self.service, "The name of the service.");
         list.field("Failover", &mut self.failover, "Other datacenters to ask; there is only one.");
         list.field("OnlyPassing", &mut self.only_passing, "Exclude instances with warnings.");
@@ -107,25 +111,25 @@ impl Object<'_> for ServiceQuery {
         list.field("NodeMeta", &mut self.node_meta, "Metadata that the instance's host must have.");
         list.field("ServiceMeta", &mut self.service_meta, "Metadata that the instance must have.");
         list.field("Connect", &mut self.connect, "Not supported; leave it out.");
-        list.unsupported(&["SamenessGroup", "Namespace", "Partition", "Peer"]);
+        list.unsupported_fields(&["SamenessGroup", "Namespace", "Partition", "Peer"]);
         list.require(&["Service"]);
     }
 }
 
 impl Object<'_> for Failover {
-    const NAME: &'static str = "Failover";
+    const GO_NAME: &'static str = "Failover";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("NearestN", &mut self.nearest_n, "The number of nearest datacenters to ask.");
         list.field("Datacenters", &mut self.datacenters, "The datacenters to ask.");
-        list.unsupported(&["Targets", "SamenessGroup"]);
+        list.unsupported_fields(&["Targets", "SamenessGroup"]);
     }
 }
 
 impl Object<'_> for QueryDns {
-    const NAME: &'static str = "DNS";
+    const GO_NAME: &'static str = "DNS";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("TTL", &mut self.ttl, "The time for which a resolver may cache the answers.");
     }
 }
@@ -171,8 +175,8 @@ mod tests {
             "service":{"service":"web","onlypassing":true,"tags":["a"],"failover":{"Targets":null},"Partition":""}}"#;
         let query = parse(text.as_bytes(), "dc1").unwrap();
         assert!(query.service.only_passing && query.token == "secret" && query.dns.ttl == "5s");
-        let definition = definition(&query);
+        let definition = definition_json(&query);
         assert_eq!(serde_json::from_str::<PreparedQuery>(&definition).unwrap(), query);
-        assert!(row(&query, [1; 16], &definition).is_template);
+        assert!(to_row(&query, [1; 16], &definition).is_template);
     }
 }

@@ -8,11 +8,11 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::routes::catalog::checks::{each_with_checks, write_with_checks};
+use crate::http::routes::catalog::checks::{for_each_with_checks, write_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::selection::client_location;
 use crate::prepared_query::near::{ClientLocation, Near};
-use crate::prepared_query::{resolved, selects, token_holder};
+use crate::prepared_query::{find_and_render, selects_instance, token_holder};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 
 /// Executes a query, and returns the instances that it finds now.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Execution {
+pub(super) struct ExecuteQuery {
     name: String,
     /// The most instances to return; 0 means all.
     limit: usize,
@@ -31,8 +31,8 @@ pub(super) struct Execution {
     pretty: bool,
 }
 
-impl Execution {
-    pub(super) fn of(request: &ApiRequest<'_>, name: &[u8]) -> Result<Execution, ApiError> {
+impl ExecuteQuery {
+    pub(super) fn from_request(request: &ApiRequest<'_>, name: &[u8]) -> Result<ExecuteQuery, ApiError> {
         if request.query.first("connect").and_then(parse_bool) == Some(true) {
             return Err(ApiError::bad_request(
                 "connect is not supported, because Konsul has no service mesh; leave it out",
@@ -41,31 +41,31 @@ impl Execution {
         let limit = match request.query.non_empty("limit") {
             None => 0,
             Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
-                ApiError::refused(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
+                ApiError::refused_500(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
             })?,
         };
         let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
         let from = client_location(request);
-        Ok(Execution {
+        Ok(ExecuteQuery {
             name,
             limit,
             near,
             client_location: from,
             datacenter: request.datacenter.into(),
-            pretty: request.pretty(),
+            pretty: request.wants_pretty(),
         })
     }
 
     fn resolve(&self, view: &View) -> Result<LookupQuery<ResolvedQuery>, ApiError> {
-        let query = resolved(&self.name, view)?;
+        let query = find_and_render(&self.name, view)?;
         let near = if self.near.is_empty() { &query.service.near } else { &self.near };
-        let near = Near::of(near, &self.client_location);
+        let near = Near::parse(near, &self.client_location);
         let lookup = ResolvedQuery { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
         Ok(LookupQuery { lookup, pretty: self.pretty })
     }
 }
 
-impl Query for Execution {
+impl Query for ExecuteQuery {
     fn topics(&self) -> Vec<Topic> {
         let tables = [WatchKind::PreparedQueries, WatchKind::Nodes, WatchKind::Services, WatchKind::Checks];
         tables.map(|table| Topic::prefix(table, b"")).into()
@@ -73,7 +73,7 @@ impl Query for Execution {
 
     fn effective_caller(&self, client: Caller, view: &View) -> Caller {
         // If the query cannot be resolved, the client gets an error regardless of its permissions.
-        resolved(&self.name, view).ok().and_then(|query| token_holder(&query)).unwrap_or(client)
+        find_and_render(&self.name, view).ok().and_then(|query| token_holder(&query)).unwrap_or(client)
     }
 
     fn read_inline(
@@ -101,7 +101,7 @@ struct ResolvedQuery {
 }
 
 impl Lookup for ResolvedQuery {
-    fn topics(&self) -> Vec<Topic> {
+    fn watch_topics(&self) -> Vec<Topic> {
         Vec::new()
     }
 
@@ -111,22 +111,22 @@ impl Lookup for ResolvedQuery {
 
     fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let service = &self.query.service;
-        page.text("{\"Service\":");
-        page.write(|out| json::string(out, service.service.as_bytes()))?;
-        page.text(",\"Nodes\":[");
+        page.write_literal("{\"Service\":");
+        page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
+        page.write_literal(",\"Nodes\":[");
         let mut left = if self.limit == 0 { usize::MAX } else { self.limit };
-        each_with_checks(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
-            if selects(service, instance, checks) && guard.shows_instance(instance) {
-                page.element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
+        for_each_with_checks(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
+            if selects_instance(service, instance, checks) && guard.may_see_instance(instance) {
+                page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
                 left -= 1;
             }
             Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        page.text("],\"DNS\":{\"TTL\":");
-        page.write(|out| json::string(out, self.query.dns.ttl.as_bytes()))?;
-        page.text("},\"Datacenter\":");
-        page.write(|out| json::string(out, self.datacenter.as_bytes()))?;
-        page.text(
+        page.write_literal("],\"DNS\":{\"TTL\":");
+        page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;
+        page.write_literal("},\"Datacenter\":");
+        page.write_unfiltered(|out| json::write_string(out, self.datacenter.as_bytes()))?;
+        page.write_literal(
             ",\"Failovers\":0,\"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}",
         );
         Ok(())
@@ -135,12 +135,12 @@ impl Lookup for ResolvedQuery {
 
 /// Shows the query as it is executed for a name.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct Explanation {
+pub(super) struct ExplainQuery {
     pub(super) name: String,
     pub(super) pretty: bool,
 }
 
-impl Query for Explanation {
+impl Query for ExplainQuery {
     fn topics(&self) -> Vec<Topic> {
         vec![Topic::prefix(WatchKind::PreparedQueries, b"")]
     }
@@ -152,12 +152,12 @@ impl Query for Explanation {
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
-        let query = resolved(&self.name, view)?;
+        let query = find_and_render(&self.name, view)?;
         guard.require(Resource::Query, query.name.as_bytes(), Level::Read)?;
         let response = serde_json::json!({
             "Query": to_api(query), "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
         });
         let encode = || QueryResponse::serialized(&response, self.pretty, limits);
-        ReadResult::of(view.prepared_query_index()?, seen, encode).map(Some)
+        ReadResult::encode_if_newer(view.prepared_query_index()?, seen, encode).map(Some)
     }
 }

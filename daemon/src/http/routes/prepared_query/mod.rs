@@ -6,19 +6,19 @@ mod body;
 mod execute;
 
 use crate::acl::Guard;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
+use crate::http::route::{DC, Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::selection::NEAR;
-use crate::prepared_query::{self, QueryError, stored};
+use crate::prepared_query::{self, QueryError, decode_stored};
 use crate::telemetry::chain;
 use crate::watch::Topic;
-use execute::{Execution, Explanation};
+use execute::{ExecuteQuery, ExplainQuery};
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Level, PreparedQueryWrite, Resource, View, WatchKind};
 use serde_json::json;
@@ -26,53 +26,55 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::catalog(
+    RouteBuilder::catalog_read(
         ITEM_PATH,
         "Read a query; `/execute` after its name or id runs it, `/explain` shows it after replacements",
     )
-    .acl(Acl::Read(Resource::Query))
-    .params(&[QUERY, LIMIT, CONNECT, NEAR, DC, PRETTY])
-    .handler(Handler::Query(read)),
-    RouteBuilder::catalog(LIST_PATH, "List the prepared queries")
-        .acl(Acl::Read(Resource::Query))
+    .permission(RequiredPermission::Read(Resource::Query))
+    .params(&[QUERY_ID, LIMIT, CONNECT, NEAR, DC, PRETTY])
+    .handler(Handler::StateQuery(parse_read_request)),
+    RouteBuilder::catalog_read(LIST_PATH, "List the prepared queries")
+        .permission(RequiredPermission::Read(Resource::Query))
         .params(&[DC, PRETTY])
-        .handler(Handler::Query(|request| Ok(Arc::new(DefinitionQuery { id: None, pretty: request.pretty() })))),
+        .handler(Handler::StateQuery(|request| {
+            Ok(Arc::new(DefinitionQuery { id: None, pretty: request.wants_pretty() }))
+        })),
     RouteBuilder::write(Method::Post, LIST_PATH, "Create a query")
-        .acl(Acl::Write(Resource::Query))
+        .permission(RequiredPermission::Write(Resource::Query))
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<PreparedQuery>())
-        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body, Uuid::new_v4())))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(create(context, request, body, Uuid::new_v4())))),
     RouteBuilder::write(Method::Put, ITEM_PATH, "Replace a query")
-        .acl(Acl::Write(Resource::Query))
-        .params(&[QUERY, DC])
+        .permission(RequiredPermission::Write(Resource::Query))
+        .params(&[QUERY_ID, DC])
         .body(RequestBody::json::<PreparedQuery>())
-        .handler(Handler::Member(|context, request, body| Box::pin(update(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(update(context, request, body)))),
     RouteBuilder::write(Method::Delete, ITEM_PATH, "Delete a query")
-        .acl(Acl::Write(Resource::Query))
-        .params(&[QUERY, DC])
-        .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
+        .permission(RequiredPermission::Write(Resource::Query))
+        .params(&[QUERY_ID, DC])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(delete(context, request)))),
 ];
 
 const LIST_PATH: &str = "/v1/query";
 const ITEM_PATH: &str = "/v1/query/{query}";
-const QUERY: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
+const QUERY_ID: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
 const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
 const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
 
-fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let pretty = request.pretty();
+fn parse_read_request(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let pretty = request.wants_pretty();
     if let Some(name) = request.path_suffix.strip_suffix(b"/execute") {
-        return Ok(Arc::new(Execution::of(request, name)?));
+        return Ok(Arc::new(ExecuteQuery::from_request(request, name)?));
     }
     if let Some(name) = request.path_suffix.strip_suffix(b"/explain") {
-        return Ok(Arc::new(Explanation { name: String::from_utf8_lossy(name).into_owned(), pretty }));
+        return Ok(Arc::new(ExplainQuery { name: String::from_utf8_lossy(name).into_owned(), pretty }));
     }
     Ok(Arc::new(DefinitionQuery { id: Some(parse_id(request.path_suffix, "")?), pretty }))
 }
 
 /// Parses the id in a path. `before` is the text that Consul puts before its error.
 fn parse_id(text: &[u8], before: &str) -> Result<[u8; 16], ApiError> {
-    let wrong = |why: &str| ApiError::refused(format!("{before}failed prepared query lookup: index error: {why}"));
+    let wrong = |why: &str| ApiError::refused_500(format!("{before}failed prepared query lookup: index error: {why}"));
     if text.len() != uuid::fmt::Hyphenated::LENGTH {
         return Err(wrong("UUID must be 36 characters"));
     }
@@ -80,75 +82,79 @@ fn parse_id(text: &[u8], before: &str) -> Result<[u8; 16], ApiError> {
     id.map(Uuid::into_bytes).ok_or_else(|| wrong("Invalid UUID"))
 }
 
-const LOOKUP_FAILED: &str = "Prepared Query lookup failed: ";
+const LOOKUP_ERROR_PREFIX: &str = "Prepared Query lookup failed: ";
 
 impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> ApiError {
         match error {
             QueryError::NotFound => ApiError::not_found(error.to_string()),
-            QueryError::Template(why) => ApiError::refused(why),
-            QueryError::Damaged { .. } => ApiError::Unexpected { what: chain(&error) },
+            QueryError::Template(why) => ApiError::refused_500(why),
+            QueryError::DamagedDefinition { .. } => ApiError::Unexpected { what: chain(&error) },
             QueryError::State(error) => error.into(),
         }
     }
 }
 
 /// Replaces the token of a query in responses.
-const HIDDEN: &str = "<hidden>";
+const TOKEN_PLACEHOLDER: &str = "<hidden>";
 
 /// Parses a query that can be stored, and replaces its token by the token's hash.
-async fn parse_body(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<PreparedQuery, ApiError> {
+async fn parse_body(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> Result<PreparedQuery, ApiError> {
     let query = body::parse(&upload::read(body, context.txn_limit()).await?, request.datacenter)?;
     let token = match query.token.as_str() {
         "" => String::new(),
         // A client that may change the query must not use a token that it does not know.
-        HIDDEN => {
+        TOKEN_PLACEHOLDER => {
             let text = "Invalid prepared query: Token is \"<hidden>\"; send the token itself, or leave it out";
-            return Err(ApiError::refused(text));
+            return Err(ApiError::refused_500(text));
         }
-        secret => prepared_query::token(permissions::hash(secret.as_bytes())),
+        secret => prepared_query::format_token_hash(permissions::hash_secret(secret.as_bytes())),
     };
     Ok(PreparedQuery { token, ..query })
 }
 
 /// Converts a query to the form in which clients read it.
 fn to_api(query: PreparedQuery) -> PreparedQuery {
-    let token = if query.token.is_empty() { String::new() } else { HIDDEN.to_owned() };
+    let token = if query.token.is_empty() { String::new() } else { TOKEN_PLACEHOLDER.to_owned() };
     PreparedQuery { token, ..query }
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let query = parse_body(context, request, body).await?;
     if !query.id.is_empty() {
-        return Err(ApiError::refused("ID must be empty when creating a new prepared query"));
+        return Err(ApiError::refused_500("ID must be empty when creating a new prepared query"));
     }
-    let definition = body::definition(&query);
-    let row = body::row(&query, id.into_bytes(), &definition);
-    let may_create = |guard: &Guard, _: &View| may_write(guard, &query.name);
+    let definition = body::definition_json(&query);
+    let row = body::to_row(&query, id.into_bytes(), &definition);
+    let may_create = |guard: &Guard, _: &View| authorize_write(guard, &query.name);
     context.client_proposer(request).propose(&PreparedQueryWrite::Create(row), may_create).await?;
     Ok(request.respond_json(&json!({ "ID": id.to_string() })))
 }
 
-async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let query = parse_body(context, request, body).await?;
-    let id = parse_id(request.path_suffix, LOOKUP_FAILED)?;
-    let definition = body::definition(&query);
-    let write = PreparedQueryWrite::Update(body::row(&query, id, &definition));
-    change(context, request, (id, &query.name), &write).await
+    let id = parse_id(request.path_suffix, LOOKUP_ERROR_PREFIX)?;
+    let definition = body::definition_json(&query);
+    let write = PreparedQueryWrite::Update(body::to_row(&query, id, &definition));
+    propose_change(context, request, (id, &query.name), &write).await
 }
 
-async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let id = parse_id(request.path_suffix, LOOKUP_FAILED)?;
-    change(context, request, (id, ""), &PreparedQueryWrite::Delete { id }).await
+async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let id = parse_id(request.path_suffix, LOOKUP_ERROR_PREFIX)?;
+    propose_change(context, request, (id, ""), &PreparedQueryWrite::Delete { id }).await
 }
 
-fn may_write(guard: &Guard, name: &str) -> Result<(), ApiError> {
+fn authorize_write(guard: &Guard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Query, name.as_bytes(), Level::Write)?)
 }
 
 /// Changes a query, if the client has the permissions for its old and its new name. `name` is empty if the name does not change.
-async fn change(
-    context: &Context,
+async fn propose_change(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     (id, name): ([u8; 16], &str),
     write: &PreparedQueryWrite<'_>,
@@ -156,7 +162,7 @@ async fn change(
     let may_change = |guard: &Guard, view: &View| {
         let before = view.prepared_query(id)?;
         let names = before.iter().map(|row| row.value.name).chain((!name.is_empty()).then_some(name));
-        names.into_iter().try_for_each(|name| may_write(guard, name))
+        names.into_iter().try_for_each(|name| authorize_write(guard, name))
     };
     if context.target_exists(request, |view| Ok(view.prepared_query(id)?.is_some())).await?
         && context.client_proposer(request).propose(write, may_change).await?.outcome
@@ -164,7 +170,7 @@ async fn change(
         return Ok(headers::empty_ok());
     }
     let id = Uuid::from_bytes(id);
-    Err(ApiError::refused(format!("Cannot modify non-existent prepared query: '{id}'")))
+    Err(ApiError::refused_500(format!("Cannot modify non-existent prepared query: '{id}'")))
 }
 
 /// Up to this number of queries, the threads that serve requests read them. Each query is JSON that is parsed and written again.
@@ -199,7 +205,7 @@ impl Query for DefinitionQuery {
     }
 
     fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
-        self.read(view, guard, 0, limits).map(LargeRead::Whole)
+        self.read(view, guard, 0, limits).map(LargeRead::Complete)
     }
 }
 
@@ -214,10 +220,10 @@ impl DefinitionQuery {
             None => (view.prepared_query_index()?, view.prepared_queries()?),
         };
         let encode = || {
-            let rows = rows.iter().filter(|row| guard.shows_query(row.value.name));
-            let queries = rows.map(|row| stored(row).map(to_api)).collect::<Result<Vec<_>, _>>()?;
+            let rows = rows.iter().filter(|row| guard.may_see_query(row.value.name));
+            let queries = rows.map(|row| decode_stored(row).map(to_api)).collect::<Result<Vec<_>, _>>()?;
             QueryResponse::serialized(&queries, self.pretty, limits)
         };
-        ReadResult::of(index, seen, encode)
+        ReadResult::encode_if_newer(index, seen, encode)
     }
 }

@@ -2,14 +2,16 @@
 
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
-use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object, only_default};
+use crate::go_format::object::{
+    self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, read_default_scope_name,
+};
 use konsul_state::{Behavior, SERF_HEALTH, Session};
 use std::time::Duration;
 
-const SECOND: i64 = 1_000_000_000;
-const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * SECOND);
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
+const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * NANOS_PER_SECOND);
 /// A numeric lock delay is in seconds up to this value, and in nanoseconds beyond it.
-const LOCK_DELAY_SECONDS_MAX: i64 = 1_000;
+const LOCK_DELAY_UNIT_THRESHOLD: i64 = 1_000;
 const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A session as described by the body of a request.
@@ -48,10 +50,10 @@ impl Default for NewSession {
 }
 
 impl Object<'_> for NewSession {
-    const NAME: &'static str = "Session";
+    const GO_NAME: &'static str = "Session";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Name", &mut self.name, "A name for operators.");
         list.field("Node", &mut self.node, "The host that the session belongs to. Default: the answering host.");
         list.field(
@@ -60,31 +62,36 @@ impl Object<'_> for NewSession {
             "The session ends if it is not renewed for twice this time, from `cluster.session_ttl_min` (10s) to 24h.",
         );
         let about = "What happens to the keys that the session holds when it ends. Default: release.";
-        list.one_of("Behavior", &mut self.behavior, &["release", "delete"], about);
+        list.unchecked_enum_field("Behavior", &mut self.behavior, &["release", "delete"], about);
         let about = "The time after its end for which no session can lock these keys. Default: 15s; at most 60s.";
-        list.field_as::<Nanos, _>("LockDelay", &mut self.lock_delay, lock_delay, about);
+        list.field_with_reader::<Nanos, _>("LockDelay", &mut self.lock_delay, parse_lock_delay, about);
         let about = "The session ends if one of these checks of the host is critical. Default: `serfHealth`.";
         list.field("NodeChecks", &mut self.node_checks, about);
         list.field("ServiceChecks", &mut self.service_checks, "The same for checks of services on the host.");
         list.field("Checks", &mut self.checks, "The same as `NodeChecks`, for older clients.");
-        list.scope();
+        list.enterprise_scope_fields();
     }
 }
 
 impl Object<'_> for ServiceCheck {
-    const NAME: &'static str = "ServiceCheck";
+    const GO_NAME: &'static str = "ServiceCheck";
     const IGNORES_UNKNOWN: bool = true;
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the check.");
-        list.field_as::<String, _>("Namespace", &mut self.namespace, only_default, "There is only `default`.");
+        list.field_with_reader::<String, _>(
+            "Namespace",
+            &mut self.namespace,
+            read_default_scope_name,
+            "There is only `default`.",
+        );
     }
 }
 
 impl NewSession {
     /// Parses the body. `own_node` is the host of the session if the body names none. Unknown fields are ignored, as in Consul.
     pub(super) fn parse(body: &[u8], own_node: &str) -> Result<NewSession, JsonError> {
-        let mut session = if body.is_empty() { NewSession::default() } else { object::read(body)? };
+        let mut session = if body.is_empty() { NewSession::default() } else { object::parse_body(body)? };
         session.node.get_or_insert_with(|| own_node.to_owned());
         session.normalize_checks();
         Ok(session)
@@ -124,21 +131,21 @@ impl NewSession {
             lock_delay_ns: u64::try_from(self.lock_delay.0).unwrap_or(0),
             behavior,
             ttl: &self.ttl,
-            ttl_ms: ttl_ms(&self.ttl, ttl_min)?,
-            checks: refs(&self.checks),
-            node_checks: refs(&self.node_checks),
+            ttl_ms: parse_ttl_ms(&self.ttl, ttl_min)?,
+            checks: borrow_strings(&self.checks),
+            node_checks: borrow_strings(&self.node_checks),
             service_checks: of_services
                 .map(|all| all.iter().map(|check| (check.id.as_str(), check.namespace.as_str())).collect()),
         })
     }
 }
 
-fn refs(texts: &[String]) -> Vec<&str> {
+fn borrow_strings(texts: &[String]) -> Vec<&str> {
     texts.iter().map(String::as_str).collect()
 }
 
 /// Parses the TTL; 0 means that the session does not expire.
-fn ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
+fn parse_ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
     if text.is_empty() {
         return Ok(0);
     }
@@ -152,10 +159,10 @@ fn ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
 }
 
 /// Reads a lock delay. A number is in seconds if it is small, and in nanoseconds otherwise.
-fn lock_delay(value: Value<'_>, place: FieldContext) -> Result<Nanos, JsonError> {
+fn parse_lock_delay(value: Value<'_>, place: FieldContext) -> Result<Nanos, JsonError> {
     let delay = Nanos::read(value, place)?;
-    let is_seconds = value.kind() == Kind::Number && (0..LOCK_DELAY_SECONDS_MAX).contains(&delay.0);
-    Ok(if is_seconds { Nanos(delay.0 * SECOND) } else { delay })
+    let is_seconds = value.kind() == Kind::Number && (0..LOCK_DELAY_UNIT_THRESHOLD).contains(&delay.0);
+    Ok(if is_seconds { Nanos(delay.0 * NANOS_PER_SECOND) } else { delay })
 }
 
 #[cfg(test)]
@@ -168,7 +175,7 @@ mod tests {
         NewSession::parse(body.as_bytes(), "n1").unwrap()
     }
 
-    fn refused(body: &str) -> String {
+    fn error_text(body: &str) -> String {
         parsed(body).validate([1; 16], TTL_MIN).unwrap_err()
     }
 
@@ -229,7 +236,7 @@ mod tests {
             (r#"{"Node":""}"#, "Must provide Node"),
         ];
         for (body, expected) in table {
-            assert_eq!(refused(body), expected, "{body}");
+            assert_eq!(error_text(body), expected, "{body}");
         }
         let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).validate([1; 16], TTL_MIN).unwrap().ttl_ms;
         assert_eq!((ttl("0s"), ttl("10s"), ttl("24h"), ttl("1m30s")), (0, 10_000, 86_400_000, 90_000));

@@ -31,7 +31,7 @@ pub(crate) fn parse_for_lock(text: &[u8], acquire: bool) -> Result<[u8; 16], Str
 }
 
 /// Formats an id as clients read it.
-pub(crate) fn text(id: [u8; 16]) -> String {
+pub(crate) fn to_text(id: [u8; 16]) -> String {
     Uuid::from_bytes(id).to_string()
 }
 
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn an_id_is_a_uuid_and_errors_have_consuls_texts() {
         let id = "00000000-0000-4000-8000-0000000000ab";
-        assert_eq!(parse(id.as_bytes()).map(text), Ok(id.to_owned()));
+        assert_eq!(parse(id.as_bytes()).map(to_text), Ok(id.to_owned()));
         assert!(parse(b"not-a-uuid").unwrap_err().ends_with("index error: UUID must be 36 characters"));
         assert_eq!(parse(&[b'1'; 36]), Ok(NO_SESSION));
         assert!(parse(&[b'x'; 36]).unwrap_err().ends_with("index error: Invalid UUID"));

@@ -18,7 +18,7 @@ pub(super) enum SessionLookup {
 }
 
 impl Lookup for SessionLookup {
-    fn topics(&self) -> Vec<Topic> {
+    fn watch_topics(&self) -> Vec<Topic> {
         match self {
             SessionLookup::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
             SessionLookup::OfNode(_) | SessionLookup::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
@@ -39,16 +39,16 @@ impl Lookup for SessionLookup {
     fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let sessions = match self {
             SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
-            SessionLookup::InvalidId(why) => return Err(LookupError::Refused(why.clone())),
+            SessionLookup::InvalidId(why) => return Err(LookupError::InvalidQuery(why.clone())),
             SessionLookup::OfNode(_) | SessionLookup::All => {
                 page.check_row_count(view.session_count()?)?;
                 if let SessionLookup::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }
             }
         };
-        page.text("[");
-        let mut shown_ones = sessions.iter().filter(|row| guard.shows_session_on(row.value.node));
-        shown_ones.try_for_each(|row| page.serialized(&to_api(row)))?;
-        page.text("]");
+        page.write_literal("[");
+        let mut shown_ones = sessions.iter().filter(|row| guard.may_see_session_on(row.value.node));
+        shown_ones.try_for_each(|row| page.serialize_element(&to_api(row)))?;
+        page.write_literal("]");
         Ok(())
     }
 }
@@ -60,7 +60,7 @@ pub(super) fn to_api(row: &Row<konsul_state::Session<'_>>) -> Session {
     let of_service =
         |(id, namespace): &(&str, &str)| ServiceCheck { id: (*id).to_owned(), namespace: (*namespace).to_owned() };
     Session {
-        id: id::text(session.id),
+        id: id::to_text(session.id),
         name: session.name.to_owned(),
         node: session.node.to_owned(),
         lock_delay: session.lock_delay_ns,

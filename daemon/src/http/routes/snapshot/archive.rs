@@ -7,22 +7,24 @@
 
 use crate::acl::api_mode;
 use crate::backup::{
-    self, AccessPlan, AclSelection, Archive, ArchiveError, ArchiveFault, Chunker, Creator, EphemeralKeys, Failure,
-    JobResult, Origin, ReportError, RestoreError, RestoredState, SelectError,
+    self, AclRestorePlan, AclSelection, Archive, ArchiveError, ArchiveFault, ArchiveOrigin, Chunker, CreatorInfo,
+    EphemeralKeys, Failure, JobResult, ReportError, RestoreError, RestoredState, SelectError,
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinSetup;
 use crate::durable::create_unnamed_file;
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name, value};
-use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, Handler, Method, PRETTY, Param, ReadParams, RequestBody, Route, RouteBuilder};
-use crate::http::routes::snapshot::consul::{receive, streamed};
-use crate::http::routes::snapshot::work_file::failed;
+use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use crate::http::route::{
+    Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
+use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
+use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::issuer::Issuer;
 use crate::metrics;
 use crate::raft::Consistency;
@@ -38,30 +40,30 @@ use std::path::Path;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Get, "/v1/cluster/archive", "Save the whole state as a verifiable archive")
-        .acl(Acl::Management)
-        .reads(ReadParams::Consistency)
+        .permission(RequiredPermission::Management)
+        .read_params(ReadParams::Consistency)
         .params(&[])
-        .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(save(context, request)))),
     RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive", "Replace the state by that of an archive")
-        .acl(Acl::Management)
+        .permission(RequiredPermission::Management)
         .params(&[DRY_RUN, ALLOW_CLUSTER_CHANGE, ALLOW_DATACENTER_CHANGE, PRETTY])
         .body(RequestBody::ARCHIVE)
-        .handler(Handler::Member(|context, request, body| Box::pin(restore(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(restore(context, request, body)))),
     RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive/acl", "Restore single policies, roles and tokens")
-        .acl(Acl::Management)
-        .params(&[ONLY, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
+        .permission(RequiredPermission::Management)
+        .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
         .body(RequestBody::ARCHIVE)
-        .handler(Handler::Member(|context, request, body| Box::pin(restore_acl(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(restore_acl(context, request, body)))),
     RouteBuilder::cluster(
         Method::Get,
         "/v1/cluster/backup",
         "Read the last reported backup, and the last verified one",
     )
-    .reads(ReadParams::Consistency)
-    .handler(Handler::Member(|context, request, _| Box::pin(status(context, request)))),
+    .read_params(ReadParams::Consistency)
+    .handler(Handler::OnMember(|context, request, _| Box::pin(read_backup_status(context, request)))),
     RouteBuilder::cluster_write(Method::Put, "/v1/cluster/backup", "Report a saved or verified backup, or a failure")
         .body(RequestBody::json::<BackupReport>())
-        .handler(Handler::Member(|context, request, body| Box::pin(report(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(record_backup_result(context, request, body)))),
 ];
 
 const DRY_RUN: Param = Param::new("dry-run", "Verify everything, report what would change, and change nothing.");
@@ -69,12 +71,12 @@ const ALLOW_CLUSTER_CHANGE: Param =
     Param::new("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
 const ALLOW_DATACENTER_CHANGE: Param =
     Param::new("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
-const ONLY: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACCESSOR`; may be repeated.");
+const ONLY_ACL_OBJECTS: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACCESSOR`; may be repeated.");
 
 impl Object<'_> for BackupReport {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let kinds = BackupOperation::ALL.map(|kind| (kind.as_str(), kind));
-        list.choice("kind", &mut self.kind, &kinds, "The operation.");
+        list.enum_field("kind", &mut self.kind, &kinds, "The operation.");
         list.field("failed", &mut self.failed, "Whether the operation failed. The numbers are then ignored.");
         list.field("cause", &mut self.cause, "Why it failed. With a cause, it is a problem until it succeeds.");
         list.field("resolved", &mut self.resolved, "Whether the report only ends such a problem of this node.");
@@ -90,14 +92,14 @@ impl Object<'_> for BackupReport {
 }
 
 impl Object<'_> for BackupDestination {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("location", &mut self.location, "A path, or the address of a bucket.");
         list.field("encryption", &mut self.encryption, "A short hash of the recipients; empty: not encrypted.");
     }
 }
 
 impl Object<'_> for RestorablePeriod {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("from", &mut self.from, "The earliest point in time.");
         list.field("from_index", &mut self.from_index, "The log index of the first archive.");
         list.field("until", &mut self.until, "The latest point in time.");
@@ -105,7 +107,7 @@ impl Object<'_> for RestorablePeriod {
 }
 
 impl Object<'_> for BackupSettings {
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("destination", &mut self.destination, "The destination of the daily backup.");
         list.field("own_copy", &mut self.own_copy, "Whether the host keeps backups of its own there.");
         list.field("log", &mut self.log, "The destination of the archived log.");
@@ -121,7 +123,7 @@ impl From<ArchiveError> for ApiError {
             ArchiveFault::TooLarge => {
                 ApiError::too_large(format!("{text}. Raise `http.restore_bytes_max` to accept it."))
             }
-            ArchiveFault::Host => ApiError::refused(text),
+            ArchiveFault::LocalFailure => ApiError::refused_500(text),
         }
     }
 }
@@ -130,20 +132,22 @@ impl From<RestoreError> for ApiError {
     fn from(error: RestoreError) -> ApiError {
         match error {
             RestoreError::Propose { source } => source.into(),
-            RestoreError::Holders(source) => source.into(),
-            RestoreError::Refused { why } => ApiError::refused(why),
-            RestoreError::Source { .. } | RestoreError::Leap { .. } => ApiError::refused(error.to_string()),
+            RestoreError::ReadLockHolders(source) => source.into(),
+            RestoreError::Refused { why } => ApiError::refused_500(why),
+            RestoreError::ReadArchive { .. } | RestoreError::AdvanceLogIndex { .. } => {
+                ApiError::refused_500(error.to_string())
+            }
         }
     }
 }
 
 /// `GET`: creates and sends an archive.
-async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
     let consensus = context.cluster.consensus.clone();
     let dir = context.host.work_dir.clone();
     let identity = consensus.identity();
-    let maker = Creator {
+    let maker = CreatorInfo {
         cluster_id: identity.cluster_id,
         epoch: identity.epoch,
         node: context.host.node_name.clone(),
@@ -153,26 +157,26 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let reader = consensus.clone();
     let made = context.tasks.spawn_blocking(move || {
         let view = reader.view(&permit)?;
-        let content = create_unnamed_file(&dir).map_err(failed("make a temporary file", &dir))?;
-        backup::create(&view, maker, content).map_err(|error| ApiError::refused(chain(&error)))
+        let content = create_unnamed_file(&dir).map_err(io_error_mapper("make a temporary file", &dir))?;
+        backup::create(&view, maker, content).map_err(|error| ApiError::refused_500(chain(&error)))
     });
     let made = made.await??;
-    let facts = made.facts();
+    let facts = made.info();
     tracing::info!(index = facts.index, keys = facts.keys, bytes = facts.bytes, archive = %facts.id, "archive made");
-    let body = streamed(&context.tasks, move |out| {
-        out.write_all(&made.head)?;
+    let body = streaming_body(&context.tasks, move |out| {
+        out.write_all(&made.framed_header)?;
         io::copy(&mut &made.content, out).map(drop)
     });
-    let mut response = headers::ok(value::OCTETS, body);
+    let mut response = headers::ok_response(value::MIME_OCTET_STREAM, body);
     let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
-    response.headers_mut().insert(name::ARCHIVE, headers::text_value(&reported));
+    response.headers_mut().insert(name::ARCHIVE_INFO, headers::text_value(&reported));
     headers::add_query_meta(response.headers_mut(), konsul_state::Index::new(facts.index), context.leader_contact());
     Ok(response)
 }
 
 /// An archive that was restored on trial.
 struct TrialRestore {
-    facts: ArchiveInfo,
+    archive_info: ArchiveInfo,
     cluster_id: [u8; 16],
     restored: RestoredState,
     /// The number of its keys that are not restored.
@@ -180,48 +184,57 @@ struct TrialRestore {
 }
 
 impl TrialRestore {
-    fn of(file: File, dir: &Path, bytes_max: u64) -> Result<TrialRestore, ArchiveError> {
+    fn run(file: File, dir: &Path, bytes_max: u64) -> Result<TrialRestore, ArchiveError> {
         let mut archive = Archive::open(file)?;
         let restored = archive.test_restore(dir, bytes_max)?;
-        let ephemeral = restored.store().view().and_then(|view| EphemeralKeys::of(&view));
-        let keys_left_out = ephemeral.map_err(|source| ArchiveError::Load { source })?.count();
-        Ok(TrialRestore { facts: archive.facts(), cluster_id: archive.header.cluster_id, restored, keys_left_out })
+        let ephemeral = restored.store().view().and_then(|view| EphemeralKeys::find_in(&view));
+        let keys_left_out = ephemeral.map_err(|source| ArchiveError::LoadRecords { source })?.count();
+        Ok(TrialRestore {
+            archive_info: archive.info(),
+            cluster_id: archive.header.cluster_id,
+            restored,
+            keys_left_out,
+        })
     }
 }
 
 /// Receives an archive, and checks that it can be restored into this cluster.
-async fn trial_restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<TrialRestore, ApiError> {
+async fn trial_restore(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> Result<TrialRestore, ApiError> {
     let bytes_max = context.host.limits.current_owned().restore_bytes_max;
     let dir = context.host.work_dir.clone();
-    let file = receive(body, &dir, bytes_max).await?;
-    let trial = context.tasks.spawn_blocking(move || TrialRestore::of(file, &dir, bytes_max));
+    let file = spool_upload(body, &dir, bytes_max).await?;
+    let trial = context.tasks.spawn_blocking(move || TrialRestore::run(file, &dir, bytes_max));
     let trial = trial.await??;
     let ours = context.cluster.consensus.identity().cluster_id;
     if trial.cluster_id != ours && !request.query.has("allow-cluster-change") {
-        return Err(other_cluster_error(&trial.facts, ours));
+        return Err(other_cluster_error(&trial.archive_info, ours));
     }
     Ok(trial)
 }
 
 /// `PUT /v1/cluster/archive/acl`. It is a route of its own, because an older server would ignore the parameter and replace all keys.
-async fn restore_acl(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
-    let names: Vec<String> = request.query.texts("only").collect();
+    let names: Vec<String> = request.query.all_texts("only").collect();
     let trial = trial_restore(context, request, body).await?;
     let selection = {
         let here = context.view(Consistency::Leader).await?;
         let archive = trial.restored.store().view()?;
-        AclSelection::of(&archive, &here, &names, context.host.clock.wall().as_millis())?
+        AclSelection::select_by_names(&archive, &here, &names, context.host.clock.wall().as_millis())?
     };
     let restored = selection.differences.clone();
     if !dry_run && !restored.is_empty() {
-        if !matches!(request.client, Client::Local(_)) {
-            return Err(context.only_for_administrators(request, "restore the access control of an archive", ""));
+        if !matches!(request.client, Client::AdminSocket(_)) {
+            return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
         }
-        let what = format!("restored {} from archive {}", names.join(", "), trial.facts.id);
-        let attempt = Attempt::begin(context, request, event::ACL_CHANGE, what);
+        let what = format!("restored {} from archive {}", names.join(", "), trial.archive_info.id);
+        let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
         let written = selection.restore(&context.cluster.consensus).await;
-        attempt.end(&written);
+        attempt.record_result(&written);
         written?;
     }
     Ok(request.respond_json(&AclRestoreResponse { dry_run, restored }))
@@ -232,7 +245,7 @@ impl From<SelectError> for ApiError {
         match error {
             SelectError::State(source) => source.into(),
             SelectError::AclDisabled
-            | SelectError::Unknown { .. }
+            | SelectError::NotInArchive { .. }
             | SelectError::NameInUse { .. }
             | SelectError::LinkMissing { .. } => ApiError::conflict(format!("{error}; nothing was changed")),
         }
@@ -255,39 +268,39 @@ fn check_datacenter(facts: &ArchiveInfo, request: &ApiRequest<'_>) -> Result<(),
 }
 
 /// `PUT`: restores an archive.
-async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
     let trial = trial_restore(context, request, body).await?;
-    let (before, access) = plan_restore(context, &trial, request.datacenter).await?;
-    if matches!(access, AccessPlan::Restore { .. }) {
-        check_datacenter(&trial.facts, request)?;
+    let (before, acl_plan) = plan_restore(context, &trial, request.datacenter).await?;
+    if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
+        check_datacenter(&trial.archive_info, request)?;
     }
     if dry_run {
         return Ok(request.respond_json(&RestoreResponse { dry_run, ..before }));
     }
     // Otherwise, the first client that finds the port could take control of the cluster by restoring an archive with a token that it knows.
-    if matches!(access, AccessPlan::Restore { .. }) && !matches!(request.client, Client::Local(_)) {
-        return Err(context.only_for_administrators(request, "restore the access control of an archive", ""));
+    if matches!(acl_plan, AclRestorePlan::Restore { .. }) && !matches!(request.client, Client::AdminSocket(_)) {
+        return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
     }
-    let TrialRestore { facts, cluster_id, restored, .. } = trial;
-    let origin = Origin { cluster_id: Some(cluster_id), index: facts.index };
-    let (keys, archive) = (before.keys, &facts.id);
-    let what = format!("{keys} keys of archive {archive}, in place of {}", before.keys_before);
-    let attempt = Attempt::begin(context, request, event::KV_RESTORE, what);
-    let replacement = Replacement { origin, keys, restored, access, attempt };
-    let replaced = context.tasks.spawn(replace(context, replacement)).await??;
+    let TrialRestore { archive_info, cluster_id, restored, .. } = trial;
+    let origin = ArchiveOrigin { cluster_id: Some(cluster_id), index: archive_info.index };
+    let (key_count, archive) = (before.keys, &archive_info.id);
+    let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
+    let audit_attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
+    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, audit_attempt };
+    let replaced = context.tasks.spawn(run_restore(context, replacement)).await??;
     let (replaced, RestoredCounts { services, tenants }) = replaced;
-    let (keys, index) = (replaced.entries, replaced.index.get());
-    Ok(request.respond_json(&RestoreResponse { keys, index, services, tenants, ..before }))
+    let (key_count, index) = (replaced.key_count, replaced.index.get());
+    Ok(request.respond_json(&RestoreResponse { keys: key_count, index, services, tenants, ..before }))
 }
 
 /// A report only names an archive.
-const REPORT_LIMIT: Limit = Limit { bytes_max: 4096, advice: "A report only describes an archive." };
+const REPORT_LIMIT: BodyLimit = BodyLimit { bytes_max: 4096, error_advice: "A report only describes an archive." };
 
 /// `PUT /v1/cluster/backup`: records the result of a backup.
-async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, REPORT_LIMIT).await?;
-    let reported: BackupReport = object::read_native(&text).map_err(|why| {
+    let reported: BackupReport = object::parse_konsul_body(&text).map_err(|why| {
         let shape = "{\"kind\": \"saved\" or \"verified\", \"index\": N, \"bytes\": N, \"took_ms\": N}, with \"failed\": true if it did, and \"on_shelf\": true if it is where the newest is looked for";
         ApiError::bad_request(format!("backup report: {why}; send {shape}"))
     })?;
@@ -296,13 +309,13 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
         // A new member has to know the reports of the others first.
         drop(context.view(Consistency::Leader).await?);
         backup::record_settings(consensus, settings).await?;
-        return Ok(request.respond_json(&status_of(&consensus.state().view()?, context)?));
+        return Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?));
     }
     let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
     let of_archive = match reported.kind {
-        BackupOperation::Saved => Some(metrics::BackupKind::Saved),
-        BackupOperation::Verified => Some(metrics::BackupKind::Verified),
+        BackupOperation::Saved => Some(metrics::BackupEvent::Saved),
+        BackupOperation::Verified => Some(metrics::BackupEvent::Verified),
         BackupOperation::Log | BackupOperation::Settings => None,
     };
     let result = match of_archive {
@@ -311,28 +324,32 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
             if let Some(kind) = counted {
                 context.host.metrics.backup.count_failure(kind);
             }
-            let failure =
-                Failure { node_id, since_ms: time_ms, cause: reported.cause, is_leader_job: reported.on_shelf };
+            let failure = Failure {
+                node_id,
+                first_reported_ms: time_ms,
+                cause: reported.cause,
+                is_leader_job: reported.on_shelf,
+            };
             (!failure.cause.is_empty() && consensus.leader().is_some()).then_some(JobResult::Failed(failure))
         }
         Some(kind) if !reported.resolved => backup::record_success(consensus, kind, &reported, time_ms).await?,
-        Some(_) | None => Some(JobResult::Resolved { node_id }),
+        Some(_) | None => Some(JobResult::ResolvedOnNode { node_id }),
     };
     if let Some(result) = result {
         backup::record_result(consensus, reported.kind, &result).await?;
     }
-    Ok(request.respond_json(&status_of(&consensus.state().view()?, context)?))
+    Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?))
 }
 
 /// `GET /v1/cluster/backup`: returns the status of the backups.
-async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn read_backup_status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
-    Ok(request.respond_json(&status_of(&view, context)?))
+    Ok(request.respond_json(&backup_status_in_view(&view, context)?))
 }
 
-fn status_of(view: &View, context: &Context) -> Result<BackupStatus, StateError> {
+fn backup_status_in_view(view: &View, context: &MemberContext) -> Result<BackupStatus, StateError> {
     let log_index = context.host.metrics.backup.log_index();
-    Ok(BackupStatus { log_index, ..backup::status(view, &context.cluster.consensus)? })
+    Ok(BackupStatus { log_index, ..backup::read_backup_status(view, &context.cluster.consensus)? })
 }
 
 impl From<ReportError> for ApiError {
@@ -340,7 +357,7 @@ impl From<ReportError> for ApiError {
         match error {
             ReportError::State(source) => source.into(),
             ReportError::Propose(source) => source.into(),
-            ReportError::Busy => ApiError::conflict(error.to_string()),
+            ReportError::TooManyConflicts => ApiError::conflict(error.to_string()),
         }
     }
 }
@@ -357,32 +374,32 @@ fn other_cluster_error(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
 
 /// Compares the current data with the data after the restore, and plans how to restore access control.
 async fn plan_restore(
-    context: &Context,
+    context: &MemberContext,
     trial: &TrialRestore,
     datacenter: &str,
-) -> Result<(RestoreResponse, AccessPlan), ApiError> {
-    let TrialRestore { facts, cluster_id, restored, keys_left_out } = trial;
+) -> Result<(RestoreResponse, AclRestorePlan), ApiError> {
+    let TrialRestore { archive_info, cluster_id, restored, keys_left_out } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
-    let access = AccessPlan::of(&archived, &view, *cluster_id != ours)?;
+    let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours)?;
     let acl_not_restored = match access {
-        AccessPlan::Restore { .. } => Vec::new(),
-        AccessPlan::Keep | AccessPlan::Skip { .. } => {
+        AclRestorePlan::Restore { .. } => Vec::new(),
+        AclRestorePlan::NothingToRestore | AclRestorePlan::SkipArchivedTokens { .. } => {
             backup::acl_differences(&archived, &view, context.host.clock.wall().as_millis())?
         }
     };
     let (access_control, tokens, tokens_left_out) = match access {
-        AccessPlan::Keep => (None, 0, 0),
-        AccessPlan::Skip { tokens } => (None, 0, tokens),
-        AccessPlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
+        AclRestorePlan::NothingToRestore => (None, 0, 0),
+        AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
+        AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
     let response = RestoreResponse {
-        archive: facts.clone(),
+        archive: archive_info.clone(),
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
         dry_run: false,
         keys_before: view.key_count()?,
-        keys: facts.keys.saturating_sub(*keys_left_out),
+        keys: archive_info.keys.saturating_sub(*keys_left_out),
         keys_left_out: *keys_left_out,
         index: view.applied_index()?.get(),
         services: 0,
@@ -397,12 +414,12 @@ async fn plan_restore(
 }
 
 /// The data that replaces all keys.
-struct Replacement {
-    origin: Origin,
-    keys: u64,
+struct PreparedRestore {
+    origin: ArchiveOrigin,
+    key_count: u64,
     restored: RestoredState,
-    access: AccessPlan,
-    attempt: Attempt,
+    acl_plan: AclRestorePlan,
+    audit_attempt: AuditedOperation,
 }
 
 /// The number of objects that were missing in the cluster and were restored.
@@ -416,7 +433,7 @@ async fn restore_tenants(
     issuer: &Issuer,
     setup: Option<&JoinSetup>,
     archive: &Store,
-    origin: Origin,
+    origin: ArchiveOrigin,
 ) -> Result<u64, RestoreError> {
     let failed = |error: &(dyn std::error::Error + 'static)| RestoreError::Refused {
         why: format!("restore the tenants of the archive: {}", chain(error)),
@@ -441,18 +458,18 @@ async fn restore_tenants(
 }
 
 /// Must run in its own task, so that a client that disconnects does not leave a partial restore behind.
-fn replace(
-    context: &Context,
-    replacement: Replacement,
+fn run_restore(
+    context: &MemberContext,
+    replacement: PreparedRestore,
 ) -> impl Future<Output = Result<(backup::RestoreOutcome, RestoredCounts), RestoreError>> + Send + 'static {
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
     let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_setup.clone());
     async move {
-        let Replacement { origin, keys, restored, access, attempt } = replacement;
+        let PreparedRestore { origin, key_count, restored, acl_plan, audit_attempt } = replacement;
         // Runs first, because it only adds data: if it fails, every key is unchanged.
         let added = async {
-            if matches!(access, AccessPlan::Restore { .. }) {
-                backup::restore_access(&consensus, restored.store()).await?;
+            if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
+                backup::restore_acl(&consensus, restored.store()).await?;
             }
             let services = backup::restore_registrations(&consensus, restored.store()).await?;
             let tenants = restore_tenants(&issuer, setup.as_ref(), restored.store(), origin).await?;
@@ -464,11 +481,11 @@ fn replace(
                 let walking = tasks.spawn_blocking(move || backup::send_entries(restored.store(), chunker));
                 // The task ends when its entries are no longer received.
                 drop(walking);
-                backup::replace(&consensus, origin, keys, chunks).await.map(|replaced| (replaced, added))
+                backup::replace_all_keys(&consensus, origin, key_count, chunks).await.map(|replaced| (replaced, added))
             }
             Err(error) => Err(error),
         };
-        attempt.end(&replaced);
+        audit_attempt.record_result(&replaced);
         replaced
     }
 }

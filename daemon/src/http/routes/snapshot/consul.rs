@@ -8,14 +8,14 @@ use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
 use crate::backup::{self, Chunker};
 use crate::cluster::audit::event;
 use crate::durable::create_unnamed_file;
-use crate::http::audited::Attempt;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::audited::AuditedOperation;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
-use crate::http::protocol::upload::{Limit, Upload};
-use crate::http::route::{Acl, DC, Handler, Method, ReadParams, RequestBody, Route, RouteBuilder};
-use crate::http::routes::snapshot::work_file::failed;
+use crate::http::protocol::upload::{BodyLimit, Upload};
+use crate::http::route::{DC, Handler, Method, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::raft::{Consensus, Status};
 use crate::telemetry::chain;
 use bytes::Bytes;
@@ -31,15 +31,15 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/snapshot", "Save the whole state in Consul's format")
-        .acl(Acl::Management)
-        .reads(ReadParams::Consistency)
+        .permission(RequiredPermission::Management)
+        .read_params(ReadParams::Consistency)
         .params(&[DC])
-        .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(save(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/snapshot", "Replace all keys by those of an archive in Consul's format")
-        .acl(Acl::Management)
+        .permission(RequiredPermission::Management)
         .params(&[DC])
         .body(RequestBody::ARCHIVE)
-        .handler(Handler::Member(|context, request, body| Box::pin(restore(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| Box::pin(restore(context, request, body)))),
 ];
 
 /// The number of pieces of a response that wait for a slow client.
@@ -47,7 +47,7 @@ const CHUNKS_WAITING_MAX: usize = 4;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// `GET`: creates and sends a snapshot.
-async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
     let consensus = context.cluster.consensus.clone();
     let dir = context.host.work_dir.clone();
@@ -56,27 +56,27 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         let view = consensus.view(&permit)?;
         view.verify()?;
         let index = view.applied_index()?;
-        let (state, written) = spool(&view, &dir)?;
+        let (state, written) = spool_state(&view, &dir)?;
         Ok::<_, ApiError>((state, written, index))
     });
     let (state, written, index) = spooled.await??;
-    let meta = meta(&context.cluster.consensus.status(), index, written);
-    let body = streamed(&context.tasks, move |out| container::pack(&meta, state, written, out));
-    let mut response = headers::ok(value::GZIP_FILE, body);
+    let meta = snapshot_meta(&context.cluster.consensus.status(), index, written);
+    let body = streaming_body(&context.tasks, move |out| container::pack(&meta, state, written, out));
+    let mut response = headers::ok_response(value::MIME_GZIP, body);
     headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
     Ok(response)
 }
 
-fn spool(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
-    let file = create_unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
-    let failed = || failed("write a temporary file", dir);
+fn spool_state(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
+    let file = create_unnamed_file(dir).map_err(io_error_mapper("make a temporary file", dir))?;
+    let failed = || io_error_mapper("write a temporary file", dir);
     let mut writer = StateWriter::start(BufWriter::with_capacity(CHUNK_BYTES, &file)).map_err(failed())?;
-    view.kv_each(b"", |entry| writer.record(&entry).map_err(failed()))?;
+    view.kv_each(b"", |entry| writer.write_record(&entry).map_err(failed()))?;
     let written = writer.finish().map_err(failed())?;
     Ok((file, written))
 }
 
-fn meta(status: &Status, index: Index, written: FileSummary) -> Meta {
+fn snapshot_meta(status: &Status, index: Index, written: FileSummary) -> Meta {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let servers = status.members.iter().map(|member| Server {
         suffrage: if member.is_voter { 0 } else { 1 },
@@ -98,7 +98,7 @@ fn meta(status: &Status, index: Index, written: FileSummary) -> Meta {
 
 /// Returns a body that `write` produces while it is sent. A failure truncates it, so that the client cannot mistake it for a complete
 /// archive.
-pub(super) fn streamed(
+pub(super) fn streaming_body(
     tasks: &TaskTracker,
     write: impl FnOnce(&mut BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
 ) -> Body {
@@ -135,20 +135,20 @@ impl Write for ChunkWriter {
 }
 
 /// `PUT`: restores a snapshot.
-async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let limits = context.host.limits.current_owned();
     let dir = context.host.work_dir.clone();
-    let archive = receive(body, &dir, limits.restore_bytes_max).await?;
+    let archive = spool_upload(body, &dir, limits.restore_bytes_max).await?;
     let limits = Limits { state_bytes_max: limits.restore_bytes_max, value_bytes_max: limits.value_bytes_max };
     let verified = context.tasks.spawn_blocking(move || container::unpack(archive, &dir, limits)).await?;
-    let verified = verified.map_err(|error| refused(&error))?;
-    let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.records);
-    let attempt = Attempt::begin(context, request, event::KV_RESTORE, what);
+    let verified = verified.map_err(|error| to_api_error(&error))?;
+    let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.record_count);
+    let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
     // Runs in its own task, so that a client that disconnects does not leave a partial restore behind.
     let restoring = context.tasks.spawn(async move {
-        let replaced = replace(consensus, tasks, verified).await;
-        attempt.end(&replaced);
+        let replaced = replace_state(consensus, tasks, verified).await;
+        attempt.record_result(&replaced);
         replaced
     });
     restoring.await??;
@@ -156,42 +156,42 @@ async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
 }
 
 /// Returns the whole chain of causes as one text, with the status 500, as Consul does.
-fn refused(error: &ArchiveError) -> ApiError {
-    ApiError::refused(chain(error))
+fn to_api_error(error: &ArchiveError) -> ApiError {
+    ApiError::refused_500(chain(error))
 }
 
 /// Writes the body to an unnamed file.
-pub(crate) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
-    let limit = Limit { bytes_max, advice: "Raise `http.restore_bytes_max` to accept it." };
-    body.check(limit)?;
-    let file = create_unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
+pub(crate) async fn spool_upload(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
+    let limit = BodyLimit { bytes_max, error_advice: "Raise `http.restore_bytes_max` to accept it." };
+    body.check_content_length(limit)?;
+    let file = create_unnamed_file(dir).map_err(io_error_mapper("make a temporary file", dir))?;
     let mut file = tokio::fs::File::from_std(file);
     let mut bytes = 0;
-    while let Some(chunk) = body.next().await? {
+    while let Some(chunk) = body.next_chunk().await? {
         bytes += to_u64(chunk.len());
         if bytes > limit.bytes_max {
-            return Err(limit.refusal(bytes));
+            return Err(limit.too_large_error(bytes));
         }
-        file.write_all(&chunk).await.map_err(failed("write a temporary file", dir))?;
+        file.write_all(&chunk).await.map_err(io_error_mapper("write a temporary file", dir))?;
     }
-    file.flush().await.map_err(failed("write a temporary file", dir))?;
+    file.flush().await.map_err(io_error_mapper("write a temporary file", dir))?;
     Ok(file.into_std().await)
 }
 
 /// Replaces all data by the verified entries.
-async fn replace(consensus: Consensus, tasks: TaskTracker, verified: VerifiedState) -> Result<(), ApiError> {
-    let (entries, origin) = (verified.records, verified.origin);
-    let reader = verified.reader().map_err(|error| refused(&error))?;
+async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: VerifiedState) -> Result<(), ApiError> {
+    let (entries, origin) = (verified.record_count, verified.origin);
+    let reader = verified.reader().map_err(|error| to_api_error(&error))?;
     let (chunker, chunks) = Chunker::channel();
-    let reading = tasks.spawn_blocking(move || read(reader, chunker));
+    let reading = tasks.spawn_blocking(move || send_records(reader, chunker));
     // The task ends when its entries are no longer received.
     drop(reading);
-    backup::replace(&consensus, origin, entries, chunks).await?;
+    backup::replace_all_keys(&consensus, origin, entries, chunks).await?;
     Ok(())
 }
 
 /// Sends every record to the chunker.
-fn read(mut reader: StateReader<BufReader<File>>, mut to: Chunker) {
+fn send_records(mut reader: StateReader<BufReader<File>>, mut to: Chunker) {
     loop {
         match reader.next() {
             Ok(Some(record)) => {
@@ -199,8 +199,8 @@ fn read(mut reader: StateReader<BufReader<File>>, mut to: Chunker) {
                     return;
                 }
             }
-            Ok(None) => return to.end(Ok(())),
-            Err(error) => return to.end(Err(chain(&error))),
+            Ok(None) => return to.finish(Ok(())),
+            Err(error) => return to.finish(Err(chain(&error))),
         }
     }
 }

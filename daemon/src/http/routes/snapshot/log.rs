@@ -1,12 +1,12 @@
 //! `/v1/cluster/log`: the committed log in segments, which are stored beside the archives.
 
 use crate::backup::{Lineage, create_segment};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::parse_nanos;
-use crate::http::route::{Acl, Handler, Method, Param, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::applied_entries_after;
 use crate::raft_types::{Entry, EntryPayload};
 use konsul_state::{Digest, Index, VERSION_OF_SESSIONS, times_of_entry};
@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::cluster(Method::Get, "/v1/cluster/log", "Read the next log segment; waits for new entries")
-        .acl(Acl::Management)
-        .params(&[AFTER, EPOCH, PREVIOUS, ARCHIVED_INDEX, SEGMENT_INTERVAL])
-        .handler(Handler::Member(|context, request, _| Box::pin(segment(context, request))))];
+        .permission(RequiredPermission::Management)
+        .params(&[AFTER_INDEX, EPOCH, PREVIOUS_SEGMENT, ARCHIVED_INDEX, SEGMENT_INTERVAL])
+        .handler(Handler::OnMember(|context, request, _| Box::pin(serve_next_segment(context, request))))];
 
-const AFTER: Param = Param::new("after", "The last log entry that the client already has.");
+const AFTER_INDEX: Param = Param::new("after", "The last log entry that the client already has.");
 const EPOCH: Param = Param::new("epoch", "The recovery epoch of the cluster at that entry.");
-const PREVIOUS: Param = Param::new("previous", "The id of the segment before this one.");
+const PREVIOUS_SEGMENT: Param = Param::new("previous", "The id of the segment before this one.");
 const ARCHIVED_INDEX: Param =
     Param::new("kept", "The last log entry that is stored with the backups, for the metrics.");
 const SEGMENT_INTERVAL: Param = Param::new("every", "A segment is closed after this time. Default: 10s.");
@@ -35,13 +35,13 @@ fn entry_bytes(entry: &Entry) -> usize {
     if let EntryPayload::Normal(proposal) = &entry.payload { proposal.0.len() } else { 0 }
 }
 
-async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let after = request.query.uint("after")?.unwrap_or(0);
     let every = request.query.first("every").map_or(Some(10_000_000_000), parse_nanos);
     let every = every.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
     let every = every.filter(|every| *every <= SEGMENT_INTERVAL_MAX);
     let every = every.ok_or_else(|| ApiError::bad_request("every: a duration up to 60s, as in 10s"))?;
-    let previous = match request.query.first("previous").unwrap_or_default() {
+    let previous_segment_id = match request.query.first("previous").unwrap_or_default() {
         b"" => [0; 32],
         text => {
             let id = std::str::from_utf8(text).ok().and_then(|text| text.parse::<Digest>().ok());
@@ -71,32 +71,32 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         () = context.stop.cancelled() => false,
     };
     if !waited && consensus.watches().applied_index().get() <= after {
-        return Ok(headers::ok(value::OCTETS, Body::EMPTY));
+        return Ok(headers::ok_response(value::MIME_OCTET_STREAM, Body::EMPTY));
     }
-    let entries = collect(context, after, every).await?;
-    let lineage = Lineage { cluster_id: identity.cluster_id, epoch: identity.epoch, previous };
+    let entries = collect_segment_entries(context, after, every).await?;
+    let lineage = Lineage { cluster_id: identity.cluster_id, epoch: identity.epoch, previous_segment_id };
     let made = context.tasks.spawn_blocking(move || create_segment(lineage, &entries));
-    let (file, facts) = made.await?.map_err(|error| ApiError::refused(format!("pack the log: {error}")))?;
-    let mut response = headers::ok(value::OCTETS, Body::from(file));
+    let (file, facts) = made.await?.map_err(|error| ApiError::refused_500(format!("pack the log: {error}")))?;
+    let mut response = headers::ok_response(value::MIME_OCTET_STREAM, Body::from(file));
     let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
-    response.headers_mut().insert(name::SEGMENT, headers::text_value(&reported));
+    response.headers_mut().insert(name::LOG_SEGMENT_INFO, headers::text_value(&reported));
     Ok(response)
 }
 
-async fn read(context: &Context, after: u64, bytes_max: usize) -> Result<Option<Vec<Entry>>, ApiError> {
+async fn read_entries(context: &MemberContext, after: u64, bytes_max: usize) -> Result<Option<Vec<Entry>>, ApiError> {
     let consensus = context.cluster.consensus.clone();
     let read = context.tasks.spawn_blocking(move || applied_entries_after(&consensus, after, bytes_max)).await;
-    read?.map_err(|error| ApiError::refused(format!("read the log: {error}")))
+    read?.map_err(|error| ApiError::refused_500(format!("read the log: {error}")))
 }
 
 /// Collects entries until the segment is large or old enough, or the node stops.
-async fn collect(context: &Context, after: u64, every: Duration) -> Result<Vec<Entry>, ApiError> {
+async fn collect_segment_entries(context: &MemberContext, after: u64, every: Duration) -> Result<Vec<Entry>, ApiError> {
     let (began, mut entries, mut bytes) = (Instant::now(), Vec::<Entry>::new(), 0);
     loop {
         // Entries that were read are kept, because the log is busy enough with the writes of clients.
         let last = entries.last().map_or(after, |entry| entry.log_id.index);
         let gone = || ApiError::not_found(format!("log entry {} was removed; save an archive", last + 1));
-        let more = read(context, last, SEGMENT_BYTES).await?.ok_or_else(gone)?;
+        let more = read_entries(context, last, SEGMENT_BYTES).await?.ok_or_else(gone)?;
         bytes += more.iter().map(entry_bytes).sum::<usize>();
         entries.extend(more);
         let is_large = bytes >= SEGMENT_BYTES / 2;
@@ -111,8 +111,8 @@ async fn collect(context: &Context, after: u64, every: Duration) -> Result<Vec<E
 }
 
 /// Updates the metric with the time since which entries have not been stored in a segment.
-async fn update_lag_metric(context: &Context, archived: u64) -> Result<(), ApiError> {
-    let first = read(context, archived, 1).await?.unwrap_or_default();
+async fn update_lag_metric(context: &MemberContext, archived: u64) -> Result<(), ApiError> {
+    let first = read_entries(context, archived, 1).await?.unwrap_or_default();
     let command = first.first().and_then(|entry| match &entry.payload {
         EntryPayload::Normal(proposal) => times_of_entry(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,

@@ -1,6 +1,6 @@
 //! The operations of a transaction on hosts, services and checks.
 
-use crate::go_format::object::{FieldList, Object};
+use crate::go_format::object::{FieldVisitor, Object};
 use crate::http::protocol::query::quoted;
 use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, TxnOp};
@@ -22,9 +22,9 @@ enum RowBody {
 impl RowBody {
     fn kind_name(&self) -> &'static str {
         match self {
-            RowBody::Node(_) => NodeBody::NAME,
-            RowBody::Service { .. } => ServiceBody::NAME,
-            RowBody::Check(_) => CheckBody::NAME,
+            RowBody::Node(_) => NodeBody::GO_NAME,
+            RowBody::Service { .. } => ServiceBody::GO_NAME,
+            RowBody::Check(_) => CheckBody::GO_NAME,
         }
     }
 }
@@ -39,16 +39,16 @@ pub(super) struct OpBody<R> {
 }
 
 impl<'j, R: Object<'j>> Object<'j> for OpBody<R> {
-    const NAME: &'static str = "TxnOp";
+    const GO_NAME: &'static str = "TxnOp";
 
-    fn fields(&mut self, list: &mut FieldList<'j>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'j>) {
         let verbs = ["get", "set", "cas", "delete", "delete-cas"];
-        list.one_of("Verb", &mut self.verb, &verbs, "What the operation does.");
-        list.field(R::NAME, &mut self.row, "The object of the operation.");
-        if R::NAME == ServiceBody::NAME {
+        list.unchecked_enum_field("Verb", &mut self.verb, &verbs, "What the operation does.");
+        list.field(R::GO_NAME, &mut self.row, "The object of the operation.");
+        if R::GO_NAME == ServiceBody::GO_NAME {
             list.field("Node", &mut self.node, "The name of the service's host.");
         }
-        list.require(&["Verb", R::NAME]);
+        list.require(&["Verb", R::GO_NAME]);
     }
 }
 
@@ -71,7 +71,7 @@ impl From<OpBody<CheckBody>> for RowOp {
 }
 
 impl RowOp {
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         matches!(self.verb.as_str(), "set" | "cas" | "delete" | "delete-cas")
     }
 
@@ -115,17 +115,17 @@ impl RowOp {
             other => return Err(format!("unknown {} verb {}", self.row.kind_name(), quoted(other.as_bytes()))),
         };
         if verb != CatalogVerb::Get {
-            self.refusal().map_or(Ok(()), Err)?;
+            self.validation_error().map_or(Ok(()), Err)?;
         }
         let row = match &self.row {
-            RowBody::Node(node) => CatalogRow::Node(node.row()),
-            RowBody::Service { node, service } => CatalogRow::Service { node, service: service.row() },
-            RowBody::Check(check) => CatalogRow::Check(check.row()),
+            RowBody::Node(node) => CatalogRow::Node(node.to_row()),
+            RowBody::Service { node, service } => CatalogRow::Service { node, service: service.to_row() },
+            RowBody::Check(check) => CatalogRow::Check(check.to_row()),
         };
         Ok(TxnOp::Catalog(CatalogOp { verb, row }))
     }
 
-    fn refusal(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         match &self.row {
             RowBody::Node(node) if node.name.is_empty() => Some("Must provide node".to_owned()),
             RowBody::Node(node) => node.id_error(),
@@ -150,7 +150,7 @@ mod tests {
         R: for<'j> Object<'j>,
         RowOp: From<OpBody<R>>,
     {
-        object::read::<OpBody<R>>(text.as_bytes()).unwrap().into()
+        object::parse_body::<OpBody<R>>(text.as_bytes()).unwrap().into()
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
             panic!("{service:?}")
         };
         assert_eq!((verb, node, row.id), (CatalogVerb::Cas(7), "n1", "web"));
-        assert!(service.writes() && !op::<CheckBody>(r#"{"Verb":"get"}"#).writes());
+        assert!(service.is_write() && !op::<CheckBody>(r#"{"Verb":"get"}"#).is_write());
     }
 
     #[test]

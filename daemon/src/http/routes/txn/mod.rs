@@ -7,33 +7,35 @@ mod response;
 
 use crate::acl::Guard;
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::gzip;
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::json;
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::read::large::{Cost, PIECE_BYTES, SharedView};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, ReadParams, RequestBody, Route, RouteBuilder, Writes};
+use crate::http::read::large::{PIECE_BYTES, QueryThrottle, SharedView};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, WritesState,
+};
 use crate::http::routes::catalog::member;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
 use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, View};
-use operation::{Element, Op, PlannedOp};
+use operation::{Op, OpEnvelope, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::write(Method::Put, "/v1/txn", "Apply several operations, or none of them")
-        .acl(Acl::PerOperation)
-        .reads(ReadParams::Consistency)
-        .writes(Writes::BodyDecides)
+        .permission(RequiredPermission::PerOperation)
+        .read_params(ReadParams::Consistency)
+        .writes_state(WritesState::DependsOnBody)
         .params(&[DC, PRETTY])
-        .body(RequestBody::json::<Vec<Element<'static>>>())
-        .handler(Handler::Member(|context, request, body| Box::pin(put(context, request, body))))];
+        .body(RequestBody::json::<Vec<OpEnvelope<'static>>>())
+        .handler(Handler::OnMember(|context, request, body| Box::pin(handle_txn(context, request, body))))];
 
 /// Up to this size of its results, a transaction may share its log entry with others.
 const GROUPED_RESULT_BYTES_MAX: usize = 64 << 10;
@@ -42,7 +44,7 @@ const TRIES_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revealed such a change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let limits = context.host.limits.current_owned();
     let text = upload::read(body, context.txn_limit()).await?;
     let mut ops =
@@ -59,10 +61,14 @@ async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiRe
             node.name = view.node_with_id(&node.id)?.map(|row| row.value.name.to_owned()).unwrap_or_default();
         }
     }
-    if ops.iter().any(Op::writes) { write(context, request, &ops).await } else { read(context, request, &ops).await }
+    if ops.iter().any(Op::is_write) {
+        run_write_txn(context, request, &ops).await
+    } else {
+        run_read_only_txn(context, request, &ops).await
+    }
 }
 
-async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
+async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
     if let Some(elsewhere) = context.leader_redirect(request)? {
         return Ok(elsewhere);
     }
@@ -70,15 +76,15 @@ async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> A
         Ok(planned) => planned,
         Err(failures) => return respond(request, &Err(failures), None),
     };
-    let guard = match context.guard(request) {
+    let guard = match context.acl_guard(request) {
         Ok(guard) => guard,
         // This node may not know the token yet.
-        Err(_) => context.fresh_guard(request).await?,
+        Err(_) => context.fresh_acl_guard(request).await?,
     };
-    let (planned, places) = permissions::visible(&guard, planned);
+    let (planned, places) = permissions::remove_hidden_reads(&guard, planned);
     let placed = |result: TxnOutcome| result.map_err(|failures| permissions::remap_positions(failures, &places));
     for _ in 0..TRIES_MAX {
-        let ops = resolved(context, &planned).await?;
+        let ops = resolve_ops(context, &planned).await?;
         let failures = permissions::identity_failures(context, request, &ops).await?;
         if !failures.is_empty() {
             return respond(request, &placed(Err(failures)), None);
@@ -111,23 +117,23 @@ impl From<ProposeError> for TxnRefusal {
 }
 
 /// Converts to operations of the state machine.
-async fn resolved<'o>(context: &Context, planned: &[PlannedOp<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
-    let known = |op: &PlannedOp<'o>| if let PlannedOp::Native(op) = op { Some(op.clone()) } else { None };
+async fn resolve_ops<'o>(context: &MemberContext, planned: &[PlannedOp<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
+    let known = |op: &PlannedOp<'o>| if let PlannedOp::Executable(op) = op { Some(op.clone()) } else { None };
     if let Some(ops) = planned.iter().map(known).collect() {
         return Ok(ops);
     }
-    Ok(operation::resolve(planned, &context.view(Consistency::Stale).await?)?)
+    Ok(operation::resolve_get_or_empty(planned, &context.view(Consistency::Stale).await?)?)
 }
 
 /// Proposes the transaction and returns its result. Returns `None` if it had no effect because the key of a `get-or-empty` was created or
 /// deleted meanwhile, or because a service or check that it replaces has changed.
 async fn propose(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     planned: &[PlannedOp<'_>],
     ops: Vec<TxnOp<'_>>,
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
-    member::protect_in_txn(context, &ops).await?;
+    member::protect_hosts_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
     let is_weighed = ops
         .iter()
@@ -138,12 +144,12 @@ async fn propose(
     let _share = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
     let may_all = |guard: &Guard, view: &View| {
-        let failures = permissions::failures(guard, view, planned)?;
+        let failures = permissions::denied_op_failures(guard, view, planned)?;
         if failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(failures)) }
     };
     let changes = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
-    let txn = replaced.txn(&ops).map_err(ApiError::from)?;
+    let txn = replaced.owner_preserving_txn(&ops).map_err(ApiError::from)?;
     let proposed = changes.propose_grouped(&txn.ops, may_share, may_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_trees(writes);
@@ -151,7 +157,7 @@ async fn propose(
     let Some(outcome) = txn.client_response(committed.outcome) else { return Ok(None) };
     let mut failures = match outcome {
         Ok(results) => {
-            let guard = context.guard(request)?;
+            let guard = context.acl_guard(request)?;
             let mut results = response::add_empty_entries(results, planned, &ops);
             results.retain(|result| permissions::may_read(&guard, result));
             return Ok(Some(Ok(results)));
@@ -172,15 +178,15 @@ async fn propose(
     Ok(Some(Err(failures)))
 }
 
-async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
+async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
     let options = request.query.read_options(request.headers)?;
     let mut response = match operation::plan(ops) {
         Ok(planned) => {
             let view = context.requested_view(options).await?;
-            let guard = context.cluster.access.guard(request.caller, &view)?;
-            let (planned, places) = permissions::visible(&guard, planned);
-            let denied = permissions::failures(&guard, &view, &planned)?;
-            let ops = operation::resolve(&planned, &view)?;
+            let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+            let (planned, places) = permissions::remove_hidden_reads(&guard, planned);
+            let denied = permissions::denied_op_failures(&guard, &view, &planned)?;
+            let ops = operation::resolve_get_or_empty(&planned, &view)?;
             let known_leader = context.leader_contact().is_leader_known;
             let result = if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
             match result {
@@ -195,9 +201,11 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
                     respond(request, &result, Some(known_leader))?
                 }
                 None => {
-                    let document = response::document(&planned, &view, guard, known_leader, request)?;
-                    let moment = Arc::new(SharedView::new(view, document, Arc::new(Cost::default())));
-                    gzip::stream(request.headers, |packed| context.reader.large_responses.send(moment, packed))?
+                    let document = response::read_only_document(&planned, &view, guard, known_leader, request)?;
+                    let moment = Arc::new(SharedView::new(view, document, Arc::new(QueryThrottle::default())));
+                    gzip::streamed_json_response(request.headers, |packed| {
+                        context.large_reader.large_responses.stream_body(moment, packed)
+                    })?
                 }
             }
         }
@@ -212,10 +220,10 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
 fn respond(request: &ApiRequest<'_>, result: &TxnOutcome, known_leader: Option<bool>) -> ApiResult {
     let out = response::encode(result, known_leader, request.datacenter)?;
     if result.is_ok() {
-        let out = if request.pretty() { json::pretty(&out) } else { out };
-        return Ok(headers::ok(value::JSON, Body::from(out)));
+        let out = if request.wants_pretty() { json::pretty_print(&out) } else { out };
+        return Ok(headers::ok_response(value::MIME_JSON, Body::from(out)));
     }
-    let mut response = headers::response(status::ROLLED_BACK, Body::from(out));
-    response.headers_mut().insert(CONTENT_TYPE, value::JSON);
+    let mut response = headers::response(status::STATUS_ROLLED_BACK, Body::from(out));
+    response.headers_mut().insert(CONTENT_TYPE, value::MIME_JSON);
     Ok(response)
 }

@@ -2,7 +2,7 @@
 
 use super::catalog::{OpBody, RowOp};
 use crate::go_format::json;
-use crate::go_format::object::{FieldContext, FieldList, JsonType as _, NameMatching, Object};
+use crate::go_format::object::{FieldContext, FieldVisitor, JsonType as _, NameMatching, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query;
 use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
@@ -33,12 +33,12 @@ pub(super) struct KvOp<'b> {
 /// A valid operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PlannedOp<'o> {
-    Native(TxnOp<'o>),
-    /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it; [`resolve`]
+    Executable(TxnOp<'o>),
+    /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it; [`resolve_get_or_empty`]
     /// replaces it.
     GetOrEmpty(&'o [u8]),
     /// Fails for this reason when it is executed. The other operations are executed as well, so that the client gets all errors at once.
-    Fails {
+    AlwaysFails {
         key: &'o [u8],
         reason: String,
     },
@@ -65,9 +65,9 @@ pub(super) fn check_sizes(ops: &[Op<'_>], ops_max: usize, value_bytes_max: u64) 
 }
 
 impl Op<'_> {
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         match self {
-            Op::Catalog(op) => op.writes(),
+            Op::Catalog(op) => op.is_write(),
             // An unknown verb counts as a read, as in Consul.
             Op::Kv(op) => {
                 matches!(&*op.verb, b"set" | b"cas" | b"delete" | b"delete-cas" | b"delete-tree" | b"lock" | b"unlock")
@@ -76,20 +76,20 @@ impl Op<'_> {
     }
 
     /// Returns the operation, or the reason why the transaction is not tried.
-    fn planned(&self) -> Result<PlannedOp<'_>, String> {
+    fn to_planned(&self) -> Result<PlannedOp<'_>, String> {
         let op = match self {
             Op::Kv(op) => op,
-            Op::Catalog(op) => return op.to_txn_op().map(PlannedOp::Native),
+            Op::Catalog(op) => return op.to_txn_op().map(PlannedOp::Executable),
         };
         let KvOp { key, value, flags, index, session, .. } = op;
         let (flags, index) = (*flags, *index);
         if key.is_empty() && *op.verb != *b"delete-tree" {
             return Err("Must provide key".to_owned());
         }
-        if let Some(text) = kv::too_long(key) {
+        if let Some(text) = kv::key_length_error(key) {
             return Err(text);
         }
-        Ok(PlannedOp::Native(match &*op.verb {
+        Ok(PlannedOp::Executable(match &*op.verb {
             b"set" => TxnOp::Write(KvWrite::Set { key, value, flags }),
             b"cas" => TxnOp::Write(KvWrite::Cas { key, value, flags, index }),
             b"delete" => TxnOp::Write(KvWrite::Delete { key }),
@@ -104,7 +104,7 @@ impl Op<'_> {
                 let acquire = verb == b"lock";
                 match id::parse_for_lock(session, acquire) {
                     Ok(session) => TxnOp::Lock(LockWrite { acquire, key, value, flags, session }),
-                    Err(reason) => return Ok(PlannedOp::Fails { key, reason }),
+                    Err(reason) => return Ok(PlannedOp::AlwaysFails { key, reason }),
                 }
             }
             // Without a session, the operation checks that the key is not locked.
@@ -113,7 +113,9 @@ impl Op<'_> {
                 let id = id::parse(session).map_err(|_| format!("invalid session {}", query::quoted(session)))?;
                 TxnOp::CheckSession { key, session: Some(id) }
             }
-            other => return Ok(PlannedOp::Fails { key, reason: format!("unknown KV verb {}", query::quoted(other)) }),
+            other => {
+                return Ok(PlannedOp::AlwaysFails { key, reason: format!("unknown KV verb {}", query::quoted(other)) });
+            }
         }))
     }
 }
@@ -123,7 +125,7 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
     let mut planned = Vec::with_capacity(ops.len());
     let mut failures = Vec::new();
     for (n, op) in (0..).zip(ops) {
-        match op.planned() {
+        match op.to_planned() {
             Ok(op) => planned.push(op),
             Err(what) => failures.push(TxnFailure { op_index: n, what }),
         }
@@ -134,7 +136,7 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
 /// Adds the reasons to the failures of operations that had to fail.
 pub(super) fn with_reasons(mut failures: Vec<TxnFailure>, planned: &[PlannedOp<'_>]) -> Vec<TxnFailure> {
     for failure in &mut failures {
-        if let Some(PlannedOp::Fails { reason, .. }) =
+        if let Some(PlannedOp::AlwaysFails { reason, .. }) =
             planned.get(usize::try_from(failure.op_index).unwrap_or(usize::MAX))
         {
             failure.what.clone_from(reason);
@@ -145,12 +147,12 @@ pub(super) fn with_reasons(mut failures: Vec<TxnFailure>, planned: &[PlannedOp<'
 
 /// Converts to operations of the state machine. A `get-or-empty` becomes `get` if the key exists at this point of the transaction, and
 /// otherwise `check-not-exists`. Both fail if this has changed when the transaction is applied, and then it is tried again.
-pub(super) fn resolve<'o>(planned: &[PlannedOp<'o>], view: &View) -> Result<Vec<TxnOp<'o>>, StateError> {
+pub(super) fn resolve_get_or_empty<'o>(planned: &[PlannedOp<'o>], view: &View) -> Result<Vec<TxnOp<'o>>, StateError> {
     let mut ops: Vec<TxnOp<'o>> = Vec::with_capacity(planned.len());
     for op in planned {
         ops.push(match op {
-            PlannedOp::Native(op) => op.clone(),
-            PlannedOp::Fails { .. } => FAILING_OP,
+            PlannedOp::Executable(op) => op.clone(),
+            PlannedOp::AlwaysFails { .. } => FAILING_OP,
             &PlannedOp::GetOrEmpty(key) => {
                 let is_there = match ops.iter().rev().find_map(|before| exists_after(before, key)) {
                     Some(is_there) => is_there,
@@ -183,27 +185,27 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     let wrong = || format!("json: cannot unmarshal {} into Go value of type api.TxnOps", body.kind().name());
     let mut elements = body.elements().ok_or_else(wrong)?;
     let mut ops = Vec::new();
-    while let Some(element) = elements.element() {
-        let element =
-            Element::read(element, FieldContext::body(NameMatching::AnyCase)).map_err(|wrong| wrong.to_string())?;
-        ops.extend(element.op());
+    while let Some(element) = elements.next_element() {
+        let element = OpEnvelope::read(element, FieldContext::for_whole_body(NameMatching::AnyCase))
+            .map_err(|wrong| wrong.to_string())?;
+        ops.extend(element.into_op());
     }
     Ok(ops)
 }
 
 /// An element of the body. It has one field.
 #[derive(Debug, Default)]
-pub(super) struct Element<'b> {
+pub(super) struct OpEnvelope<'b> {
     kv: Option<KvOp<'b>>,
     node: Option<OpBody<NodeBody>>,
     service: Option<OpBody<ServiceBody>>,
     check: Option<OpBody<CheckBody>>,
 }
 
-impl<'b> Object<'b> for Element<'b> {
-    const NAME: &'static str = "TxnOp";
+impl<'b> Object<'b> for OpEnvelope<'b> {
+    const GO_NAME: &'static str = "TxnOp";
 
-    fn fields(&mut self, list: &mut FieldList<'b>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         list.field("KV", &mut self.kv, "An operation on a key.");
         list.field("Node", &mut self.node, "An operation on a host.");
         list.field("Service", &mut self.service, "An operation on a service.");
@@ -211,8 +213,8 @@ impl<'b> Object<'b> for Element<'b> {
     }
 }
 
-impl<'b> Element<'b> {
-    fn op(self) -> Option<Op<'b>> {
+impl<'b> OpEnvelope<'b> {
+    fn into_op(self) -> Option<Op<'b>> {
         let node = self.node.map(RowOp::from);
         let row = node.or_else(|| self.service.map(RowOp::from)).or_else(|| self.check.map(RowOp::from));
         self.kv.map(Op::Kv).or_else(|| row.map(Op::Catalog))
@@ -220,16 +222,16 @@ impl<'b> Element<'b> {
 }
 
 impl<'b> Object<'b> for KvOp<'b> {
-    const NAME: &'static str = "KVTxnOp.KV";
+    const GO_NAME: &'static str = "KVTxnOp.KV";
 
-    fn fields(&mut self, list: &mut FieldList<'b>) {
-        list.one_of("Verb", &mut self.verb, &VERBS, "What the operation does.");
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
+        list.unchecked_enum_field("Verb", &mut self.verb, &VERBS, "What the operation does.");
         list.field("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
         list.field("Value", &mut self.value, "The value, in base64.");
         list.field("Flags", &mut self.flags, "A number that is stored with the value.");
         list.field("Index", &mut self.index, "The ModifyIndex that the verb compares with.");
         list.field("Session", &mut self.session, "The session that locks or unlocks the key, or must hold it.");
-        list.scope();
+        list.enterprise_scope_fields();
         list.require(&["Verb", "Key"]);
     }
 }
@@ -273,7 +275,7 @@ mod tests {
 
     #[test]
     fn only_writing_verbs_write() {
-        let writes = |verb: &str| Op::Kv(KvOp { verb: verb.as_bytes().to_vec().into(), ..KvOp::default() }).writes();
+        let writes = |verb: &str| Op::Kv(KvOp { verb: verb.as_bytes().to_vec().into(), ..KvOp::default() }).is_write();
         for verb in ["set", "cas", "delete", "delete-cas", "delete-tree", "lock", "unlock"] {
             assert!(writes(verb), "{verb}");
         }
@@ -281,7 +283,7 @@ mod tests {
         {
             assert!(!writes(verb), "{verb}");
         }
-        let catalog = |body: &'static str| parse(body.as_bytes()).unwrap()[0].writes();
+        let catalog = |body: &'static str| parse(body.as_bytes()).unwrap()[0].is_write();
         assert!(catalog(r#"[{"Node":{"Verb":"set","Node":{"Node":"n"}}}]"#));
         assert!(!catalog(r#"[{"Check":{"Verb":"get"}}]"#));
     }
@@ -307,7 +309,7 @@ mod tests {
         assert_eq!(
             planned[1..],
             ["missing session", "unknown KV verb \"none\""]
-                .map(|what| PlannedOp::Fails { key: b"k", reason: what.to_owned() })
+                .map(|what| PlannedOp::AlwaysFails { key: b"k", reason: what.to_owned() })
         );
         let failure = |op_index| TxnFailure { op_index, what: "as the log says it".to_owned() };
         let explained = with_reasons(vec![failure(0), failure(1)], &planned);

@@ -5,7 +5,7 @@
 
 use super::operation::PlannedOp;
 use crate::acl::Guard;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions;
 use crate::http::routes::kv;
@@ -13,7 +13,11 @@ use hyper::StatusCode;
 use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Level, Node, Resource, TxnFailure, TxnOp, TxnResult, View};
 
 /// Returns a failure for every operation that the client may not perform.
-pub(super) fn failures(guard: &Guard, view: &View, planned: &[PlannedOp<'_>]) -> Result<Vec<TxnFailure>, ApiError> {
+pub(super) fn denied_op_failures(
+    guard: &Guard,
+    view: &View,
+    planned: &[PlannedOp<'_>],
+) -> Result<Vec<TxnFailure>, ApiError> {
     let mut failures = Vec::new();
     if guard.allows_all() {
         return Ok(failures);
@@ -32,17 +36,17 @@ pub(super) fn failures(guard: &Guard, view: &View, planned: &[PlannedOp<'_>]) ->
 
 /// Removes reads of objects that the client may not see, and returns the position of each remaining operation in the request. Such a read
 /// has no result. It must not fail either, because that would reveal whether the object exists.
-pub(super) fn visible<'o>(guard: &Guard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
+pub(super) fn remove_hidden_reads<'o>(guard: &Guard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
     let is_visible = |planned: &PlannedOp<'_>| match planned {
-        PlannedOp::GetOrEmpty(key) | PlannedOp::Native(TxnOp::Get { key }) => guard.shows_key(key),
-        PlannedOp::Native(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
-            CatalogRow::Node(node) => guard.shows_node(node.name),
+        PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => guard.may_see_key(key),
+        PlannedOp::Executable(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
+            CatalogRow::Node(node) => guard.may_see_node(node.name),
             CatalogRow::Service { node, service } => {
-                guard.shows_node(node) && (service.name.is_empty() || guard.shows_service(service.name))
+                guard.may_see_node(node) && (service.name.is_empty() || guard.may_see_service(service.name))
             }
-            CatalogRow::Check(check) => guard.shows_node(check.node),
+            CatalogRow::Check(check) => guard.may_see_node(check.node),
         },
-        PlannedOp::Native(_) | PlannedOp::Fails { .. } => true,
+        PlannedOp::Executable(_) | PlannedOp::AlwaysFails { .. } => true,
     };
     planned.into_iter().zip(0..).filter(|(planned, _)| is_visible(planned)).unzip()
 }
@@ -55,7 +59,7 @@ pub(super) fn remap_positions(failures: Vec<TxnFailure>, positions: &[u32]) -> V
 
 /// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
 pub(super) async fn identity_failures(
-    context: &Context,
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     ops: &[TxnOp<'_>],
 ) -> Result<Vec<TxnFailure>, ApiError> {
@@ -63,7 +67,7 @@ pub(super) async fn identity_failures(
         (0..).zip(ops).filter_map(|(op_index, step)| Some((op_index, written_node(step)?))).collect();
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
-    for (node, error) in permissions::new_identities(context, request, &nodes).await? {
+    for (node, error) in permissions::check_new_identities(context, request, &nodes).await? {
         let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op_index, _)| *op_index);
         failures.extend(ops.map(|op_index| TxnFailure { op_index, what: error.to_string() }));
     }
@@ -82,10 +86,10 @@ fn written_node<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
 fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), ApiError> {
     let key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
     let op = match planned {
-        PlannedOp::Native(op) => op,
+        PlannedOp::Executable(op) => op,
         PlannedOp::GetOrEmpty(_) => return Ok(()),
         // It counts as a write, as in Consul. An invalid `lock` gets into the log, so that the other operations report their errors.
-        PlannedOp::Fails { key: name, .. } => return key(name, Level::Write),
+        PlannedOp::AlwaysFails { key: name, .. } => return key(name, Level::Write),
     };
     match op {
         TxnOp::Write(write) => kv::authorize(guard, write),
@@ -112,10 +116,10 @@ fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), 
 /// Returns whether the client may read this result.
 pub(super) fn may_read(guard: &Guard, result: &TxnResult) -> bool {
     match result {
-        TxnResult::Key(entry) => guard.shows_key(&entry.key),
+        TxnResult::Key(entry) => guard.may_see_key(&entry.key),
         // A row that cannot be decoded causes an error when it is written.
-        TxnResult::Node(row) => row.node().is_ok_and(|row| guard.shows_node(row.value.name)),
-        TxnResult::Service(row) => row.service().is_ok_and(|row| guard.shows_service(row.value.name)),
-        TxnResult::Check(row) => row.check().is_ok_and(|row| guard.shows_own_check(&row.value)),
+        TxnResult::Node(row) => row.node().is_ok_and(|row| guard.may_see_node(row.value.name)),
+        TxnResult::Service(row) => row.service().is_ok_and(|row| guard.may_see_service(row.value.name)),
+        TxnResult::Check(row) => row.check().is_ok_and(|row| guard.may_see_local_check(&row.value)),
     }
 }

@@ -4,8 +4,8 @@ use super::operation::PlannedOp;
 use crate::acl::Guard;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::json;
-use crate::http::read::large::{Document, Part};
-use crate::http::routes::catalog::json::{self as rows, NoTags};
+use crate::http::read::large::{DocumentPart, ListDocument};
+use crate::http::routes::catalog::json::{self as rows, UnsetTagsFormat};
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, Check, DecodeError, Entry, Index, Node, Row, Service, StateError, TxnEntry,
     TxnOp, TxnOutcome, TxnResult, View,
@@ -30,7 +30,7 @@ pub(super) fn add_empty_entries(
     let mut results = results.into_iter().peekable();
     for pair in planned.iter().zip(ops) {
         match *pair.1 {
-            TxnOp::CheckNotExists { key } if is_empty(&pair) => all.push(TxnResult::Key(empty(key))),
+            TxnOp::CheckNotExists { key } if is_empty(&pair) => all.push(TxnResult::Key(empty_entry(key))),
             TxnOp::Get { .. } | TxnOp::CheckIndex { .. } | TxnOp::CheckSession { .. } | TxnOp::Lock(_) => {
                 all.extend(results.next());
             }
@@ -61,7 +61,7 @@ fn key_of(result: &TxnResult) -> Option<&[u8]> {
     if let TxnResult::Key(entry) = result { Some(&entry.key) } else { None }
 }
 
-fn empty(key: &[u8]) -> TxnEntry {
+fn empty_entry(key: &[u8]) -> TxnEntry {
     TxnEntry {
         key: key.to_vec(),
         value: None,
@@ -82,7 +82,7 @@ pub(super) fn encode(
     let mut out = Vec::with_capacity(256);
     match result {
         Ok(results) => {
-            out.extend_from_slice(RESULTS);
+            out.extend_from_slice(RESULTS_PREFIX);
             for (n, result) in results.iter().enumerate() {
                 if n > 0 {
                     out.push(b',');
@@ -94,45 +94,45 @@ pub(super) fn encode(
                     TxnResult::Check(row) => write_check(&mut out, &row.check()?),
                 }
             }
-            out.extend_from_slice(NO_ERRORS);
+            out.extend_from_slice(NO_ERRORS_SUFFIX);
         }
         Err(failures) => {
             out.extend_from_slice(b"{\"Results\":null,\"Errors\":[");
             for (n, failure) in failures.iter().enumerate() {
                 out.extend_from_slice(if n > 0 { b",{\"OpIndex\":" } else { b"{\"OpIndex\":" });
-                json::number(&mut out, failure.op_index.into());
+                json::write_number(&mut out, failure.op_index.into());
                 out.extend_from_slice(b",\"What\":");
-                json::string(&mut out, failure.what.as_bytes());
+                json::write_string(&mut out, failure.what.as_bytes());
                 out.push(b'}');
             }
             out.push(b']');
         }
     }
-    end(&mut out, known_leader);
+    write_end(&mut out, known_leader);
     Ok(out)
 }
 
 fn write_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
     out.extend_from_slice(RESULT_WRAPPER[0].as_bytes());
-    json::entry(out, entry);
+    json::write_kv_entry(out, entry);
     out.extend_from_slice(RESULT_WRAPPER[1].as_bytes());
 }
 
 fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
     out.extend_from_slice(b"{\"Node\":");
-    rows::node(out, row, datacenter);
+    rows::write_node(out, row, datacenter);
     out.push(b'}');
 }
 
 fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>) {
     out.extend_from_slice(b"{\"Service\":");
-    rows::service(out, row, NoTags::Null);
+    rows::write_service(out, row, UnsetTagsFormat::Null);
     out.push(b'}');
 }
 
 fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>) {
     out.extend_from_slice(b"{\"Check\":");
-    rows::check(out, row, NoTags::Null);
+    rows::write_check(out, row, UnsetTagsFormat::Null);
     out.push(b'}');
 }
 
@@ -141,17 +141,17 @@ fn current_row_json(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter
     let mut out = Vec::new();
     match row {
         CatalogRow::Node(node) => {
-            if let Some(row) = view.node(node.name)?.filter(|row| guard.shows_node(row.value.name)) {
+            if let Some(row) = view.node(node.name)?.filter(|row| guard.may_see_node(row.value.name)) {
                 write_node(&mut out, &row, datacenter);
             }
         }
         CatalogRow::Service { node, service } => {
-            if let Some(row) = view.service(node, service.id)?.filter(|row| guard.shows_service(row.value.name)) {
+            if let Some(row) = view.service(node, service.id)?.filter(|row| guard.may_see_service(row.value.name)) {
                 write_service(&mut out, &row);
             }
         }
         CatalogRow::Check(check) => {
-            if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.shows_check(&row.value)) {
+            if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.may_see_check(&row.value)) {
                 write_check(&mut out, &row);
             }
         }
@@ -159,10 +159,10 @@ fn current_row_json(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter
     Ok(out)
 }
 
-const RESULTS: &[u8] = b"{\"Results\":[";
-const NO_ERRORS: &[u8] = b"],\"Errors\":null";
+const RESULTS_PREFIX: &[u8] = b"{\"Results\":[";
+const NO_ERRORS_SUFFIX: &[u8] = b"],\"Errors\":null";
 
-fn end(out: &mut Vec<u8>, known_leader: Option<bool>) {
+fn write_end(out: &mut Vec<u8>, known_leader: Option<bool>) {
     if let Some(known_leader) = known_leader {
         out.extend_from_slice(b",\"Index\":0,\"LastContact\":0,\"KnownLeader\":");
         out.extend_from_slice(if known_leader { b"true" } else { b"false" });
@@ -184,43 +184,47 @@ fn to_entry(entry: &TxnEntry) -> Entry<'_> {
 }
 
 /// Returns the same response for a transaction that only reads, and in which no operation fails. It is written while it is sent.
-pub(super) fn document(
+pub(super) fn read_only_document(
     planned: &[PlannedOp<'_>],
     view: &View,
     guard: Guard,
     known_leader: bool,
     request: &ApiRequest<'_>,
-) -> Result<Document, StateError> {
-    let mut parts = vec![Part::Text(RESULTS.to_vec())];
+) -> Result<ListDocument, StateError> {
+    let mut parts = vec![DocumentPart::Verbatim(RESULTS_PREFIX.to_vec())];
     for op in planned {
         match *op {
-            PlannedOp::GetOrEmpty(key) if !guard.shows_key(key) => {}
+            PlannedOp::GetOrEmpty(key) if !guard.may_see_key(key) => {}
             PlannedOp::GetOrEmpty(key) if view.kv_get(key)?.0.is_none() => {
                 let mut out = Vec::new();
-                write_entry(&mut out, &to_entry(&empty(key)));
-                parts.push(Part::Element(out));
+                write_entry(&mut out, &to_entry(&empty_entry(key)));
+                parts.push(DocumentPart::EncodedElement(out));
             }
-            PlannedOp::GetOrEmpty(key) | PlannedOp::Native(TxnOp::Get { key }) => parts.push(Part::Entry(key.to_vec())),
-            PlannedOp::Native(TxnOp::GetTree { prefix }) => parts.push(Part::Entries { prefix: prefix.into() }),
-            PlannedOp::Native(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
+            PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => {
+                parts.push(DocumentPart::EntryByKey(key.to_vec()))
+            }
+            PlannedOp::Executable(TxnOp::GetTree { prefix }) => {
+                parts.push(DocumentPart::Entries { prefix: prefix.into() })
+            }
+            PlannedOp::Executable(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
                 let found = view.kv_get(key)?.0.map(|entry| {
                     let mut out = Vec::new();
                     write_entry(&mut out, &Entry { value: b"", ..entry });
-                    Part::Element(out)
+                    DocumentPart::EncodedElement(out)
                 });
                 parts.extend(found);
             }
-            PlannedOp::Native(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
-                parts.push(Part::Element(current_row_json(row, view, &guard, request.datacenter)?));
+            PlannedOp::Executable(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
+                parts.push(DocumentPart::EncodedElement(current_row_json(row, view, &guard, request.datacenter)?));
             }
-            PlannedOp::Native(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_))
-            | PlannedOp::Fails { .. } => {}
+            PlannedOp::Executable(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_))
+            | PlannedOp::AlwaysFails { .. } => {}
         }
     }
-    let mut last = NO_ERRORS.to_vec();
-    end(&mut last, Some(known_leader));
-    parts.push(Part::Text(last));
-    Ok(Document { parts, element_wrapper: RESULT_WRAPPER, pretty: request.pretty(), guard })
+    let mut last = NO_ERRORS_SUFFIX.to_vec();
+    write_end(&mut last, Some(known_leader));
+    parts.push(DocumentPart::Verbatim(last));
+    Ok(ListDocument { parts, element_wrapper: RESULT_WRAPPER, pretty: request.wants_pretty(), guard })
 }
 
 #[cfg(test)]
@@ -230,7 +234,7 @@ mod tests {
 
     fn result(key: &str, value: Option<&str>) -> TxnResult {
         let value = value.map(|value| value.as_bytes().to_vec());
-        TxnResult::Key(TxnEntry { value, flags: 1, create_index: 5, modify_index: 6, ..empty(key.as_bytes()) })
+        TxnResult::Key(TxnEntry { value, flags: 1, create_index: 5, modify_index: 6, ..empty_entry(key.as_bytes()) })
     }
 
     #[test]
@@ -248,9 +252,9 @@ mod tests {
 
     #[test]
     fn an_empty_entry_has_the_position_of_its_operation() {
-        let tree = || PlannedOp::Native(TxnOp::GetTree { prefix: b"t/" });
-        let get = |key| PlannedOp::Native(TxnOp::Get { key });
-        let set = |key| PlannedOp::Native(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));
+        let tree = || PlannedOp::Executable(TxnOp::GetTree { prefix: b"t/" });
+        let get = |key| PlannedOp::Executable(TxnOp::Get { key });
+        let set = |key| PlannedOp::Executable(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));
         let gone = || PlannedOp::GetOrEmpty(b"gone");
         let value = Some("v");
         let table = [
@@ -270,9 +274,9 @@ mod tests {
         ];
         for (planned, results, expected) in table {
             let op = |planned: &PlannedOp<'static>| match planned {
-                PlannedOp::Native(op) => op.clone(),
+                PlannedOp::Executable(op) => op.clone(),
                 &PlannedOp::GetOrEmpty(key) => TxnOp::CheckNotExists { key },
-                PlannedOp::Fails { reason, .. } => panic!("{reason}"),
+                PlannedOp::AlwaysFails { reason, .. } => panic!("{reason}"),
             };
             let ops: Vec<TxnOp<'_>> = planned.iter().map(op).collect();
             let results = results.into_iter().map(|(key, value)| result(key, value)).collect();

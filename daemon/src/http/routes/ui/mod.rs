@@ -11,7 +11,7 @@ macro_rules! files {
 
 mod runbooks;
 
-use crate::http::config::Host;
+use crate::http::config::HostContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -32,29 +32,29 @@ use std::sync::{LazyLock, OnceLock};
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/ui/{path}", "Read the web page, or one of its files")
         .params(&[PATH])
-        .handler(Handler::Process(|node, request| file(node.host(), request))),
+        .handler(Handler::AboutProcess(|node, request| serve_file(node.host(), request))),
     RouteBuilder::get("/", "A greeting; browsers are redirected to the web page")
-        .handler(Handler::Process(|node, request| Ok(root_response(node.host(), request)))),
+        .handler(Handler::AboutProcess(|node, request| Ok(root_response(node.host(), request)))),
 ];
 
 const PATH: Param =
     Param::new("path", "Empty for the page; its files are below a hash, and the runbooks below `runbooks/`.");
 
-const GREETING: &[u8] = b"Consul Agent";
+const ROOT_RESPONSE_BODY: &[u8] = b"Consul Agent";
 
 /// The page may only use its own files and the API of this node, and no script can turn text into markup.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const CSP_HEADER_VALUE: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
      form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
 );
 const CACHE_IMMUTABLE: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
 const NO_REFERRER: HeaderValue = HeaderValue::from_static("no-referrer");
-const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
-const JAVASCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
-const SVG: HeaderValue = HeaderValue::from_static("image/svg+xml");
+const CSS_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
+const JS_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
+const SVG_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("image/svg+xml");
 
-const INDEX: &str = include_str!("../../../../ui/index.html");
-/// Stands for the hash in the addresses of [`INDEX`].
+const INDEX_HTML: &str = include_str!("../../../../ui/index.html");
+/// Stands for the hash in the addresses of [`INDEX_HTML`].
 const HASH_PLACEHOLDER: &str = "HASH/";
 /// Stands for the domain of the names of services.
 const DOMAIN_PLACEHOLDER: &str = "DOMAIN";
@@ -67,15 +67,15 @@ const FILES: &[(&str, &str)] = files!["daemon/ui":
     "value.js"
 ];
 
-static PAGE: LazyLock<Page> = LazyLock::new(Page::new);
+static UI_ASSETS: LazyLock<UiAssets> = LazyLock::new(UiAssets::new);
 
 /// The files as they are sent.
-struct Page {
+struct UiAssets {
     hash: String,
     index: String,
     /// In the order of [`FILES`].
     files: Vec<Asset>,
-    /// In the order of [`runbooks::SOURCES`]. Each is converted for its first reader.
+    /// In the order of [`runbooks::MARKDOWN_BY_FILE`]. Each is converted for its first reader.
     runbooks: Vec<OnceLock<Asset>>,
 }
 
@@ -93,24 +93,25 @@ impl Asset {
     }
 }
 
-impl Page {
-    fn new() -> Page {
+impl UiAssets {
+    fn new() -> UiAssets {
         let mut digest = Sha256::new();
-        for text in FILES.iter().map(|(_, text)| *text).chain([INDEX]) {
+        for text in FILES.iter().map(|(_, text)| *text).chain([INDEX_HTML]) {
             digest.update(text);
         }
         let hash = hex(&digest.finalize()[..8]);
-        let index = INDEX.replace(HASH_PLACEHOLDER, &format!("{hash}/"));
+        let index = INDEX_HTML.replace(HASH_PLACEHOLDER, &format!("{hash}/"));
         let files = FILES.iter().map(|(_, text)| Asset::new(*text)).collect();
-        let runbooks = runbooks::SOURCES.iter().map(|_| OnceLock::new()).collect();
-        Page { hash, index, files, runbooks }
+        let runbooks = runbooks::MARKDOWN_BY_FILE.iter().map(|_| OnceLock::new()).collect();
+        UiAssets { hash, index, files, runbooks }
     }
 
     /// Returns the runbook with this file name. An empty name stands for the list of all.
     fn runbook(&self, name: &str) -> Option<&Asset> {
-        let name = if name.is_empty() { runbooks::LIST } else { name };
-        let ((_, markdown), page) = runbooks::SOURCES.iter().zip(&self.runbooks).find(|((own, _), _)| *own == name)?;
-        Some(page.get_or_init(|| Asset::new(runbooks::page(markdown, &self.hash))))
+        let name = if name.is_empty() { runbooks::INDEX_FILE } else { name };
+        let ((_, markdown), page) =
+            runbooks::MARKDOWN_BY_FILE.iter().zip(&self.runbooks).find(|((own, _), _)| *own == name)?;
+        Some(page.get_or_init(|| Asset::new(runbooks::render_page(markdown, &self.hash))))
     }
 
     /// Returns the text of a file, and its type.
@@ -118,15 +119,15 @@ impl Page {
         let name = path.strip_prefix(self.hash.as_str())?.strip_prefix('/')?;
         let at = FILES.iter().position(|(own, _)| *own == name)?;
         let content_type = match name.rsplit('.').next() {
-            Some("css") => CSS,
-            Some("svg") => SVG,
-            Some(_) | None => JAVASCRIPT,
+            Some("css") => CSS_CONTENT_TYPE,
+            Some("svg") => SVG_CONTENT_TYPE,
+            Some(_) | None => JS_CONTENT_TYPE,
         };
         Some((&self.files[at], content_type))
     }
 }
 
-fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
+fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
     if !host.config.ui {
         return Err(ApiError::not_found("the web page is switched off: http.ui = false"));
     }
@@ -134,36 +135,36 @@ fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
     let index;
     let (text, content_type, caching) = if request.path_suffix.is_empty() {
         let domain = host.dns_domain.as_deref().unwrap_or_default().trim_end_matches('.');
-        index = Asset::new(PAGE.index.replace(DOMAIN_PLACEHOLDER, domain));
-        (&index, value::HTML, value::NO_CACHE)
+        index = Asset::new(UI_ASSETS.index.replace(DOMAIN_PLACEHOLDER, domain));
+        (&index, value::MIME_HTML, value::NO_CACHE)
     } else if let Some(name) = path.strip_prefix("runbooks/") {
         let absent = || ApiError::not_found("this version has no such runbook; /ui/runbooks/ lists all");
-        (PAGE.runbook(name).ok_or_else(absent)?, value::HTML, value::NO_CACHE)
+        (UI_ASSETS.runbook(name).ok_or_else(absent)?, value::MIME_HTML, value::NO_CACHE)
     } else {
-        let found = PAGE.find(path);
+        let found = UI_ASSETS.find(path);
         let (text, content_type) = found
             .ok_or_else(|| ApiError::not_found("this version of the web page has no such file; load /ui/ again"))?;
         (text, content_type, CACHE_IMMUTABLE)
     };
-    let is_packed = gzip::accepts(request.headers);
+    let is_packed = gzip::is_accepted_by(request.headers);
     let body = if is_packed { &text.gzipped } else { &text.plain };
-    let mut response = headers::ok(content_type, Body::Full(body.clone()));
+    let mut response = headers::ok_response(content_type, Body::Full(body.clone()));
     let headers = response.headers_mut();
     if is_packed {
-        headers.insert(CONTENT_ENCODING, value::GZIP);
+        headers.insert(CONTENT_ENCODING, value::ENCODING_GZIP);
     }
     headers.insert(CACHE_CONTROL, caching);
-    headers.insert(CONTENT_SECURITY_POLICY, POLICY);
+    headers.insert(CONTENT_SECURITY_POLICY, CSP_HEADER_VALUE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, value::NOSNIFF);
     headers.insert(REFERRER_POLICY, NO_REFERRER);
     Ok(response)
 }
 
 /// Answers `/` as Consul does. A browser is redirected to the page, by a relative address, because a proxy may add a path.
-fn root_response(host: &Host, request: &ApiRequest<'_>) -> Response<Body> {
+fn root_response(host: &HostContext, request: &ApiRequest<'_>) -> Response<Body> {
     let accepted = request.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok()).unwrap_or_default();
     if !host.config.ui || !accepted.contains("text/html") {
-        return headers::ok(value::TEXT, Body::Full(GREETING.into()));
+        return headers::ok_response(value::MIME_TEXT, Body::Full(ROOT_RESPONSE_BODY.into()));
     }
     let mut response = headers::response(status::REDIRECT_TO_UI, Body::EMPTY);
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
@@ -186,25 +187,25 @@ mod tests {
         let not_served = ["index.html", "runbook.html", "types.d.ts", "tsconfig.json"];
         let expected: BTreeSet<String> = names.filter(|name| !not_served.contains(&name.as_str())).collect();
         assert_eq!(FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
-        let index = Asset::new(PAGE.index.as_str());
-        let packed_bytes: usize = PAGE.files.iter().chain([&index]).map(|text| text.gzipped.len()).sum();
+        let index = Asset::new(UI_ASSETS.index.as_str());
+        let packed_bytes: usize = UI_ASSETS.files.iter().chain([&index]).map(|text| text.gzipped.len()).sum();
         assert!(packed_bytes <= GZIPPED_BYTES_MAX, "{packed_bytes} bytes");
     }
 
     #[test]
     fn the_page_names_files_of_its_own_version_only() {
-        let index = PAGE.index.as_str();
+        let index = UI_ASSETS.index.as_str();
         let named: Vec<&str> =
-            index.split('"').filter(|part| part.starts_with(&PAGE.hash) && part.contains('.')).collect();
+            index.split('"').filter(|part| part.starts_with(&UI_ASSETS.hash) && part.contains('.')).collect();
         assert!(named.iter().any(|path| path.ends_with("/app.js")), "{index}");
         for path in &named {
-            assert!(PAGE.find(path).is_some(), "{path}");
+            assert!(UI_ASSETS.find(path).is_some(), "{path}");
         }
         assert!(!index.contains(HASH_PLACEHOLDER));
-        let (_, content_type) = PAGE.find(&format!("{}/style.css", PAGE.hash)).unwrap();
-        assert_eq!(content_type, CSS);
-        for path in ["app.js", "0123456789abcdef/app.js", format!("{}/types.d.ts", PAGE.hash).as_str()] {
-            assert!(PAGE.find(path).is_none(), "{path}");
+        let (_, content_type) = UI_ASSETS.find(&format!("{}/style.css", UI_ASSETS.hash)).unwrap();
+        assert_eq!(content_type, CSS_CONTENT_TYPE);
+        for path in ["app.js", "0123456789abcdef/app.js", format!("{}/types.d.ts", UI_ASSETS.hash).as_str()] {
+            assert!(UI_ASSETS.find(path).is_none(), "{path}");
         }
     }
 }

@@ -4,14 +4,14 @@
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
 /// The frame of each runbook, with the placeholders `TITLE` and `CONTENT`.
-const TEMPLATE: &str = include_str!("../../../../ui/runbook.html");
+const HTML_TEMPLATE: &str = include_str!("../../../../ui/runbook.html");
 /// The runbook that lists the others.
-pub(super) const LIST: &str = "README.md";
+pub(super) const INDEX_FILE: &str = "README.md";
 /// Where the packages install the manual, which the node does not serve.
 const MANUAL_DIR: &str = "/usr/share/doc/konsul";
 
 /// The Markdown of each runbook, by file name.
-pub(super) const SOURCES: &[(&str, &str)] = files!["runbooks":
+pub(super) const MARKDOWN_BY_FILE: &[(&str, &str)] = files!["runbooks":
     "README.md" "access-denied.md" "add-node.md" "agent-silent.md" "all-hosts-lost.md" "backup-restore.md"
     "bootstrap.md" "certificates.md" "clock-skew.md" "corrupted-storage.md" "deleted-by-mistake.md" "disk-full.md"
     "dns-failing.md" "frequent-elections.md" "incident-template.md" "leave-konsul.md" "migrate-from-consul.md"
@@ -22,10 +22,10 @@ pub(super) const SOURCES: &[(&str, &str)] = files!["runbooks":
 ];
 
 /// Converts a runbook to a whole page, which uses the files of the web page below `hash`.
-pub(super) fn page(markdown: &str, hash: &str) -> String {
+pub(super) fn render_page(markdown: &str, hash: &str) -> String {
     let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
     let title = to_html([Event::Text(heading_text(&events).into())]);
-    TEMPLATE
+    HTML_TEMPLATE
         .replace(super::HASH_PLACEHOLDER, &format!("{hash}/"))
         .replace("TITLE", &title)
         .replace("CONTENT", &to_html(rewrite_events(&events)))
@@ -92,12 +92,13 @@ mod tests {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../runbooks");
         let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let expected: BTreeSet<String> = names.filter(|name| name != "tests").collect();
-        assert_eq!(SOURCES.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
+        assert_eq!(MARKDOWN_BY_FILE.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
     }
 
     #[test]
     fn every_link_leads_to_a_served_heading_and_directions_for_tests_are_hidden() {
-        let pages: BTreeMap<&str, String> = SOURCES.iter().map(|(name, text)| (*name, page(text, "0"))).collect();
+        let pages: BTreeMap<&str, String> =
+            MARKDOWN_BY_FILE.iter().map(|(name, text)| (*name, render_page(text, "0"))).collect();
         for (name, page) in &pages {
             let (_, content) = page.split_once("<main").unwrap();
             // The security policy forbids the attribute with which aligned columns are written.
@@ -112,7 +113,7 @@ mod tests {
 
     #[test]
     fn markup_stays_text_and_the_manual_is_named_by_its_path() {
-        let page = page("# If `a<b` fails\n\nStop <node>. See [locks](../daemon/docs/locks.md#ttl).\n", "0");
+        let page = render_page("# If `a<b` fails\n\nStop <node>. See [locks](../daemon/docs/locks.md#ttl).\n", "0");
         for part in [
             "<title>If a&lt;b fails",
             "<h1 id=\"if-ab-fails\">",

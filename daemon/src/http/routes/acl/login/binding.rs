@@ -1,20 +1,21 @@
 //! `binding-rule`: the policies, roles and identities that a client gets when it logs in.
 
 use super::method;
-use crate::go_format::object::{self, FieldList, Object};
-use crate::http::context::{ApiRequest, Context};
-use crate::http::filter::{Budget, Filter, LOGIN, MATCH_TIME_MAX};
+use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::context::{ApiRequest, MemberContext};
+use crate::http::filter::{Filter, LOGIN_CLAIM_FIELDS, MATCH_TIME_MAX, RegexTimeBudget};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::{
-    absent, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response, requested_view,
+    current_view, id_in_path, id_text, list_response, not_found_error, propose_change, read_body, read_response,
+    view_after_blocking,
 };
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindType, AclBindingRule, AclWrite, Row, View};
 use serde_json::Value;
 use uuid::Uuid;
 
-const KINDS: [(&str, BindType); 4] =
+const BIND_TYPES_BY_NAME: [(&str, BindType); 4] =
     [("service", BindType::Service), ("role", BindType::Role), ("node", BindType::Node), ("policy", BindType::Policy)];
 /// A rule for a policy is stored as one for a role whose name has this prefix, so that it needs no new cluster version. No role has such a
 /// name. A node of 0.4.0 stores the rule, and refuses the logins that it selects.
@@ -31,7 +32,7 @@ pub(super) enum BindType {
 
 impl BindType {
     /// Returns the type and the bind name of a stored rule.
-    fn of<'r>(rule: &AclBindingRule<'r>) -> (Self, &'r str) {
+    fn from_stored<'r>(rule: &AclBindingRule<'r>) -> (Self, &'r str) {
         match (rule.bind_type, rule.name.strip_prefix(POLICY_PREFIX)) {
             (AclBindType::Role, Some(name)) => (Self::Policy, name),
             (AclBindType::Role, None) => (Self::Role, rule.name),
@@ -50,32 +51,37 @@ impl BindType {
     }
 
     /// Checks a name that was computed from `bind_name`. The slash of a policy has to be in the rule, and not in a claim.
-    fn accepts(self, bind_name: &str, computed: &str) -> bool {
+    fn accepts_computed_name(self, bind_name: &str, computed: &str) -> bool {
         is_valid_name(&computed.replacen('/', "-", usize::from(self == Self::Policy && bind_name.contains('/'))))
     }
 }
 
 impl Object<'_> for BindingRule {
-    const NAME: &'static str = "ACLBindingRule";
+    const GO_NAME: &'static str = "ACLBindingRule";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the rule that is updated.");
         list.field("Description", &mut self.description, "A description for operators.");
         list.field("AuthMethod", &mut self.auth_method, "The auth method that the rule belongs to.");
         list.field("Selector", &mut self.selector, "Which logins it is for: `value.team == \"web\"`. Default: all.");
-        list.one_of("BindType", &mut self.bind_type, &KINDS.map(|(word, _)| word), "What the client becomes.");
+        list.unchecked_enum_field(
+            "BindType",
+            &mut self.bind_type,
+            &BIND_TYPES_BY_NAME.map(|(word, _)| word),
+            "What the client becomes.",
+        );
         list.field("BindName", &mut self.bind_name, "Its name. It may contain claims: `app-${value.team}`.");
-        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
-        list.unsupported(&["BindVars"]);
-        list.scope();
+        list.ignored_fields::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.unsupported_fields(&["BindVars"]);
+        list.enterprise_scope_fields();
         list.require(&["AuthMethod", "BindType", "BindName"]);
     }
 }
 
 fn to_api(row: &Row<AclBindingRule<'_>>) -> BindingRule {
     let AclBindingRule { id, description, method, selector, .. } = row.value;
-    let (to, name) = BindType::of(&row.value);
-    let kind = KINDS.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
+    let (to, name) = BindType::from_stored(&row.value);
+    let kind = BIND_TYPES_BY_NAME.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
     BindingRule {
         id: id_text(id),
         description: description.to_owned(),
@@ -98,26 +104,28 @@ pub(super) struct Grant {
 /// Returns what the binding rules of this auth method grant to a client with these claims.
 pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Result<Vec<Grant>, ApiError> {
     let element = identity.to_string();
-    let mut budget = Budget::new(MATCH_TIME_MAX);
+    let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
     let mut all = Vec::new();
     for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
         let selector = row.value.selector;
-        let (bind_type, bind_name) = BindType::of(&row.value);
-        if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
+        let (bind_type, bind_name) = BindType::from_stored(&row.value);
+        if !selector.is_empty() && !parse_selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
             continue;
         }
-        let parts = parts(bind_name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
-        let name: String = parts.iter().map(|part| part.text(identity)).collect();
-        if !bind_type.accepts(bind_name, &name) {
-            return Err(ApiError::refused(format!("computed bind name is invalid: {name:?}")));
+        let parts = parse_bind_name(bind_name)
+            .map_err(|why| ApiError::refused_500(format!("cannot compute bind name: {why}")))?;
+        let name: String = parts.iter().map(|part| part.interpolate(identity)).collect();
+        if !bind_type.accepts_computed_name(bind_name, &name) {
+            return Err(ApiError::refused_500(format!("computed bind name is invalid: {name:?}")));
         }
         all.push(Grant { bind_type, name });
     }
     Ok(all)
 }
 
-fn selector(text: &str) -> Result<Filter, ApiError> {
-    Filter::new(text, LOGIN).map_err(|why| ApiError::refused(format!("invalid Binding Rule: invalid Selector: {why}")))
+fn parse_selector(text: &str) -> Result<Filter, ApiError> {
+    Filter::new(text, LOGIN_CLAIM_FIELDS)
+        .map_err(|why| ApiError::refused_500(format!("invalid Binding Rule: invalid Selector: {why}")))
 }
 
 /// Checks a name that a rule has computed, by the rule for names of services and hosts. Role names have no other characters either.
@@ -128,43 +136,43 @@ fn is_valid_name(name: &str) -> bool {
 
 /// One part of a bind name, which may contain claims.
 #[derive(Debug, PartialEq, Eq)]
-enum NamePart<'n> {
+enum BindNamePart<'n> {
     Text(&'n str),
     /// `${value.…}`.
     Claim(&'n str),
 }
 
-impl NamePart<'_> {
-    fn text(&self, identity: &Value) -> String {
+impl BindNamePart<'_> {
+    fn interpolate(&self, identity: &Value) -> String {
         match self {
-            NamePart::Text(text) => (*text).to_owned(),
-            NamePart::Claim(name) => identity["value"][*name].as_str().unwrap_or_default().to_owned(),
+            BindNamePart::Text(text) => (*text).to_owned(),
+            BindNamePart::Claim(name) => identity["value"][*name].as_str().unwrap_or_default().to_owned(),
         }
     }
 }
 
-fn parts(name: &str) -> Result<Vec<NamePart<'_>>, String> {
+fn parse_bind_name(name: &str) -> Result<Vec<BindNamePart<'_>>, String> {
     let (mut parts, mut rest) = (Vec::new(), name);
     while let Some((text, tail)) = rest.split_once("${") {
         let (inner, tail) = tail.split_once('}').ok_or_else(|| format!("{name:?} has a ${{ without its }}"))?;
         let claim = inner.trim().strip_prefix("value.").filter(|claim| !claim.is_empty());
         let claim = claim.ok_or_else(|| format!("${{{inner}}} is not supported; write ${{value.NAME}}"))?;
-        parts.extend([NamePart::Text(text), NamePart::Claim(claim)]);
+        parts.extend([BindNamePart::Text(text), BindNamePart::Claim(claim)]);
         rest = tail;
     }
-    parts.push(NamePart::Text(rest));
+    parts.push(BindNamePart::Text(rest));
     Ok(parts)
 }
 
-pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
-    let id = id_in_path(request.path_suffix).map_err(|_unknown| absent())?;
-    let found = view.acl_binding(&id)?.ok_or_else(absent)?;
+pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
+    let id = id_in_path(request.path_suffix).map_err(|_unknown| not_found_error())?;
+    let found = view.acl_binding(&id)?.ok_or_else(not_found_error)?;
     read_response(context, request, &view, &to_api(&found))
 }
 
-pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
+pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
     let method = request.query.non_empty("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
         let rows = view.acl_bindings()?;
@@ -175,55 +183,56 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
     list_response(context, request, view, list).await
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: BindingRule = object::read(&read_body(context, body).await?)?;
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: BindingRule = object::parse_body(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
-        return Err(ApiError::refused("Cannot specify the ID when creating a new Binding Rule"));
+        return Err(ApiError::refused_500("Cannot specify the ID when creating a new Binding Rule"));
     }
-    put(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
+    store_rule(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
 }
 
-pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: BindingRule = object::read(&read_body(context, body).await?)?;
+pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: BindingRule = object::parse_body(&read_body(context, body).await?)?;
     let id = id_in_path(request.path_suffix)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
     }
     if current_view(context).await?.acl_binding(&id)?.is_none() {
-        return Err(ApiError::refused(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
+        return Err(ApiError::refused_500(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
     }
-    put(context, request, &wanted, id, false).await
+    store_rule(context, request, &wanted, id, false).await
 }
 
-async fn put(
-    context: &Context,
+async fn store_rule(
+    context: &MemberContext,
     request: &ApiRequest<'_>,
     wanted: &BindingRule,
     id: [u8; 16],
     is_new: bool,
 ) -> ApiResult {
-    let invalid = |why: String| ApiError::refused(format!("Invalid Binding Rule: {why}"));
-    let kind = KINDS.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
+    let invalid = |why: String| ApiError::refused_500(format!("Invalid Binding Rule: {why}"));
+    let kind = BIND_TYPES_BY_NAME.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
     let bind_type = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
     if !wanted.selector.is_empty() {
-        selector(&wanted.selector)?;
+        parse_selector(&wanted.selector)?;
     }
-    let parts = parts(&wanted.bind_name).map_err(invalid)?;
+    let parts = parse_bind_name(&wanted.bind_name).map_err(invalid)?;
     {
         let view = current_view(context).await?;
         let (method, _, _) = method::load(&view, &wanted.auth_method)?
             .ok_or_else(|| invalid(format!("the auth method {:?} does not exist", wanted.auth_method)))?;
-        let known: Vec<&str> = method.value_names().collect();
+        let known: Vec<&str> = method.mapped_claim_names().collect();
         for part in &parts {
-            if let NamePart::Claim(name) = part
+            if let BindNamePart::Claim(name) = part
                 && !known.contains(name)
             {
                 return Err(invalid(format!("the auth method maps no claim to {name:?}; see its ClaimMappings")));
             }
         }
     }
-    let example: String = parts.iter().map(|part| if let NamePart::Text(text) = part { text } else { "x" }).collect();
-    if !bind_type.accepts(&wanted.bind_name, &example) {
+    let example: String =
+        parts.iter().map(|part| if let BindNamePart::Text(text) = part { text } else { "x" }).collect();
+    if !bind_type.accepts_computed_name(&wanted.bind_name, &example) {
         return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
     }
     let (bind_type, name) = bind_type.to_stored(&wanted.bind_name);
@@ -244,12 +253,12 @@ async fn put(
 }
 
 /// Deletes a rule. Also returns true if the rule does not exist, as Consul does.
-pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     drop(current_view(context).await?);
     let id = id_in_path(request.path_suffix)?;
     let what = format!("binding rule {} deleted", id_text(id));
     propose_change(context, request, &AclWrite::DeleteBindingRule(id), what, |_| Ok(true)).await?;
-    Ok(request.json(b"true".to_vec()))
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 #[cfg(test)]
@@ -260,22 +269,31 @@ mod tests {
     #[test]
     fn names_may_have_claims_in_them() {
         let identity = json!({ "value": { "team": "web", "n": "7" }, "list": {} });
-        let name = |text| parts(text).unwrap().iter().map(|part| part.text(&identity)).collect::<String>();
+        let name =
+            |text| parse_bind_name(text).unwrap().iter().map(|part| part.interpolate(&identity)).collect::<String>();
         assert_eq!(name("app-${value.team}-${ value.n }"), "app-web-7");
         assert_eq!(name("plain"), "plain");
         assert_eq!(name("${value.none}"), "");
-        assert!(parts("${value.team").is_err() && parts("${list.x}").is_err() && parts("${value.}").is_err());
+        assert!(
+            parse_bind_name("${value.team").is_err()
+                && parse_bind_name("${list.x}").is_err()
+                && parse_bind_name("${value.}").is_err()
+        );
     }
 
     #[test]
     fn selectors_match_on_claims() {
         let identity = json!({ "value": { "team": "web" }, "list": { "groups": ["ops"] } }).to_string();
-        let accepts =
-            |text| selector(text).unwrap().accepts(identity.as_bytes(), &mut Budget::new(MATCH_TIME_MAX)).unwrap();
+        let accepts = |text| {
+            parse_selector(text)
+                .unwrap()
+                .accepts(identity.as_bytes(), &mut RegexTimeBudget::new(MATCH_TIME_MAX))
+                .unwrap()
+        };
         for text in ["value.team == web", "ops in list.groups", "\"team\" in value", "\"none\" not in value"] {
             assert!(accepts(text), "{text}");
         }
         assert!(!accepts("value.team == db") && !accepts("\"none\" in value"));
-        assert!(selector("team == web").is_err());
+        assert!(parse_selector("team == web").is_err());
     }
 }

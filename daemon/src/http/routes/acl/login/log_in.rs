@@ -4,9 +4,9 @@ use super::binding::{self, BindType, Grant};
 use super::method;
 use crate::acl::{LoginError, Method};
 use crate::cluster::audit::event;
-use crate::go_format::object::{self, FieldList, Object};
+use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -21,19 +21,19 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 impl Object<'_> for Login {
-    const NAME: &'static str = "ACLLoginParams";
+    const GO_NAME: &'static str = "ACLLoginParams";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("AuthMethod", &mut self.auth_method, "The name of the auth method.");
         list.field("BearerToken", &mut self.bearer_token, "A token (JWT) that the issuer of the method has signed.");
         list.field("Meta", &mut self.meta, "Metadata for operators. It becomes a part of the token's description.");
-        list.scope();
+        list.enterprise_scope_fields();
         list.require(&["AuthMethod", "BearerToken"]);
     }
 }
 
-pub(super) async fn login(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: Login = object::read(&read_body(context, body).await?)?;
+pub(super) async fn login(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: Login = object::parse_body(&read_body(context, body).await?)?;
     let made = exchange_token(context, request, &wanted).await;
     if let Err(error) = &made {
         context.cluster.audit.login_failed(
@@ -47,19 +47,19 @@ pub(super) async fn login(context: &Context, request: &ApiRequest<'_>, body: Upl
 }
 
 /// Verifies the signed token and creates an access token.
-async fn exchange_token(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
+async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
     let found = method::load(&current_view(context).await?, &wanted.auth_method)?;
     let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
     let claims = match tenant_claims(context, &method, &wanted.bearer_token)? {
         Some(claims) => Ok(claims),
-        None => context.cluster.access.issuers().claims(&method, &wanted.bearer_token).await,
+        None => context.cluster.acl.issuers().verified_claims(&method, &wanted.bearer_token).await,
     };
     let claims = claims.map_err(|error| match error {
-        LoginError::Refused(_) => denied(&error.to_string()),
-        LoginError::Keys(_) => ApiError::refused(chain(&error)),
+        LoginError::TokenRejected(_) => denied_error(&error.to_string()),
+        LoginError::KeysUnavailable(_) => ApiError::refused_500(chain(&error)),
     })?;
     check_rate(context, &wanted.bearer_token)?;
-    let identity = method.identity(&claims).map_err(|why| denied(&why))?;
+    let identity = method.map_claims(&claims).map_err(|why| denied_error(&why))?;
     let accessor = Uuid::new_v4();
     let secret_id = Uuid::new_v4().to_string();
     let sealed = seal_secret(context, &secret_id, accessor.into_bytes()).await?;
@@ -67,13 +67,13 @@ async fn exchange_token(context: &Context, request: &ApiRequest<'_>, wanted: &Lo
     let bound = binding::evaluate_rules(&view, &wanted.auth_method, &identity)?;
     let granted = granted_token(&view, &bound, request.datacenter)?;
     if granted == AclToken::default() {
-        return Err(denied(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
+        return Err(denied_error(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
     }
     let created_ms = context.host.clock.wall().as_millis();
-    let description = describe(wanted);
+    let description = token_description(wanted);
     let row = AclToken {
         accessor: accessor.into_bytes(),
-        secret_hash: permissions::hash(secret_id.as_bytes()),
+        secret_hash: permissions::hash_secret(secret_id.as_bytes()),
         description: &description,
         sealed_secret: &sealed,
         is_local: !is_global,
@@ -86,17 +86,22 @@ async fn exchange_token(context: &Context, request: &ApiRequest<'_>, wanted: &Lo
     drop(view);
     let is_there =
         |view: &View| view.acl_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
-    let changes = context.client_proposer(request).checked_at_apply().for_any_client();
+    let changes = context.client_proposer(request).checked_at_apply().with_anonymous_caller();
     let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
-    audited::log_only(context, request, event::ACL_LOGIN, format!("{} token {accessor}", wanted.auth_method));
+    audited::log_without_audit_row(
+        context,
+        request,
+        event::ACL_LOGIN,
+        format!("{} token {accessor}", wanted.auth_method),
+    );
     let index = made.index.get();
     Ok(Token { secret_id, create_index: index, modify_index: index, ..token })
 }
 
 /// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
-fn check_rate(context: &Context, token: &str) -> Result<(), ApiError> {
-    let (proof, now) = (permissions::hash(token.as_bytes()), context.host.clock.now());
-    let mut logins = lock(&context.logins);
+fn check_rate(context: &MemberContext, token: &str) -> Result<(), ApiError> {
+    let (proof, now) = (permissions::hash_secret(token.as_bytes()), context.host.clock.now());
+    let mut logins = lock(&context.logins_by_token_hash);
     if !logins.may_try(&proof, now) {
         return Err(ApiError::TooManyLogins);
     }
@@ -106,24 +111,32 @@ fn check_rate(context: &Context, token: &str) -> Result<(), ApiError> {
 
 /// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if the auth method trusts another issuer. The keys
 /// are in the state, which also shows whether the client has been disabled since.
-fn tenant_claims(context: &Context, method: &Method, token: &str) -> Result<Option<Map<String, Value>>, ApiError> {
+fn tenant_claims(
+    context: &MemberContext,
+    method: &Method,
+    token: &str,
+) -> Result<Option<Map<String, Value>>, ApiError> {
     let issuer = &context.cluster.issuer;
-    let Some((tenant, keys)) = method.address().map(|at| issuer.records().own_keys(at)).transpose()?.flatten() else {
+    let Some((tenant, keys)) =
+        method.keys_url().map(|at| issuer.records().tenant_keys_at_url(at)).transpose()?.flatten()
+    else {
         return Ok(None);
     };
-    let claims = method.claims(token, &keys).map_err(|error| denied(&LoginError::Refused(error).to_string()))?;
+    let claims = method
+        .verified_claims(token, &keys)
+        .map_err(|error| denied_error(&LoginError::TokenRejected(error).to_string()))?;
     let client = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
-    if !issuer.records().is_enabled(&tenant, client)? {
-        return Err(denied(&format!("the client {client:?} of the tenant {tenant:?} is disabled or deleted")));
+    if !issuer.records().is_client_enabled(&tenant, client)? {
+        return Err(denied_error(&format!("the client {client:?} of the tenant {tenant:?} is disabled or deleted")));
     }
     Ok(Some(claims))
 }
 
-fn denied(why: &str) -> ApiError {
+fn denied_error(why: &str) -> ApiError {
     ApiError::forbidden(format!("Permission denied: {why}"))
 }
 
-fn describe(login: &Login) -> String {
+fn token_description(login: &Login) -> String {
     let meta = serde_json::to_string(&login.meta).expect("texts only");
     format!("token created via login{}", if login.meta.is_empty() { String::new() } else { format!(": {meta}") })
 }
@@ -146,9 +159,9 @@ fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Re
     Ok(token)
 }
 
-pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn logout(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = current_view(context).await?;
-    let accessor = context.cluster.access.guard(request.caller, &view)?.accessor();
+    let accessor = context.cluster.acl.guard_for(request.caller, &view)?.accessor();
     let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
     let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.auth_method.is_empty());
     drop(view);
@@ -157,6 +170,11 @@ pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiRe
         return Err(ApiError::forbidden(text));
     }
     context.cluster.consensus.propose(&AclWrite::DeleteToken(accessor)).await?;
-    audited::log_only(context, request, event::ACL_LOGIN, format!("token {} logged out", Uuid::from_bytes(accessor)));
-    Ok(request.json(b"true".to_vec()))
+    audited::log_without_audit_row(
+        context,
+        request,
+        event::ACL_LOGIN,
+        format!("token {} logged out", Uuid::from_bytes(accessor)),
+    );
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }

@@ -3,13 +3,13 @@
 use crate::acl::{Method, MethodConfig};
 use crate::go_format::duration;
 use crate::go_format::json as go;
-use crate::go_format::object::{self, FieldContext, FieldList, JsonError, JsonType as _, Nanos, Object};
-use crate::http::context::{ApiRequest, Context};
+use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object};
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::token::TOKEN_TTL_RANGE;
 use crate::http::routes::acl::{
-    absent, check_name, current_view, propose_change, read_body, read_response, requested_view,
+    check_name, current_view, not_found_error, propose_change, read_body, read_response, view_after_blocking,
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
@@ -17,34 +17,49 @@ use konsul_state::{AclAuthMethod, AclWrite, Row, View};
 use serde_json::Value;
 use std::time::Duration;
 
-const JWT: &str = "jwt";
-const GLOBAL: &str = "global";
+const TYPE_JWT: &str = "jwt";
+const LOCALITY_GLOBAL: &str = "global";
 
 impl Object<'_> for AuthMethod {
-    const NAME: &'static str = "ACLAuthMethod";
+    const GO_NAME: &'static str = "ACLAuthMethod";
 
-    fn fields(&mut self, list: &mut FieldList<'_>) {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Name", &mut self.name, "A unique name: letters, digits, - and _.");
-        list.one_of("Type", &mut self.kind, &[JWT], "The type of the method.");
+        list.unchecked_enum_field("Type", &mut self.kind, &[TYPE_JWT], "The type of the method.");
         list.field("DisplayName", &mut self.display_name, "A name for operators.");
         list.field("Description", &mut self.description, "A description for operators.");
-        list.field_as::<Nanos, _>("MaxTokenTTL", &mut self.max_token_ttl, ttl_text, "A login's lifetime, to 24h.");
-        list.one_of("TokenLocality", &mut self.token_locality, &["local", GLOBAL], "Stored without effect.");
-        list.field_as::<MethodConfig, _>("Config", &mut self.config, config, "The issuer and the claims.");
-        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
-        list.unsupported(&["TokenNameFormat", "NamespaceRules"]);
-        list.scope();
+        list.field_with_reader::<Nanos, _>(
+            "MaxTokenTTL",
+            &mut self.max_token_ttl,
+            parse_ttl_as_text,
+            "A login's lifetime, to 24h.",
+        );
+        list.unchecked_enum_field(
+            "TokenLocality",
+            &mut self.token_locality,
+            &["local", LOCALITY_GLOBAL],
+            "Stored without effect.",
+        );
+        list.field_with_reader::<MethodConfig, _>(
+            "Config",
+            &mut self.config,
+            parse_config,
+            "The issuer and the claims.",
+        );
+        list.ignored_fields::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.unsupported_fields(&["TokenNameFormat", "NamespaceRules"]);
+        list.enterprise_scope_fields();
         list.require(&["Name", "Type", "Config"]);
     }
 }
 
 /// Returns the configuration as it is stored. [`Method::parse`] checks it.
-fn config(value: go::Value<'_>, _: FieldContext) -> Result<Value, JsonError> {
+fn parse_config(value: go::Value<'_>, _: FieldContext) -> Result<Value, JsonError> {
     serde_json::from_slice(value.text()).map_err(|error| JsonError::invalid(value, error.to_string()))
 }
 
 /// Reads a duration, and converts a number of nanoseconds to text.
-fn ttl_text(value: go::Value<'_>, place: FieldContext) -> Result<String, JsonError> {
+fn parse_ttl_as_text(value: go::Value<'_>, place: FieldContext) -> Result<String, JsonError> {
     if value.kind() != go::Kind::Number {
         return String::read(value, place);
     }
@@ -55,7 +70,7 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
     let AclAuthMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
     AuthMethod {
         name: name.to_owned(),
-        kind: JWT.to_owned(),
+        kind: TYPE_JWT.to_owned(),
         display_name: display_name.to_owned(),
         description: description.to_owned(),
         max_token_ttl: if ttl_ms == 0 {
@@ -63,7 +78,7 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
         } else {
             duration::format_like_go(Duration::from_millis(ttl_ms))
         },
-        token_locality: if is_global { GLOBAL.to_owned() } else { String::new() },
+        token_locality: if is_global { LOCALITY_GLOBAL.to_owned() } else { String::new() },
         config: serde_json::from_str(config).unwrap_or_default(),
         create_index: row.create_index.get(),
         modify_index: row.modify_index.get(),
@@ -74,75 +89,84 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
 pub(super) fn load(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
     let Some(row) = view.acl_method(name)? else { return Ok(None) };
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
-    let method = Method::parse(&config).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
+    let method = Method::parse(&config).map_err(|why| ApiError::refused_500(format!("Invalid Auth Method: {why}")))?;
     Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.is_global)))
 }
 
 fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
-    std::str::from_utf8(request.path_param("Missing auth method name")?).map_err(|_| absent())
+    std::str::from_utf8(request.path_param("Missing auth method name")?).map_err(|_| not_found_error())
 }
 
-pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
-    let found = view.acl_method(name_in_path(request)?)?.ok_or_else(absent)?;
+pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
+    let found = view.acl_method(name_in_path(request)?)?.ok_or_else(not_found_error)?;
     read_response(context, request, &view, &to_api(&found))
 }
 
-pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = requested_view(context, request).await?;
+pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
     let rows = view.acl_methods()?;
     let without_config = |row| AuthMethod { config: Value::Null, ..to_api(row) };
     read_response(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())
 }
 
-pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: AuthMethod = object::read(&read_body(context, body).await?)?;
+pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: AuthMethod = object::parse_body(&read_body(context, body).await?)?;
     if current_view(context).await?.acl_method(&wanted.name)?.is_some() {
         let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
-        return Err(ApiError::refused(text));
+        return Err(ApiError::refused_500(text));
     }
-    put(context, request, wanted, true).await
+    store_method(context, request, wanted, true).await
 }
 
-pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted: AuthMethod = object::read(&read_body(context, body).await?)?;
+pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: AuthMethod = object::parse_body(&read_body(context, body).await?)?;
     let name = name_in_path(request)?;
     if !wanted.name.is_empty() && wanted.name != name {
         return Err(ApiError::bad_request("Auth Method Name in URL and payload do not match"));
     }
     if current_view(context).await?.acl_method(name)?.is_none() {
-        return Err(ApiError::refused(format!("Invalid Auth Method: cannot find auth method {name}")));
+        return Err(ApiError::refused_500(format!("Invalid Auth Method: cannot find auth method {name}")));
     }
-    put(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
+    store_method(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
 }
 
-fn ttl(text: &str) -> Result<Duration, ApiError> {
+fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     if text.is_empty() {
         return Ok(Duration::ZERO);
     }
-    let nanos = duration::parse(text).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
+    let nanos = duration::parse(text).map_err(|why| ApiError::refused_500(format!("Invalid Auth Method: {why}")))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
     if ttl.is_zero() || TOKEN_TTL_RANGE.contains(&ttl) {
         return Ok(ttl);
     }
-    Err(ApiError::refused(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
+    Err(ApiError::refused_500(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
 }
 
-async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is_new: bool) -> ApiResult {
+async fn store_method(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    wanted: AuthMethod,
+    is_new: bool,
+) -> ApiResult {
     check_name("Auth Method", &wanted.name)?;
-    let invalid = |why: String| ApiError::refused(format!("Invalid Auth Method: {why}"));
-    if wanted.kind != JWT && (is_new || !wanted.kind.is_empty()) {
-        return Err(invalid(format!("Type {:?} is not supported; use {JWT:?}", wanted.kind)));
+    let invalid = |why: String| ApiError::refused_500(format!("Invalid Auth Method: {why}"));
+    if wanted.kind != TYPE_JWT && (is_new || !wanted.kind.is_empty()) {
+        return Err(invalid(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
     }
-    if !["", "local", GLOBAL].contains(&wanted.token_locality.as_str()) {
+    if !["", "local", LOCALITY_GLOBAL].contains(&wanted.token_locality.as_str()) {
         return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned()));
     }
-    let ttl = ttl(&wanted.max_token_ttl)?;
+    let ttl = parse_ttl(&wanted.max_token_ttl)?;
     let method = Method::parse(&wanted.config).map_err(invalid)?;
     // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
-    let is_own =
-        method.address().map(|at| context.cluster.issuer.records().own_keys(at)).transpose()?.flatten().is_some();
-    if !is_own && let Err(error) = context.cluster.access.issuers().check_keys(&method).await {
+    let is_own = method
+        .keys_url()
+        .map(|at| context.cluster.issuer.records().tenant_keys_at_url(at))
+        .transpose()?
+        .flatten()
+        .is_some();
+    if !is_own && let Err(error) = context.cluster.acl.issuers().check_keys_available(&method).await {
         return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
@@ -151,7 +175,7 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
         display_name: &wanted.display_name,
         description: &wanted.description,
         ttl_ms: konsul_api::time::millis(ttl),
-        is_global: wanted.token_locality == GLOBAL,
+        is_global: wanted.token_locality == LOCALITY_GLOBAL,
         config: &config,
     };
     let is_there = |view: &View| Ok(is_new || view.acl_method(&wanted.name)?.is_some());
@@ -163,10 +187,10 @@ async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is
 }
 
 /// Deletes an auth method. Also returns true if it does not exist, as Consul does.
-pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     drop(current_view(context).await?);
     let name = name_in_path(request)?;
     let what = format!("auth method {name} deleted, with the tokens of all who used it");
     propose_change(context, request, &AclWrite::DeleteAuthMethod(name), what, |_| Ok(true)).await?;
-    Ok(request.json(b"true".to_vec()))
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
