@@ -3,7 +3,7 @@
 use crate::{
     client::{ApiRequest, Client},
     context::Context,
-    json::text,
+    json::str_field,
     path::Path,
 };
 use anyhow::bail;
@@ -14,7 +14,7 @@ pub(crate) const ANONYMOUS_POLICY: &str = "anonymous-discovery";
 pub(crate) const ANONYMOUS_TOKEN_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The properties of a kind of object.
-pub(crate) struct Kind {
+pub(crate) struct AclKind {
     pub(crate) noun: &'static str,
     /// The path of the list.
     pub(crate) list_path: &'static str,
@@ -25,7 +25,7 @@ pub(crate) struct Kind {
     pub(crate) columns: &'static [(&'static str, &'static str)],
 }
 
-pub(crate) const POLICY: Kind = Kind {
+pub(crate) const POLICY_KIND: AclKind = AclKind {
     noun: "policy",
     list_path: "/v1/acl/policies",
     object_path: "/v1/acl/policy",
@@ -33,15 +33,15 @@ pub(crate) const POLICY: Kind = Kind {
     columns: &[("NAME", "Name"), ("ID", "ID"), ("DESCRIPTION", "Description")],
 };
 
-pub(crate) const ROLE: Kind = Kind {
+pub(crate) const ROLE_KIND: AclKind = AclKind {
     noun: "role",
     list_path: "/v1/acl/roles",
     object_path: "/v1/acl/role",
     key_field: "ID",
-    columns: POLICY.columns,
+    columns: POLICY_KIND.columns,
 };
 
-pub(crate) const METHOD: Kind = Kind {
+pub(crate) const AUTH_METHOD_KIND: AclKind = AclKind {
     noun: "method",
     list_path: "/v1/acl/auth-methods",
     object_path: "/v1/acl/auth-method",
@@ -49,7 +49,7 @@ pub(crate) const METHOD: Kind = Kind {
     columns: &[("NAME", "Name"), ("TYPE", "Type"), ("DESCRIPTION", "Description")],
 };
 
-pub(crate) const RULE: Kind = Kind {
+pub(crate) const BINDING_RULE_KIND: AclKind = AclKind {
     noun: "rule",
     list_path: "/v1/acl/binding-rules",
     object_path: "/v1/acl/binding-rule",
@@ -64,23 +64,23 @@ pub(crate) const RULE: Kind = Kind {
     ],
 };
 
-impl Kind {
+impl AclKind {
     pub(crate) fn path(&self, object: &Value) -> Path {
-        Path::new(&format!("{}/{}", self.object_path, text(object, self.key_field)))
+        Path::new(&format!("{}/{}", self.object_path, str_field(object, self.key_field)))
     }
 
     /// Returns all objects, without their long fields.
-    pub(crate) async fn all(&self, client: &Client) -> anyhow::Result<Vec<Value>> {
+    pub(crate) async fn list_summaries(&self, client: &Client) -> anyhow::Result<Vec<Value>> {
         Ok(client.get(self.list_path).await?)
     }
 
     /// Returns the object that has one of these names or ids, without its long fields.
     pub(crate) async fn find_summary(&self, names: &[&str], context: &Context) -> anyhow::Result<Option<Value>> {
         let is_named = |object: &Value| {
-            let own = [self.key_field, "Name"].map(|member| text(object, member));
+            let own = [self.key_field, "Name"].map(|member| str_field(object, member));
             own.iter().any(|name| !name.is_empty() && names.contains(name))
         };
-        Ok(self.all(&context.client).await?.into_iter().find(is_named))
+        Ok(self.list_summaries(&context.client).await?.into_iter().find(is_named))
     }
 
     pub(crate) async fn read(&self, name: &str, context: &Context) -> anyhow::Result<Value> {
@@ -92,7 +92,7 @@ impl Kind {
 
     /// Returns the request that creates the object, or replaces the one with its name or id.
     pub(crate) async fn upsert_request(&self, wanted: &Value, context: &Context) -> anyhow::Result<ApiRequest> {
-        let known = self.find_summary(&["Name", "ID"].map(|member| text(wanted, member)), context).await?;
+        let known = self.find_summary(&["Name", "ID"].map(|member| str_field(wanted, member)), context).await?;
         ApiRequest::put(known.map_or_else(|| Path::new(self.object_path), |known| self.path(&known))).json(wanted)
     }
 }

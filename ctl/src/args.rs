@@ -5,7 +5,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use std::fmt::Write as _;
 
 /// Groups of commands in the order of `konsulctl --help`: those for daily use first.
-const GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
     ("Run commands", &["watch", "lock", "sessions", "events"]),
     ("Operate", &["snapshot", "audit", "upgrade", "maintenance", "autopilot", "recover", "notify", "migrate"]),
@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("For scripts and tools", &["txn", "batch", "operator", "bench", "completion", "man"]),
 ];
 
-const EXAMPLES: &str = "\
+const EXAMPLES_HELP: &str = "\
 Examples:
   konsulctl kv put app/color blue
   konsulctl kv get app/color
@@ -34,7 +34,7 @@ part";
 
 /// Command line of Konsul, which stores configuration, finds services and holds locks.
 #[derive(Debug, Parser)]
-#[command(name = "konsulctl", bin_name = "konsulctl", version, after_help = EXAMPLES, arg_required_else_help = true, max_term_width = 120)]
+#[command(name = "konsulctl", bin_name = "konsulctl", version, after_help = EXAMPLES_HELP, arg_required_else_help = true, max_term_width = 120)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -48,7 +48,7 @@ pub(crate) fn command() -> clap::Command {
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{}\n{{options}}{{after-help}}",
         grouped_help(&whole),
-        heading(&whole, "Options")
+        styled_heading(&whole, "Options")
     );
     whole.help_template(template)
 }
@@ -60,7 +60,7 @@ pub(crate) fn parse() -> Result<Args, clap::Error> {
     Args::from_arg_matches(&text).map_err(|error| error.format(&mut whole))
 }
 
-fn heading(whole: &clap::Command, text: &str) -> String {
+fn styled_heading(whole: &clap::Command, text: &str) -> String {
     let style = whole.get_styles().get_header();
     format!("{style}{text}:{style:#}")
 }
@@ -68,8 +68,8 @@ fn heading(whole: &clap::Command, text: &str) -> String {
 fn grouped_help(whole: &clap::Command) -> String {
     let literal = whole.get_styles().get_literal();
     let mut text = String::new();
-    for (group, names) in GROUPS {
-        text.push_str(&heading(whole, group));
+    for (group, names) in COMMAND_GROUPS {
+        text.push_str(&styled_heading(whole, group));
         for name in names {
             let about = whole.find_subcommand(name).and_then(clap::Command::get_about).map(ToString::to_string);
             let about = about.unwrap_or_default();
@@ -103,7 +103,7 @@ mod tests {
     fn the_help_has_each_command_in_one_group() {
         let whole = Args::command();
         let known = whole.get_subcommands().map(clap::Command::get_name);
-        let listed: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         assert_eq!(listed.iter().copied().collect::<BTreeSet<_>>(), known.collect());
         assert_eq!(listed.len(), listed.iter().collect::<BTreeSet<_>>().len());
         let help = command().render_help().to_string();

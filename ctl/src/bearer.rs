@@ -1,28 +1,28 @@
 //! The access token of every request. It comes from the environment or a file, never from an argument: every user of a host can read the
 //! arguments of a process.
 
-use crate::{exit::usage, file, tls};
+use crate::{exit::usage_error, file, tls};
 use hyper::header::HeaderValue;
 use std::sync::OnceLock;
 
 const TOKEN_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN"];
-const FILE_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN_FILE"];
+const TOKEN_FILE_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN_FILE"];
 
 static CACHED_TOKEN: OnceLock<Result<Option<HeaderValue>, String>> = OnceLock::new();
 
 /// Returns the token, or `None` if none is configured.
 pub(crate) fn token() -> Result<Option<HeaderValue>, String> {
-    CACHED_TOKEN.get_or_init(find).clone()
+    CACHED_TOKEN.get_or_init(load_token).clone()
 }
 
-fn find() -> Result<Option<HeaderValue>, String> {
+fn load_token() -> Result<Option<HeaderValue>, String> {
     let from_file = || {
-        tls::variable(&FILE_VARIABLES).map(|(name, path)| {
-            let text = file::text_file(path.as_ref());
+        tls::first_set_variable(&TOKEN_FILE_VARIABLES).map(|(name, path)| {
+            let text = file::read_any_encoding(path.as_ref());
             text.map(|text| (name, text)).map_err(|error| format!("{name}: read {path}: {error}"))
         })
     };
-    let given = tls::variable(&TOKEN_VARIABLES).map(Ok).or_else(from_file).transpose()?;
+    let given = tls::first_set_variable(&TOKEN_VARIABLES).map(Ok).or_else(from_file).transpose()?;
     let Some((name, token)) = given else { return Ok(None) };
     let wrong = |_| format!("{name} does not contain a valid token");
     let mut token = HeaderValue::from_str(token.trim()).map_err(wrong)?;
@@ -33,5 +33,5 @@ fn find() -> Result<Option<HeaderValue>, String> {
 /// Returns the token in a file that the command line names, for another cluster; `-` reads stdin.
 pub(crate) fn read_token_file(path: &str) -> anyhow::Result<HeaderValue> {
     let token = HeaderValue::from_str(file::read_text(path)?.trim());
-    token.map_err(|_| usage(format!("{path} does not contain a valid token")))
+    token.map_err(|_| usage_error(format!("{path} does not contain a valid token")))
 }

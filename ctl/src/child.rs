@@ -11,7 +11,7 @@ pub(crate) enum ChildOutcome {
     /// It exited with this code. For a signal, the code is 128 and the signal's number.
     Exited(u8),
     /// This program stopped it.
-    Stopped,
+    StoppedByParent,
 }
 
 /// A running program. It is killed when this value is dropped.

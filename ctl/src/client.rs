@@ -5,18 +5,18 @@
 
 mod error;
 
-pub(crate) use error::{ClientError, is_transient, says_leaderless};
+pub(crate) use error::{ClientError, is_no_leader_message, is_transient};
 
 use crate::{
     bearer,
-    connection::{self, Driver},
+    connection::{self, ConnectionTask},
     duration,
     path::Path,
-    server::{Server, Source},
+    server::{AddressOrigin, Server},
 };
 use anyhow::Context as _;
 use bytes::Bytes;
-use error::{Call, io_reason};
+use error::{CallInfo, io_reason};
 use futures_util::TryStreamExt as _;
 use http_body_util::{BodyDataStream, BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -46,11 +46,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Bytes of a file that are read at a time.
-const FILE_CHUNK: usize = 64 * 1024;
+const FILE_CHUNK_BYTES: usize = 64 * 1024;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 /// Returns the reason if the process that has the port must not get requests.
-type PortGuard = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+type PortOwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// The body of a request.
 #[derive(Debug, Clone)]
@@ -115,7 +115,7 @@ impl ApiRequest {
         if after == 0 {
             return self;
         }
-        let path = self.path.with("index", &after).with("wait", &duration::to_query(wait));
+        let path = self.path.with_param("index", &after).with_param("wait", &duration::to_query(wait));
         // A server extends the wait by up to a sixteenth, so that not all watchers return at the same time.
         Self { path, extra_timeout: wait + wait / 16, ..self }
     }
@@ -125,22 +125,22 @@ impl ApiRequest {
         Self { extra_timeout, ..self }
     }
 
-    fn call(&self, server: &Server) -> Call {
-        Call { server: server.clone(), method: self.method.clone(), path: self.path.as_str().to_owned() }
+    fn describe_call(&self, server: &Server) -> CallInfo {
+        CallInfo { server: server.clone(), method: self.method.clone(), path: self.path.as_str().to_owned() }
     }
 }
 
 /// An open connection.
 struct Connection {
-    server: usize,
+    server_index: usize,
     sender: SendRequest<Body>,
-    _driver: Driver,
+    _driver: ConnectionTask,
 }
 
 /// A request that has not been answered yet.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingRequest {
-    pub(crate) since: Instant,
+    pub(crate) sent_at: Instant,
     /// The method and the path, for messages.
     pub(crate) description: String,
     /// Whether this is a blocking query, which is expected to wait for a change.
@@ -152,19 +152,19 @@ pub(crate) struct PendingRequest {
 /// Sends requests to one of several servers.
 pub(crate) struct Client {
     servers: Vec<Server>,
-    source: Source,
+    source: AddressOrigin,
     timeout: Duration,
     /// Sent in place of the configured token.
-    token: Option<HeaderValue>,
-    guard: Option<PortGuard>,
+    token_override: Option<HeaderValue>,
+    port_owner_check: Option<PortOwnerCheck>,
     /// Whether each read accepts stale data.
-    is_stale: bool,
+    allows_stale_reads: bool,
     /// Idle connections: at most as many as there were requests at the same time.
-    idle: Mutex<Vec<Connection>>,
+    idle_connections: Mutex<Vec<Connection>>,
     /// Position of the server that was reached last.
-    last_server: AtomicUsize,
+    last_server_index: AtomicUsize,
     /// Whether a server is a Consul agent, by its position in the list. Contains only servers that were checked.
-    is_consul_cache: Mutex<HashMap<usize, bool>>,
+    is_consul_by_server: Mutex<HashMap<usize, bool>>,
     pending: Mutex<Option<PendingRequest>>,
     /// Whether the last response that reported the state of the leader reported none.
     is_leaderless: AtomicBool,
@@ -178,14 +178,14 @@ impl Client {
         assert!(!servers.is_empty(), "a client needs a server");
         Self {
             servers,
-            source: Source::Flag,
+            source: AddressOrigin::Flag,
             timeout,
-            token: None,
-            guard: None,
-            is_stale: false,
-            idle: Mutex::default(),
-            last_server: AtomicUsize::new(0),
-            is_consul_cache: Mutex::default(),
+            token_override: None,
+            port_owner_check: None,
+            allows_stale_reads: false,
+            idle_connections: Mutex::default(),
+            last_server_index: AtomicUsize::new(0),
+            is_consul_by_server: Mutex::default(),
             pending: Mutex::default(),
             is_leaderless: AtomicBool::new(false),
             was_acl_filtered: AtomicBool::new(false),
@@ -193,40 +193,45 @@ impl Client {
     }
 
     /// Sets where the servers are configured. The client writes to a Consul agent only if the command line names it.
-    pub(crate) fn with_source(self, source: Source) -> Self {
+    pub(crate) fn with_server_source(self, source: AddressOrigin) -> Self {
         Self { source, ..self }
     }
 
     /// Sends this token, if there is one, in place of the configured one.
-    pub(crate) fn with_token(self, token: Option<HeaderValue>) -> Self {
-        Self { token, ..self }
+    pub(crate) fn with_token(self, token_override: Option<HeaderValue>) -> Self {
+        Self { token_override, ..self }
     }
 
     /// Runs `guard` before and after each connection is opened, because the port may change hands in between.
-    pub(crate) fn guarded(self, guard: PortGuard) -> Self {
-        Self { guard: Some(guard), ..self }
+    pub(crate) fn with_port_owner_check(self, guard: PortOwnerCheck) -> Self {
+        Self { port_owner_check: Some(guard), ..self }
     }
 
     /// Adds `?stale` to each read, so that a server without a leader responds.
-    pub(crate) fn stale(self) -> Self {
-        Self { is_stale: true, ..self }
+    pub(crate) fn with_stale_reads(self) -> Self {
+        Self { allows_stale_reads: true, ..self }
     }
 
     /// Returns a client for these servers, some or all of the current ones.
     pub(crate) fn with_servers(&self, servers: Vec<Server>, timeout: Duration) -> Self {
-        Self { guard: self.guard.clone(), source: self.source, ..Self::new(servers, timeout.min(self.timeout)) }
+        Self {
+            port_owner_check: self.port_owner_check.clone(),
+            source: self.source,
+            ..Self::new(servers, timeout.min(self.timeout))
+        }
     }
 
     /// Returns a new client for the same servers. If none was configured, the default server is determined again.
     pub(crate) fn recreate(&self) -> Self {
-        let servers = if self.source == Source::Default { vec![Server::of_this_host()] } else { self.servers.clone() };
+        let servers =
+            if self.source == AddressOrigin::Default { vec![Server::of_this_host()] } else { self.servers.clone() };
         self.with_servers(servers, self.timeout)
     }
 
     /// Begins with another server for the next request, because the last one did not answer.
     pub(crate) fn skip_server(&self) {
-        self.last_server.fetch_add(1, Ordering::Relaxed);
-        lock(&self.idle).clear();
+        self.last_server_index.fetch_add(1, Ordering::Relaxed);
+        lock(&self.idle_connections).clear();
     }
 
     /// Returns the request that waits for its response: the latest one, if there are several.
@@ -245,13 +250,17 @@ impl Client {
     }
 
     /// Returns an error that names the Consul agent which answered in place of Konsul, unless the command line names that agent.
-    pub(crate) fn consul_error(&self) -> Option<ClientError> {
-        if self.source == Source::Flag {
+    pub(crate) fn unexpected_consul_error(&self) -> Option<ClientError> {
+        if self.source == AddressOrigin::Flag {
             return None;
         }
-        let consuls = lock(&self.is_consul_cache);
+        let consuls = lock(&self.is_consul_by_server);
         let (at, _) = consuls.iter().find(|(_, is_consul)| **is_consul)?;
-        Some(ClientError::Consul { server: self.servers[*at].clone(), address_source: self.source, is_refused: false })
+        Some(ClientError::ServerIsConsul {
+            server: self.servers[*at].clone(),
+            address_source: self.source,
+            is_write_withheld: false,
+        })
     }
 
     /// Returns an error if a server is a Consul agent that the command line does not name. For commands that write over their own
@@ -264,25 +273,29 @@ impl Client {
     }
 
     async fn check_not_consul(&self, at: usize, method: &Method) -> Result<(), ClientError> {
-        let is_meant = self.source == Source::Flag || matches!(self.servers[at], Server::Unix(_));
+        let is_meant = self.source == AddressOrigin::Flag || matches!(self.servers[at], Server::Unix(_));
         if is_meant || !self.is_consul(at).await || method == Method::GET {
             return Ok(());
         }
-        Err(ClientError::Consul { server: self.servers[at].clone(), address_source: self.source, is_refused: true })
+        Err(ClientError::ServerIsConsul {
+            server: self.servers[at].clone(),
+            address_source: self.source,
+            is_write_withheld: true,
+        })
     }
 
     /// Returns whether the server that was reached last is a Consul agent.
     pub(crate) async fn reaches_consul(&self) -> bool {
-        self.is_consul(self.last_server.load(Ordering::Relaxed) % self.servers.len()).await
+        self.is_consul(self.last_server_index.load(Ordering::Relaxed) % self.servers.len()).await
     }
 
     /// Returns whether this server is a Consul agent. It is checked once per run, because both answer reads and writes of keys alike.
     async fn is_consul(&self, at: usize) -> bool {
-        if let Some(known) = lock(&self.is_consul_cache).get(&at) {
+        if let Some(known) = lock(&self.is_consul_by_server).get(&at) {
             return *known;
         }
         let found = is_consul(&self.servers[at], CONNECT_TIMEOUT.min(self.timeout)).await;
-        lock(&self.is_consul_cache).insert(at, found);
+        lock(&self.is_consul_by_server).insert(at, found);
         found
     }
 
@@ -297,9 +310,9 @@ impl Client {
     /// Sends a request and returns the response, whatever its status.
     pub(crate) async fn send(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
         *lock(&self.pending) = Some(PendingRequest {
-            since: Instant::now(),
+            sent_at: Instant::now(),
             description: format!("{} {}", request.method, request.path.without_query()),
-            is_blocking: request.path.has("index"),
+            is_blocking: request.path.has_param("index"),
             timeout: self.timeout + request.extra_timeout,
         });
         let response = self.send_to_any(request).await;
@@ -312,25 +325,25 @@ impl Client {
             if idle.sender.is_closed() || !idle.sender.is_ready() {
                 continue;
             }
-            self.check_not_consul(idle.server, &request.method).await?;
-            if let Some(response) = self.send_over(idle, request).await? {
+            self.check_not_consul(idle.server_index, &request.method).await?;
+            if let Some(response) = self.send_on_connection(idle, request).await? {
                 return Ok(response);
             }
         }
         let connection = self.connect().await?;
-        self.check_not_consul(connection.server, &request.method).await?;
-        let call = request.call(&self.servers[connection.server]);
+        self.check_not_consul(connection.server_index, &request.method).await?;
+        let call = request.describe_call(&self.servers[connection.server_index]);
         let closed = || ClientError::ConnectionLost { call, reason: "closed before the request".to_owned() };
-        self.send_over(connection, request).await?.ok_or_else(closed)
+        self.send_on_connection(connection, request).await?.ok_or_else(closed)
     }
 
     /// Returns the response if its status is 2xx, otherwise an error with the server's message.
     pub(crate) async fn send_ok(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
-        self.send_accepting(request, StatusCode::OK).await
+        self.send_allowing_status(request, StatusCode::OK).await
     }
 
     /// Returns the response if its status is 2xx or `valid`, otherwise an error with the server's message.
-    pub(crate) async fn send_accepting(
+    pub(crate) async fn send_allowing_status(
         &self,
         request: &ApiRequest,
         valid: StatusCode,
@@ -345,16 +358,16 @@ impl Client {
 
     /// Reads an object of the API.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: impl Into<Path>) -> Result<T, ClientError> {
-        self.json(&ApiRequest::get(path)).await
+        self.send_for_json(&ApiRequest::get(path)).await
     }
 
     /// Reads a list of keys or entries. Status 404 means an empty list.
     pub(crate) async fn list<T: DeserializeOwned>(&self, path: impl Into<Path>) -> Result<Vec<T>, ClientError> {
-        self.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND).await?.list().await
+        self.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND).await?.list().await
     }
 
     /// Returns the decoded body of the response.
-    pub(crate) async fn json<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, ClientError> {
+    pub(crate) async fn send_for_json<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, ClientError> {
         self.send_ok(request).await?.json().await
     }
 
@@ -367,7 +380,7 @@ impl Client {
         let end = Instant::now() + timeout;
         let mut pause = RETRY_DELAY_MIN;
         loop {
-            match self.json(request).await {
+            match self.send_for_json(request).await {
                 Err(error) if error.is_transient() && Instant::now() + pause < end => time::sleep(pause).await,
                 response => return response,
             }
@@ -376,42 +389,42 @@ impl Client {
     }
 
     fn take_idle(&self) -> Option<Connection> {
-        lock(&self.idle).pop()
+        lock(&self.idle_connections).pop()
     }
 
     async fn connect(&self) -> Result<Connection, ClientError> {
-        let first = self.last_server.load(Ordering::Relaxed);
+        let first = self.last_server_index.load(Ordering::Relaxed);
         let mut attempts = Vec::new();
         for n in 0..self.servers.len() {
-            let server = (first + n) % self.servers.len();
-            let guard = || self.guard.as_ref().map_or(Ok(()), |guard| guard());
+            let server_index = (first + n) % self.servers.len();
+            let guard = || self.port_owner_check.as_ref().map_or(Ok(()), |guard| guard());
             let opened = match guard() {
-                Ok(()) => open(&self.servers[server], CONNECT_TIMEOUT.min(self.timeout)).await,
+                Ok(()) => open_connection(&self.servers[server_index], CONNECT_TIMEOUT.min(self.timeout)).await,
                 Err(reason) => Err(reason),
             };
             match opened.and_then(|opened| guard().map(|()| opened)) {
                 Ok((sender, _driver)) => {
-                    self.last_server.store(server, Ordering::Relaxed);
-                    return Ok(Connection { server, sender, _driver });
+                    self.last_server_index.store(server_index, Ordering::Relaxed);
+                    return Ok(Connection { server_index, sender, _driver });
                 }
-                Err(reason) => attempts.push((self.servers[server].clone(), reason)),
+                Err(reason) => attempts.push((self.servers[server_index].clone(), reason)),
             }
         }
         Err(ClientError::Unreachable(attempts))
     }
 
     /// Returns `None` if the connection was already closed, so that the request was certainly not sent.
-    async fn send_over(
+    async fn send_on_connection(
         &self,
         mut connection: Connection,
         api_request: &ApiRequest,
     ) -> Result<Option<ApiResponse<'_>>, ClientError> {
-        let server = &self.servers[connection.server];
-        let call = api_request.call(server);
-        let request = request(server, api_request, self).await?;
-        let after = self.timeout + api_request.extra_timeout;
-        match time::timeout(after, connection.sender.try_send_request(request)).await {
-            Err(_) => Err(ClientError::Timeout { call, after }),
+        let server = &self.servers[connection.server_index];
+        let call = api_request.describe_call(server);
+        let request = build_http_request(server, api_request, self).await?;
+        let waited = self.timeout + api_request.extra_timeout;
+        match time::timeout(waited, connection.sender.try_send_request(request)).await {
+            Err(_) => Err(ClientError::Timeout { call, waited }),
             Ok(Ok(response)) => {
                 let (head, body) = response.into_parts();
                 if let Some(known) = head.headers.get(headers::KNOWN_LEADER) {
@@ -438,7 +451,7 @@ async fn is_consul(server: &Server, within: Duration) -> bool {
         && status(ApiRequest::get("/v1/status/leader")).await == Some(StatusCode::OK)
 }
 
-async fn open(server: &Server, within: Duration) -> Result<(SendRequest<Body>, Driver), String> {
+async fn open_connection(server: &Server, within: Duration) -> Result<(SendRequest<Body>, ConnectionTask), String> {
     let stream = match time::timeout(within, server.connect()).await {
         Err(_) => return Err(format!("no connection within {within:?}")),
         Ok(Err(e)) => return Err(io_reason(&e)),
@@ -447,19 +460,20 @@ async fn open(server: &Server, within: Duration) -> Result<(SendRequest<Body>, D
     connection::start_http(stream).await.map_err(|e| root_cause_text(&e))
 }
 
-async fn request(
+async fn build_http_request(
     server: &Server,
     api_request: &ApiRequest,
     client: &Client,
 ) -> Result<hyper::Request<Body>, ClientError> {
-    let path = api_request.path.clone().flag("stale", client.is_stale && api_request.method == Method::GET);
+    let path =
+        api_request.path.clone().with_flag("stale", client.allows_stale_reads && api_request.method == Method::GET);
     let mut builder = hyper::Request::builder()
         .method(api_request.method.clone())
         .uri(path.as_str())
         .header(header::HOST, server.authority())
         .header(header::USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")));
     // An invalid token was already reported when the program started.
-    if let Some(token) = client.token.clone().or_else(|| bearer::token().ok().flatten()) {
+    if let Some(token) = client.token_override.clone().or_else(|| bearer::token().ok().flatten()) {
         builder = builder.header(headers::TOKEN, token);
     }
     let body = match &api_request.payload {
@@ -469,17 +483,18 @@ async fn request(
             file_body(path, bar).await?
         }
     };
-    builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.call(server), source })
+    builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.describe_call(server), source })
 }
 
 async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientError> {
-    let file =
-        tokio::fs::File::open(path).await.map_err(|source| ClientError::Payload { path: path.clone(), source })?;
+    let file = tokio::fs::File::open(path)
+        .await
+        .map_err(|source| ClientError::PayloadUnreadable { path: path.clone(), source })?;
     let bar = bar.clone();
     let chunks = futures_util::stream::try_unfold(file, move |mut file| {
         let bar = bar.clone();
         async move {
-            let mut chunk = vec![0; FILE_CHUNK];
+            let mut chunk = vec![0; FILE_CHUNK_BYTES];
             let n = file.read(&mut chunk).await?;
             chunk.truncate(n);
             bar.inc(to_u64(n));
@@ -492,7 +507,7 @@ async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientErro
 /// A response whose body has not been read yet.
 pub(crate) struct ApiResponse<'a> {
     pub(crate) status: StatusCode,
-    pub(crate) call: Call,
+    pub(crate) call: CallInfo,
     head: hyper::http::response::Parts,
     body: BodyDataStream<Incoming>,
     connection: Connection,
@@ -536,7 +551,7 @@ impl ApiResponse<'_> {
     /// Returns the next piece of the body, or `None` at its end.
     pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
         match time::timeout(self.client.timeout, self.body.try_next()).await {
-            Err(_) => Err(ClientError::Timeout { call: self.call.clone(), after: self.client.timeout }),
+            Err(_) => Err(ClientError::Timeout { call: self.call.clone(), waited: self.client.timeout }),
             Ok(chunk) => {
                 chunk.map_err(|e| ClientError::ConnectionLost { call: self.call.clone(), reason: root_cause_text(&e) })
             }
@@ -549,7 +564,7 @@ impl ApiResponse<'_> {
         while let Some(chunk) = self.chunk().await? {
             all.extend_from_slice(&chunk);
         }
-        lock(&self.client.idle).push(self.connection);
+        lock(&self.client.idle_connections).push(self.connection);
         Ok(all)
     }
 
@@ -575,7 +590,7 @@ impl ApiResponse<'_> {
             "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
         let (call, status) = (self.call.clone(), self.status);
         let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-        let (client, at) = (self.client, self.connection.server);
+        let (client, at) = (self.client, self.connection.server_index);
         let missing = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
         let bytes = match self.bytes().await {
             Ok(bytes) => bytes,
@@ -584,7 +599,11 @@ impl ApiResponse<'_> {
         let text = match serde_json::from_slice(&bytes) {
             Ok(ErrorResponse { error }) => error,
             Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(at).await => {
-                return ClientError::Consul { server: call.server, address_source: client.source, is_refused: false };
+                return ClientError::ServerIsConsul {
+                    server: call.server,
+                    address_source: client.source,
+                    is_write_withheld: false,
+                };
             }
             Err(_) => String::from_utf8_lossy(&bytes).trim().to_owned(),
         };
@@ -600,6 +619,6 @@ impl ApiResponse<'_> {
             }
             _ => text,
         };
-        ClientError::Status { call, status, text }
+        ClientError::ErrorStatus { call, status, text }
     }
 }

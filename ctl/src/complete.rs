@@ -23,8 +23,8 @@ const SHELL_VARIABLE: &str = "KONSULCTL_COMPLETE";
 /// Timeout of the request. The user is typing, so a later response is useless.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum number of suggested keys. A longer list does not help.
-const KEYS_MAX: usize = 200;
-const NAMES_MAX: usize = 2_000;
+const SUGGESTED_KEYS_MAX: usize = 200;
+const SUGGESTED_NAMES_MAX: usize = 2_000;
 
 /// Answers a completion request for the commands that `whole` returns. Returns `false` if this is not such a request.
 pub(crate) fn handle_request(whole: fn() -> Command) -> bool {
@@ -35,14 +35,14 @@ pub(crate) fn handle_request(whole: fn() -> Command) -> bool {
 }
 
 /// Returns the script with which a shell requests completions.
-pub(crate) fn script(shell: Shell) -> io::Result<Vec<u8>> {
-    const NAME: &str = "konsulctl";
+pub(crate) fn shell_script(shell: Shell) -> io::Result<Vec<u8>> {
+    const BINARY_NAME: &str = "konsulctl";
     let shells = Shells::builtins();
     let known = shells
         .completer(&shell.to_string())
         .ok_or_else(|| io::Error::other("completion is not supported for this shell"))?;
     let mut script = Vec::new();
-    known.write_registration(SHELL_VARIABLE, NAME, NAME, NAME, &mut script)?;
+    known.write_registration(SHELL_VARIABLE, BINARY_NAME, BINARY_NAME, BINARY_NAME, &mut script)?;
     if shell == Shell::Zsh {
         // If zsh finds the script in $fpath, the script itself is the function that is called for the first word.
         script.extend_from_slice(
@@ -55,50 +55,50 @@ pub(crate) fn script(shell: Shell) -> io::Result<Vec<u8>> {
 /// Adds completers to the arguments, selected by the value names in the help.
 fn with_completers(command: Command) -> Command {
     let completed = |arg: Arg| match arg.get_value_names().and_then(|names| names.first()).map(|name| name.as_str()) {
-        Some("KEY" | "PREFIX") => arg.add(ArgValueCompleter::new(keys)),
-        Some("NODE") => arg.add(ArgValueCandidates::new(nodes)),
-        Some("HOST") => arg.add(ArgValueCandidates::new(hosts)),
-        Some("SERVICE") => arg.add(ArgValueCandidates::new(services)),
+        Some("KEY" | "PREFIX") => arg.add(ArgValueCompleter::new(complete_keys)),
+        Some("NODE") => arg.add(ArgValueCandidates::new(complete_nodes)),
+        Some("HOST") => arg.add(ArgValueCandidates::new(complete_hosts)),
+        Some("SERVICE") => arg.add(ArgValueCandidates::new(complete_services)),
         _ => arg,
     };
     command.mut_args(completed).mut_subcommands(with_completers)
 }
 
 /// Returns the keys that begin with the typed text, cut at the next slash.
-fn keys(typed: &OsStr) -> Vec<CompletionCandidate> {
+fn complete_keys(typed: &OsStr) -> Vec<CompletionCandidate> {
     let Some(typed) = typed.to_str() else { return Vec::new() };
-    let path = Path::kv(typed).flag("keys", true).with("separator", "/").flag("stale", true);
+    let path = Path::kv(typed).with_flag("keys", true).with_param("separator", "/").with_flag("stale", true);
     let found: Vec<String> = fetch(path).unwrap_or_default();
-    found.into_iter().take(KEYS_MAX).map(CompletionCandidate::new).collect()
+    found.into_iter().take(SUGGESTED_KEYS_MAX).map(CompletionCandidate::new).collect()
 }
 
-fn nodes() -> Vec<CompletionCandidate> {
+fn complete_nodes() -> Vec<CompletionCandidate> {
     let members: Vec<Member> = fetch(Path::new("/v1/cluster/peers")).unwrap_or_default();
     members.into_iter().map(|member| CompletionCandidate::new(member.name)).collect()
 }
 
 /// Returns the hosts of the catalog.
-fn hosts() -> Vec<CompletionCandidate> {
-    let nodes: Vec<Node> = fetch(Path::new("/v1/catalog/nodes").flag("stale", true)).unwrap_or_default();
-    nodes.into_iter().take(NAMES_MAX).map(|node| CompletionCandidate::new(node.node)).collect()
+fn complete_hosts() -> Vec<CompletionCandidate> {
+    let nodes: Vec<Node> = fetch(Path::new("/v1/catalog/nodes").with_flag("stale", true)).unwrap_or_default();
+    nodes.into_iter().take(SUGGESTED_NAMES_MAX).map(|node| CompletionCandidate::new(node.node)).collect()
 }
 
-fn services() -> Vec<CompletionCandidate> {
-    let path = Path::new("/v1/catalog/services").flag("stale", true);
+fn complete_services() -> Vec<CompletionCandidate> {
+    let path = Path::new("/v1/catalog/services").with_flag("stale", true);
     let services: BTreeMap<String, IgnoredAny> = fetch(path).unwrap_or_default();
-    services.into_keys().take(NAMES_MAX).map(CompletionCandidate::new).collect()
+    services.into_keys().take(SUGGESTED_NAMES_MAX).map(CompletionCandidate::new).collect()
 }
 
 /// Returns the response of the server on the typed line, or of the default one.
 fn fetch<T: serde::de::DeserializeOwned>(path: Path) -> Option<T> {
-    let servers = servers(std::env::args())?;
+    let servers = servers_from_args(std::env::args())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let client = Client::new(servers, REQUEST_TIMEOUT);
     let response = async { client.get(path).await };
     runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, response).await }).ok()?.ok()
 }
 
-fn servers(mut args: impl Iterator<Item = String>) -> Option<Vec<Server>> {
+fn servers_from_args(mut args: impl Iterator<Item = String>) -> Option<Vec<Server>> {
     while let Some(arg) = args.next() {
         let named = match arg.strip_prefix("--server") {
             Some("") => args.next(),
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn completion_uses_the_server_on_the_command_line() {
         let named = |line: &str| {
-            let servers = servers(line.split(' ').map(str::to_owned)).expect("servers");
+            let servers = servers_from_args(line.split(' ').map(str::to_owned)).expect("servers");
             servers.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(named("konsulctl --server a,b:1 kv get"), ["http://a:8500", "http://b:1"]);

@@ -38,11 +38,11 @@ pub(crate) trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
 
 /// The task that drives a connection. It is aborted when this value is dropped.
-pub(crate) type Driver = JoinSet<()>;
+pub(crate) type ConnectionTask = JoinSet<()>;
 
 /// Connects to a server that does not belong to the cluster, such as an object store. `within`: the timeout until it accepts. `config` is
 /// only called for an `https` address.
-pub(crate) async fn open(
+pub(crate) async fn connect_external(
     uri: &Uri,
     within: Duration,
     config: impl FnOnce() -> Result<Arc<ClientConfig>, String>,
@@ -74,13 +74,13 @@ pub(crate) fn to_origin_form<B>(request: Request<B>) -> Result<Request<B>, hyper
 }
 
 /// Begins HTTP on a connection to a server.
-pub(crate) async fn start_http<B>(stream: Stream) -> hyper::Result<(SendRequest<B>, Driver)>
+pub(crate) async fn start_http<B>(stream: Stream) -> hyper::Result<(SendRequest<B>, ConnectionTask)>
 where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
     let (sender, connection) = handshake(TokioIo::new(EarlyResponseStream::new(stream))).await?;
     // The error is ignored here, because the request on this connection receives it as well.
-    let mut driver = Driver::new();
+    let mut driver = ConnectionTask::new();
     driver.spawn(async move { drop(connection.await) });
     Ok((sender, driver))
 }
@@ -89,12 +89,12 @@ where
 struct EarlyResponseStream<S> {
     stream: S,
     /// The error of the first failed write.
-    failure: Option<io::Error>,
+    write_error: Option<io::Error>,
 }
 
 impl<S> EarlyResponseStream<S> {
     fn new(stream: S) -> Self {
-        Self { stream, failure: None }
+        Self { stream, write_error: None }
     }
 }
 
@@ -103,7 +103,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
         let is_over = read.is_err() || buf.filled().len() == before;
-        Poll::Ready(match self.failure.take_if(|_| is_over) {
+        Poll::Ready(match self.write_error.take_if(|_| is_over) {
             Some(failure) => Err(failure),
             None => read,
         })
@@ -112,10 +112,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.failure.is_none() {
+        if self.write_error.is_none() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, buf)) {
                 Err(e) if matches!(e.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
-                    self.failure = Some(e);
+                    self.write_error = Some(e);
                 }
                 written => return Poll::Ready(written),
             }
@@ -125,11 +125,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.failure.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut self.stream).poll_flush(cx) }
+        if self.write_error.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut self.stream).poll_flush(cx) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.failure.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut self.stream).poll_shutdown(cx) }
+        if self.write_error.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut self.stream).poll_shutdown(cx) }
     }
 }
 

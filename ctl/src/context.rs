@@ -21,12 +21,12 @@ impl Context {
     }
 
     /// Sends a request and prints the response: as JSON if requested, otherwise as the text that `text` returns.
-    pub(crate) async fn show<T: DeserializeOwned + Serialize>(
+    pub(crate) async fn send_and_print<T: DeserializeOwned + Serialize>(
         &self,
         request: &ApiRequest,
         text: impl FnOnce(&T) -> String,
     ) -> anyhow::Result<Exit> {
-        let response: T = self.client.json(request).await?;
-        self.output.result(&response, || text(&response))
+        let response: T = self.client.send_for_json(request).await?;
+        self.output.print_result(&response, || text(&response))
     }
 }

@@ -9,13 +9,13 @@ const CONTEXT_LINES: usize = 2;
 
 /// Returns every line that is removed (`-`) or added (`+`), with some unchanged lines around it. `@@ line N` follows omitted lines, and
 /// counts the lines of `before`. A binary value is only described.
-pub(crate) fn difference(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
+pub(crate) fn diff_lines(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
     let before = before.unwrap_or_default();
     if is_binary(before) || is_binary(after) {
         return [mark_value('-', before), mark_value('+', after)].concat();
     }
-    let old = lines(before);
-    let new = lines(after);
+    let old = split_lines(before);
+    let new = split_lines(after);
     if before != after && old.iter().map(|line| strip_cr(line)).eq(new.iter().map(|line| strip_cr(line))) {
         return vec!["(only ends of lines differ)".to_owned()];
     }
@@ -54,7 +54,7 @@ fn is_binary(value: &[u8]) -> bool {
     value.contains(&0) || (std::str::from_utf8(value).is_err() && value.iter().any(is_control))
 }
 
-fn lines(value: &[u8]) -> Vec<&[u8]> {
+fn split_lines(value: &[u8]) -> Vec<&[u8]> {
     value.split_inclusive(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\n").unwrap_or(line)).collect()
 }
 
@@ -68,22 +68,22 @@ fn mark_lines(mark: char, lines: &[&[u8]]) -> Vec<String> {
 
 fn mark_value(mark: char, value: &[u8]) -> Vec<String> {
     if !is_binary(value) {
-        return mark_lines(mark, &lines(value));
+        return mark_lines(mark, &split_lines(value));
     }
     vec![format!("{mark} ({} bytes, not text, SHA-256 {}…)", value.len(), hex(&Sha256::digest(value)[..6]))]
 }
 
 #[cfg(test)]
 mod tests {
-    use super::difference;
+    use super::diff_lines;
 
     #[test]
     fn lines_that_differ_are_shown_with_their_neighbours() {
-        assert_eq!(difference(Some(b"a\nb\nc"), b"a\nB\nB2\nc"), ["  a", "- b", "+ B", "+ B2", "  c"]);
-        assert_eq!(difference(None, b"a"), ["+ a"]);
-        assert_eq!(difference(Some(b"a\r\nb"), b"a\nb\n"), ["(only ends of lines differ)"]);
-        assert_eq!(difference(Some(b"a"), b"b\n"), ["- a", "+ b", "(the final line break is added)"]);
-        assert_eq!(difference(Some("é".as_bytes()), "e\u{301}".as_bytes()), ["- é", "+ e\\u{301}"]);
+        assert_eq!(diff_lines(Some(b"a\nb\nc"), b"a\nB\nB2\nc"), ["  a", "- b", "+ B", "+ B2", "  c"]);
+        assert_eq!(diff_lines(None, b"a"), ["+ a"]);
+        assert_eq!(diff_lines(Some(b"a\r\nb"), b"a\nb\n"), ["(only ends of lines differ)"]);
+        assert_eq!(diff_lines(Some(b"a"), b"b\n"), ["- a", "+ b", "(the final line break is added)"]);
+        assert_eq!(diff_lines(Some("é".as_bytes()), "e\u{301}".as_bytes()), ["- é", "+ e\\u{301}"]);
     }
 
     #[test]
@@ -91,16 +91,16 @@ mod tests {
         let before: String = (1..=40).map(|n| format!("{n}\n")).collect();
         let after = before.replacen("2\n", "two\n", 1).replace("30\n", "thirty\n");
         assert_eq!(
-            difference(Some(before.as_bytes()), after.as_bytes()).join("|"),
+            diff_lines(Some(before.as_bytes()), after.as_bytes()).join("|"),
             "  1|- 2|+ two|  3|  4|@@ line 28|  28|  29|- 30|+ thirty|  31|  32"
         );
-        assert_eq!(difference(Some("old\n".repeat(10_000).as_bytes()), "new\n".repeat(11).as_bytes()).len(), 10_011);
+        assert_eq!(diff_lines(Some("old\n".repeat(10_000).as_bytes()), "new\n".repeat(11).as_bytes()).len(), 10_011);
     }
 
     #[test]
     fn values_of_equal_length_that_are_not_utf8_look_different() {
-        assert_eq!(difference(Some(b"caf\xe9\nt=30"), b"caf\xe9\nt=90"), ["  caf\\xe9", "- t=30", "+ t=90"]);
-        let shown = difference(Some(b"\0\x01"), b"\0\x02");
+        assert_eq!(diff_lines(Some(b"caf\xe9\nt=30"), b"caf\xe9\nt=90"), ["  caf\\xe9", "- t=30", "+ t=90"]);
+        let shown = diff_lines(Some(b"\0\x01"), b"\0\x02");
         assert!(shown[0].starts_with("- (2 bytes, not text") && shown[0][1..] != shown[1][1..], "{shown:?}");
     }
 }

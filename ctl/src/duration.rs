@@ -11,15 +11,15 @@ pub(crate) fn now_ms() -> u64 {
 /// Parses a duration of whole numbers. A bare number is rejected, because its unit is unknown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let is_whole = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    parse_go(text).filter(|_| is_whole).ok_or_else(|| invalid_message(text))
+    parse_go(text).filter(|_| is_whole).ok_or_else(|| parse_error_message(text))
 }
 
 /// Parses a duration that may begin with days: `30d`, `1d12h`.
-pub(crate) fn parse_days(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_with_days(text: &str) -> Result<Duration, String> {
     let Some((days, rest)) = text.split_once('d') else { return parse(text) };
     let days = days.parse::<u64>().ok().and_then(|days| days.checked_mul(24 * 3600)).map(Duration::from_secs);
     let rest = if rest.is_empty() { Duration::ZERO } else { parse(rest)? };
-    days.and_then(|days| days.checked_add(rest)).ok_or_else(|| invalid_message(text))
+    days.and_then(|days| days.checked_add(rest)).ok_or_else(|| parse_error_message(text))
 }
 
 /// Parses a duration, or a bare number of seconds, which scripts use.
@@ -30,7 +30,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn invalid_message(text: &str) -> String {
+fn parse_error_message(text: &str) -> String {
     format!("'{text}' is not a duration; write it like 500ms, 10s or 1m30s")
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn parse_go(text: &str) -> Option<Duration> {
 
 /// Checks a duration, and returns it unchanged for the server, which also accepts Go's fractions.
 pub(crate) fn validate(given: &str) -> Result<String, String> {
-    if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(invalid_message(given)) }
+    if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(parse_error_message(given)) }
 }
 
 /// Formats a duration for a query string.
@@ -53,16 +53,16 @@ pub(crate) fn to_query(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse, parse_days, parse_seconds, validate};
+    use super::{parse, parse_seconds, parse_with_days, validate};
     use std::time::Duration;
 
     #[test]
     fn parse_days_accepts_leading_days() {
         for (text, hours) in [("1d", 24), ("30d", 720), ("1d12h", 36), ("2h", 2)] {
-            assert_eq!(parse_days(text), Ok(Duration::from_secs(3600 * hours)), "{text}");
+            assert_eq!(parse_with_days(text), Ok(Duration::from_secs(3600 * hours)), "{text}");
         }
         for text in ["d", "-1d", "1d2", "99999999999999999d"] {
-            assert!(parse_days(text).is_err(), "{text}");
+            assert!(parse_with_days(text).is_err(), "{text}");
         }
     }
 

@@ -15,15 +15,15 @@ pub(crate) enum Exit {
     /// The command line is invalid. Nothing was tried.
     Usage,
     /// A precondition is not met. Nothing was changed.
-    Precondition,
+    UnmetPrecondition,
     /// The archive is damaged.
-    Damaged,
+    DamagedArchive,
     /// A newer version made the archive.
-    Unsupported,
+    ArchiveTooNew,
     /// A node was not healthy with its new program, so the old one was installed again.
     RolledBack,
     /// The operation was completed only in part: an operator must finish it.
-    Partial,
+    PartlyDone,
     /// The cluster has no leader.
     Leaderless,
     /// The user interrupted it.
@@ -38,11 +38,11 @@ impl From<Exit> for ExitCode {
             Exit::Done => Self::from(0),
             Exit::Failed => Self::from(1),
             Exit::Usage => Self::from(2),
-            Exit::Precondition => Self::from(3),
-            Exit::Damaged => Self::from(4),
-            Exit::Unsupported => Self::from(5),
+            Exit::UnmetPrecondition => Self::from(3),
+            Exit::DamagedArchive => Self::from(4),
+            Exit::ArchiveTooNew => Self::from(5),
             Exit::RolledBack => Self::from(6),
-            Exit::Partial => Self::from(7),
+            Exit::PartlyDone => Self::from(7),
             Exit::Leaderless => Self::from(10),
             Exit::Interrupted => Self::from(130),
             Exit::ChildCode(code) => Self::from(code),
@@ -51,7 +51,7 @@ impl From<Exit> for ExitCode {
 }
 
 /// Returns the exit code of a command that has ended. For a signal, it is 128 and the signal's number.
-pub(crate) fn code_of(status: ExitStatus) -> u8 {
+pub(crate) fn child_exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
 }
@@ -71,16 +71,16 @@ impl ExitError {
 }
 
 /// Returns the error for wrong usage that the argument parser does not detect.
-pub(crate) fn usage(text: impl Into<String>) -> anyhow::Error {
+pub(crate) fn usage_error(text: impl Into<String>) -> anyhow::Error {
     ExitError::with_code(Exit::Usage, text)
 }
 
 /// Returns the error for an unmet precondition. Nothing was changed.
-pub(crate) fn unmet(text: impl Into<String>) -> anyhow::Error {
-    ExitError::with_code(Exit::Precondition, text)
+pub(crate) fn precondition_error(text: impl Into<String>) -> anyhow::Error {
+    ExitError::with_code(Exit::UnmetPrecondition, text)
 }
 
 /// Whether a command failed before it changed anything.
-pub(crate) fn is_unmet(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::Precondition)
+pub(crate) fn is_precondition_error(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::UnmetPrecondition)
 }

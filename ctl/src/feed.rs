@@ -22,14 +22,14 @@ pub(crate) const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// One or several responses of the server that are read together.
-pub(crate) struct Feed<'c> {
+pub(crate) struct ChangeFeed<'c> {
     context: &'c Context,
-    sources: Vec<Source>,
+    queries: Vec<WatchedQuery>,
     /// Whether a response that omits entries which the client's token may not read is an error.
-    rejects_filtered: bool,
+    rejects_acl_filtered: bool,
 }
 
-struct Source {
+struct WatchedQuery {
     path: Path,
     index: u64,
 }
@@ -37,23 +37,23 @@ struct Source {
 /// The body of a response, or `None` if nothing was found.
 pub(crate) type Body = Option<Vec<u8>>;
 
-impl<'c> Feed<'c> {
+impl<'c> ChangeFeed<'c> {
     pub(crate) fn new(paths: Vec<Path>, context: &'c Context) -> Self {
-        let sources = paths.into_iter().map(|path| Source { path, index: 0 }).collect();
-        Self { context, sources, rejects_filtered: false }
+        let queries = paths.into_iter().map(|path| WatchedQuery { path, index: 0 }).collect();
+        Self { context, queries, rejects_acl_filtered: false }
     }
 
     /// Rejects responses that omit entries which the client's token may not read.
     pub(crate) fn require_unfiltered(self) -> Self {
-        Self { rejects_filtered: true, ..self }
+        Self { rejects_acl_filtered: true, ..self }
     }
 
     /// Reads all responses.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<Body>> {
         let mut bodies = Vec::new();
-        for source in &mut self.sources {
+        for source in &mut self.queries {
             let (body, index) =
-                blocking_query(&source.path, 0, BLOCKING_WAIT, self.rejects_filtered, self.context).await?;
+                blocking_query(&source.path, 0, BLOCKING_WAIT, self.rejects_acl_filtered, self.context).await?;
             source.index = index;
             bodies.push(body);
         }
@@ -76,9 +76,9 @@ impl<'c> Feed<'c> {
         let mut pause = RETRY_DELAY_MIN;
         loop {
             let each = self
-                .sources
+                .queries
                 .iter()
-                .map(|source| Box::pin(wait_for_change(source, self.rejects_filtered, self.context)));
+                .map(|source| Box::pin(wait_for_change(source, self.rejects_acl_filtered, self.context)));
             match select_all(each).await.0 {
                 Ok(()) => return Ok(()),
                 Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
@@ -89,7 +89,7 @@ impl<'c> Feed<'c> {
 
     /// Returns the index of the first response, for programs that compare it.
     pub(crate) fn index(&self) -> u64 {
-        self.sources.first().map_or(0, |source| source.index)
+        self.queries.first().map_or(0, |source| source.index)
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn back_off(pause: &mut Duration, error: &anyhow::Error, contex
 }
 
 /// Waits until the index differs. It can also be lower, if the state was replaced by a restore.
-async fn wait_for_change(source: &Source, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
+async fn wait_for_change(source: &WatchedQuery, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
     loop {
         let (_, index) = blocking_query(&source.path, source.index, BLOCKING_WAIT, rejects_filtered, context).await?;
         if index != source.index {
@@ -134,7 +134,7 @@ pub(crate) async fn blocking_query(
 }
 
 /// Decodes a response. A missing response becomes an empty value.
-pub(crate) fn decoded<T: DeserializeOwned + Default>(body: &Body) -> anyhow::Result<T> {
+pub(crate) fn decode_or_default<T: DeserializeOwned + Default>(body: &Body) -> anyhow::Result<T> {
     match body {
         Some(bytes) => serde_json::from_slice(bytes).context("read the server's response"),
         None => Ok(T::default()),

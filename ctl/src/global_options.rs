@@ -2,7 +2,7 @@
 
 use crate::{
     duration,
-    server::{self, Server, Source},
+    server::{self, AddressOrigin, Server},
 };
 use std::time::Duration;
 
@@ -33,9 +33,9 @@ pub(crate) struct Global {
 
 impl Global {
     /// Returns the servers to use, at least one, and where they are configured.
-    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<Server>, Source)> {
+    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<Server>, AddressOrigin)> {
         if !self.server.is_empty() {
-            return Ok((self.server.clone(), Source::Flag));
+            return Ok((self.server.clone(), AddressOrigin::Flag));
         }
         server::default_servers()
     }

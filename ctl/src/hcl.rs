@@ -11,7 +11,7 @@ pub(crate) type Fields = Vec<(String, Value)>;
 pub(crate) enum Value {
     Text(String),
     /// A number, or a word such as `true`.
-    Word(String),
+    Unquoted(String),
     List(Vec<Value>),
     Object(Fields),
 }
@@ -20,33 +20,33 @@ impl Value {
     /// Returns a text or a word.
     pub(crate) fn as_str(&self) -> Option<&str> {
         match self {
-            Self::Text(text) | Self::Word(text) => Some(text),
+            Self::Text(text) | Self::Unquoted(text) => Some(text),
             Self::List(_) | Self::Object(_) => None,
         }
     }
 
-    pub(crate) fn is(&self, wanted: &str) -> bool {
+    pub(crate) fn equals_str(&self, wanted: &str) -> bool {
         self.as_str() == Some(wanted)
     }
 
     /// Returns this text or word, or those of this list.
-    pub(crate) fn texts(&self) -> Vec<&str> {
+    pub(crate) fn string_list(&self) -> Vec<&str> {
         match self {
             Self::List(values) => values.iter().filter_map(Self::as_str).collect(),
-            Self::Text(_) | Self::Word(_) | Self::Object(_) => self.as_str().into_iter().collect(),
+            Self::Text(_) | Self::Unquoted(_) | Self::Object(_) => self.as_str().into_iter().collect(),
         }
     }
 
     /// Converts the value to JSON. Blocks of the same name become one object.
-    pub(crate) fn json(&self) -> Json {
+    pub(crate) fn to_json(&self) -> Json {
         match self {
             Self::Text(text) => text.as_str().into(),
-            Self::Word(word) => word.parse().unwrap_or_else(|_| word.as_str().into()),
-            Self::List(values) if self.objects().is_empty() => values.iter().map(Self::json).collect(),
+            Self::Unquoted(word) => word.parse().unwrap_or_else(|_| word.as_str().into()),
+            Self::List(values) if self.objects().is_empty() => values.iter().map(Self::to_json).collect(),
             Self::List(_) | Self::Object(_) => {
                 let mut object = Map::new();
                 for (name, value) in self.objects().into_iter().flatten() {
-                    match (object.get_mut(name), value.json()) {
+                    match (object.get_mut(name), value.to_json()) {
                         (Some(Json::Object(known)), Json::Object(more)) => known.extend(more),
                         (_, value) => _ = object.insert(name.clone(), value),
                     }
@@ -59,7 +59,7 @@ impl Value {
     /// Returns this object, or those of this list. Consul accepts both for a block.
     pub(crate) fn objects(&self) -> Vec<&Fields> {
         match self {
-            Self::Text(_) | Self::Word(_) => Vec::new(),
+            Self::Text(_) | Self::Unquoted(_) => Vec::new(),
             Self::List(values) => values.iter().flat_map(Self::objects).collect(),
             Self::Object(fields) => vec![fields],
         }
@@ -67,7 +67,7 @@ impl Value {
 
     pub(crate) fn objects_mut(&mut self) -> Vec<&mut Fields> {
         match self {
-            Self::Text(_) | Self::Word(_) => Vec::new(),
+            Self::Text(_) | Self::Unquoted(_) => Vec::new(),
             Self::List(values) => values.iter_mut().flat_map(Self::objects_mut).collect(),
             Self::Object(fields) => vec![fields],
         }
@@ -75,8 +75,8 @@ impl Value {
 
     fn serialize(&self, format: Format) -> String {
         match self {
-            Self::Text(text) => quoted(text),
-            Self::Word(word) => word.clone(),
+            Self::Text(text) => quote_string(text),
+            Self::Unquoted(word) => word.clone(),
             Self::List(values) => {
                 format!("[{}]", values.iter().map(|value| value.serialize(format)).collect::<Vec<_>>().join(", "))
             }
@@ -92,35 +92,35 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Returns a file from which Consul reads these fields. Unlike [`Value::json`], this keeps repeated blocks and lists of blocks.
+/// Returns a file from which Consul reads these fields. Unlike [`Value::to_json`], this keeps repeated blocks and lists of blocks.
 pub(crate) fn serialize(fields: &Fields, format: Format) -> String {
     // HCL has no null, which means the same as an absent field.
-    let fields = fields.iter().filter(|(_, value)| !matches!(value, Value::Word(word) if word == "null"));
+    let fields = fields.iter().filter(|(_, value)| !matches!(value, Value::Unquoted(word) if word == "null"));
     let sign = if format == Format::Hcl { " =" } else { ":" };
     let lines: Vec<String> =
-        fields.map(|(name, value)| format!("{}{sign} {}", quoted(name), value.serialize(format))).collect();
+        fields.map(|(name, value)| format!("{}{sign} {}", quote_string(name), value.serialize(format))).collect();
     if format == Format::Hcl { lines.join("\n") } else { format!("{{{}}}", lines.join(",\n")) }
 }
 
 /// HCL does not read escapes inside `${…}`, so the dollar sign becomes one itself.
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     Json::from(text).to_string().replace('$', r"\u0024")
 }
 
 /// Returns a field. Consul ignores the case of its own names.
-pub(crate) fn field<'m>(fields: &'m Fields, name: &str) -> Option<&'m Value> {
+pub(crate) fn find_field<'m>(fields: &'m Fields, name: &str) -> Option<&'m Value> {
     fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// Returns the text of a field.
-pub(crate) fn scalar<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
-    field(fields, name)?.as_str()
+pub(crate) fn field_text<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
+    find_field(fields, name)?.as_str()
 }
 
 /// Converts a file whose lines end with a carriage return alone. Its first comment would otherwise hide the rest.
 ///
 /// Consul ignores that rest, so this is not for texts that a migration takes from Consul.
-pub(crate) fn with_line_feeds(text: String) -> String {
+pub(crate) fn convert_cr_line_ends(text: String) -> String {
     if text.trim_end().contains('\n') || !text.trim_end().contains('\r') { text } else { text.replace('\r', "\n") }
 }
 
@@ -138,10 +138,10 @@ fn without_positions(fields: Vec<(String, hcl::Value)>) -> Fields {
 impl From<hcl::Value> for Value {
     fn from(value: hcl::Value) -> Self {
         match value.kind {
-            ValueKind::Null => Self::Word("null".to_owned()),
-            ValueKind::Bool(flag) => Self::Word(flag.to_string()),
-            ValueKind::Integer(number) => Self::Word(number.to_string()),
-            ValueKind::Float(number) => Self::Word(number.to_string()),
+            ValueKind::Null => Self::Unquoted("null".to_owned()),
+            ValueKind::Bool(flag) => Self::Unquoted(flag.to_string()),
+            ValueKind::Integer(number) => Self::Unquoted(number.to_string()),
+            ValueKind::Float(number) => Self::Unquoted(number.to_string()),
             ValueKind::Text(text) => Self::Text(text),
             ValueKind::List(values) => Self::List(values.into_iter().map(Self::from).collect()),
             ValueKind::Object(fields) => Self::Object(without_positions(fields)),
@@ -159,7 +159,7 @@ mod tests {
         let hcl =
             parse("# one\na \"b\" { /* two */ c = [-1, \"x\\\"y\", true,] }, // three\n\"d\" = \"two\\n\"").unwrap();
         assert_eq!(json, hcl);
-        assert_eq!(scalar(&parse("a = <<-END\n x }\n  END\nb = 1").unwrap(), "a"), Some("x }\n"));
+        assert_eq!(field_text(&parse("a = <<-END\n x }\n  END\nb = 1").unwrap(), "a"), Some("x }\n"));
         assert_eq!(parse(" ").unwrap(), []);
     }
 
@@ -167,7 +167,7 @@ mod tests {
     fn json_keeps_the_types_and_the_case_of_names_and_merges_blocks() {
         let text = r#"port = 80 id = "80" meta = [{ Rack = "a\"b" }] header "A" { x = true } header "B" { y = [] }"#;
         let expected = r#"{"header":{"A":{"x":true},"B":{"y":[]}},"id":"80","meta":{"Rack":"a\"b"},"port":80}"#;
-        assert_eq!(Value::Object(parse(text).unwrap()).json(), expected.parse::<Json>().unwrap());
+        assert_eq!(Value::Object(parse(text).unwrap()).to_json(), expected.parse::<Json>().unwrap());
     }
 
     #[test]
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn quotes_in_a_variable_do_not_split_an_argument() {
         let watch = parse(r#"args = ["-c", "cat >${OUT:-"a"}", "\033\x01"]"#).unwrap();
-        assert_eq!(watch[0].1.texts(), ["-c", r#"cat >${OUT:-"a"}"#, "\u{1b}\u{1}"]);
+        assert_eq!(watch[0].1.string_list(), ["-c", r#"cat >${OUT:-"a"}"#, "\u{1b}\u{1}"]);
     }
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
             r#"{"a": [{"b": null}], "c": "\ud83d\ude00 ${"}"#,
         ];
         crate::mangled::fuzz(&samples.map(Vec::from), |bytes| {
-            drop(parse(&String::from_utf8_lossy(bytes)).map(|fields| Value::Object(fields).json()));
+            drop(parse(&String::from_utf8_lossy(bytes)).map(|fields| Value::Object(fields).to_json()));
         });
     }
 

@@ -46,7 +46,7 @@ pub(crate) fn reject_accidental_help(error: Error, args: &[String]) -> Error {
 }
 
 /// Adds a suggestion to an error of the parser.
-pub(crate) fn add(error: &mut Error, args: &[String], whole: &Command) {
+pub(crate) fn add_suggestion(error: &mut Error, args: &[String], whole: &Command) {
     let given = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
         _ => None,
@@ -127,7 +127,7 @@ mod tests {
     fn error_text(line: &str) -> String {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let mut error = Args::try_parse_from(&args).expect_err(line);
-        super::add(&mut error, &args[1..], &Args::command());
+        super::add_suggestion(&mut error, &args[1..], &Args::command());
         error.render().to_string()
     }
 

@@ -8,7 +8,7 @@ static CONNECTED: OnceLock<()> = OnceLock::new();
 
 /// Connects to the journal if standard error leads there. Each entry gets the field `KONSUL_JOB` with this value.
 pub(crate) fn connect(job: &str) {
-    if !is_standard_error() {
+    if !is_stderr_the_journal() {
         return;
     }
     // Without the socket of the journal, the lines still reach it through standard error.
@@ -26,7 +26,7 @@ pub(crate) fn is_connected() -> bool {
 }
 
 /// A child of a service inherits the variable, even if its standard error is redirected.
-fn is_standard_error() -> bool {
+fn is_stderr_the_journal() -> bool {
     let stream = rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     env::var("JOURNAL_STREAM").is_ok_and(|named| stream == Ok(named))
 }

@@ -3,12 +3,12 @@
 use serde_json::Value;
 
 /// Returns the text of a field, which is empty if the object lacks it.
-pub(crate) fn text<'v>(object: &'v Value, field: &str) -> &'v str {
+pub(crate) fn str_field<'v>(object: &'v Value, field: &str) -> &'v str {
     object[field].as_str().unwrap_or_default()
 }
 
 /// Returns the elements of a field, which Go writes as `null` or omits if there are none.
-pub(crate) fn elements<'v>(object: &'v Value, field: &str) -> &'v [Value] {
+pub(crate) fn array_field<'v>(object: &'v Value, field: &str) -> &'v [Value] {
     object[field].as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -19,16 +19,19 @@ pub(crate) fn select_fields(object: &Value, fields: &[&str]) -> Value {
 
 /// Returns the fields of an object that are not known, and have another value than the default.
 pub(crate) fn unknown_fields(object: &Value, is_known: impl Fn(&str) -> bool) -> Vec<&str> {
-    let set =
-        object.as_object().into_iter().flatten().filter(|(_, it)| without_empty(it).is_some() && *it != "default");
+    let set = object
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, it)| without_empty_fields(it).is_some() && *it != "default");
     set.map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
 }
 
 /// Returns the value without its empty fields, or `None` if nothing is left. Versions differ in which empty fields they write.
-pub(crate) fn without_empty(value: &Value) -> Option<Value> {
+pub(crate) fn without_empty_fields(value: &Value) -> Option<Value> {
     let is_empty = match value {
         Value::Object(fields) => {
-            let fields = fields.iter().filter_map(|(name, value)| Some((name.clone(), without_empty(value)?)));
+            let fields = fields.iter().filter_map(|(name, value)| Some((name.clone(), without_empty_fields(value)?)));
             let fields: serde_json::Map<_, _> = fields.collect();
             return (!fields.is_empty()).then_some(Value::Object(fields));
         }
@@ -42,7 +45,7 @@ pub(crate) fn without_empty(value: &Value) -> Option<Value> {
 }
 
 /// Returns the unknown fields of a row of Consul's catalog, given the known ones as words. Consul sets the indexes itself.
-pub(crate) fn unknown_in_row(row: &Value, known: &str) -> Vec<String> {
+pub(crate) fn unknown_row_fields(row: &Value, known: &str) -> Vec<String> {
     let is_known = |name: &str| known.split(' ').chain(["CreateIndex", "ModifyIndex"]).any(|word| word == name);
     unknown_fields(row, is_known).into_iter().map(str::to_owned).collect()
 }

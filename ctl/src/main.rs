@@ -89,7 +89,7 @@ async fn run(args: Args, output: Output) -> Exit {
         output.error(&wrong);
         return Exit::Usage;
     }
-    let client = Client::new(servers, args.global.timeout).with_source(source);
+    let client = Client::new(servers, args.global.timeout).with_server_source(source);
     let context = Context::new(client, output);
     let done = tokio::select! {
         done = Box::pin(cmd::run(args.command, args::command(), &context)) => done,
@@ -106,7 +106,7 @@ async fn run(args: Args, output: Output) -> Exit {
 
 /// Prints notes about a successful response: a Consul agent sent it, or it may be outdated.
 async fn print_response_notes(context: &Context) {
-    if let Some(consul) = context.client.consul_error() {
+    if let Some(consul) = context.client.unexpected_consul_error() {
         context.output.note(&format!("Note: {consul}"));
     }
     if context.client.was_acl_filtered() {
@@ -116,7 +116,7 @@ async fn print_response_notes(context: &Context) {
         && context.client.saw_no_leader()
         && let Some(status) = leaderless::fetch_status(&context.client).await.filter(|status| !status.has_quorum)
     {
-        context.output.note(&format!("Note: this may be outdated; {}", leaderless::diagnosis(&status)));
+        context.output.note(&format!("Note: this may be outdated; {}", leaderless::describe_missing_quorum(&status)));
     }
 }
 
@@ -138,10 +138,12 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
         && (exit == Exit::Leaderless || !status.has_quorum)
     {
         exit = Exit::Leaderless;
-        text = format!("{text}\n{}", leaderless::diagnosis(&status));
+        text = format!("{text}\n{}", leaderless::describe_missing_quorum(&status));
     }
-    if let Some(consul) =
-        context.client.consul_error().filter(|_| !of_client().any(|error| matches!(error, ClientError::Consul { .. })))
+    if let Some(consul) = context
+        .client
+        .unexpected_consul_error()
+        .filter(|_| !of_client().any(|error| matches!(error, ClientError::ServerIsConsul { .. })))
     {
         text = format!("{text}\n{consul}");
     }
@@ -153,7 +155,7 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
 fn report_parse_error(error: clap::Error) -> Exit {
     let args: Vec<String> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     let mut error = hint::reject_accidental_help(error, &args);
-    hint::add(&mut error, &args, &args::command());
+    hint::add_suggestion(&mut error, &args, &args::command());
     if error.use_stderr() && args.iter().any(|arg| arg == "--json") {
         Output::new(true).error(error.render().to_string().trim());
     } else if let Err(e) = error.print()

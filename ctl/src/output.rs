@@ -25,7 +25,7 @@ use std::{
 /// Spaces between two columns of a table.
 const COLUMN_GAP: u16 = 2;
 /// Words up to this length, such as ids, times and addresses, are not broken in a narrow table, so that users can copy them.
-const WORD_CHARS_MAX: usize = 44;
+const UNBROKEN_WORD_CHARS_MAX: usize = 44;
 /// Length to which tables shorten the values of keys and the output of checks.
 const CELL_CHARS_MAX: usize = 60;
 /// Interval between two frames of a spinner.
@@ -62,46 +62,46 @@ impl Output {
 
     /// Prints bytes unchanged.
     #[expect(clippy::unused_self, reason = "only the holder of an Output prints")]
-    pub(crate) fn raw(self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn print_raw(self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut out = io::stdout().lock();
         check_write(out.write_all(bytes).and_then(|()| out.flush()))
     }
 
     /// Prints one line of text.
-    pub(crate) fn line(self, text: impl AsRef<[u8]>) -> anyhow::Result<()> {
+    pub(crate) fn print_line(self, text: impl AsRef<[u8]>) -> anyhow::Result<()> {
         let mut bytes = text.as_ref().to_vec();
         bytes.push(b'\n');
-        self.raw(&bytes)
+        self.print_raw(&bytes)
     }
 
     /// Prints a result: as JSON if requested, otherwise as the text that `text` returns. Most commands end successfully with it.
-    pub(crate) fn result<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
+    pub(crate) fn print_result<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
         if self.json {
             self.json(value)?
         } else {
-            self.line(text())?
+            self.print_line(text())?
         }
         Ok(Exit::Done)
     }
 
     /// Prints a list like `result`, with the text `nothing` if the list is empty.
-    pub(crate) fn list<T: Serialize>(
+    pub(crate) fn print_list<T: Serialize>(
         self,
         items: &[T],
         nothing: &str,
         text: impl FnOnce() -> String,
     ) -> anyhow::Result<Exit> {
-        self.result(&items, || if items.is_empty() { nothing.to_owned() } else { text() })
+        self.print_result(&items, || if items.is_empty() { nothing.to_owned() } else { text() })
     }
 
     /// Prints indented JSON.
     pub(crate) fn json<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
-        self.line(serde_json::to_vec_pretty(value).context("encode the result as JSON")?)
+        self.print_line(serde_json::to_vec_pretty(value).context("encode the result as JSON")?)
     }
 
     /// Prints JSON on one line.
     pub(crate) fn json_line<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
-        self.line(serde_json::to_vec(value).context("encode the result as JSON")?)
+        self.print_line(serde_json::to_vec(value).context("encode the result as JSON")?)
     }
 
     /// Prints a note to stderr. Control characters from a server or a key are escaped.
@@ -120,7 +120,7 @@ impl Output {
     }
 
     /// Prints what the program is waiting for. Only at a terminal.
-    pub(crate) fn waiting(self, text: &str) {
+    pub(crate) fn print_wait_notice(self, text: &str) {
         if self.is_terminal() {
             self.note(text);
         }
@@ -155,13 +155,13 @@ impl Output {
     }
 
     /// Prints the end of one step of a long operation: the text that `text` returns, or one line of JSON with the step's name.
-    pub(crate) fn step<T: Serialize>(
+    pub(crate) fn print_step<T: Serialize>(
         self,
         step: &str,
         result: &T,
         text: impl FnOnce() -> String,
     ) -> anyhow::Result<()> {
-        if self.json { self.json_line(&Step { step, result }) } else { self.line(text()) }
+        if self.json { self.json_line(&StepJsonLine { step, result }) } else { self.print_line(text()) }
     }
 
     /// Returns a spinner with this text, which is visible until it is dropped or finished. Hidden unless stderr is a terminal.
@@ -176,7 +176,7 @@ impl Output {
     }
 
     /// Returns a progress bar over `total` bytes, or a spinner if the total is unknown. Hidden unless stderr is a terminal.
-    pub(crate) fn progress(self, total: Option<u64>) -> ProgressBar {
+    pub(crate) fn progress_bar(self, total: Option<u64>) -> ProgressBar {
         if self.json || !io::stderr().is_terminal() {
             return ProgressBar::hidden();
         }
@@ -188,9 +188,9 @@ impl Output {
     }
 }
 
-/// One line of `Output::step`.
+/// One line of `Output::print_step`.
 #[derive(Serialize)]
-struct Step<'a, T> {
+struct StepJsonLine<'a, T> {
     step: &'a str,
     result: &'a T,
 }
@@ -295,15 +295,19 @@ pub(crate) fn row(cells: &[&dyn ToCell]) -> Vec<Cell> {
 
 /// Formats rows under a header, in plain columns. On a narrow terminal, long cells are broken into lines.
 pub(crate) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
-    fitted_table(header, &[], rows)
+    table_with_optional_columns(header, &[], rows)
 }
 
 /// Formats a table, and omits columns that do not fit into the terminal. `dispensable` names them, the least important first.
-pub(crate) fn fitted_table(header: &[&str], dispensable: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
-    render(header, dispensable, rows, TableLayout::current())
+pub(crate) fn table_with_optional_columns(
+    header: &[&str],
+    dispensable: &[&str],
+    rows: impl IntoIterator<Item = Vec<Cell>>,
+) -> String {
+    render_table(header, dispensable, rows, TableLayout::current())
 }
 
-fn render(
+fn render_table(
     header: &[&str],
     dispensable: &[&str],
     rows: impl IntoIterator<Item = Vec<Cell>>,
@@ -318,7 +322,7 @@ fn render(
         if cell.is_problem { shown.fg(Color::Red) } else { shown }
     };
     let rows: Vec<Vec<_>> = rows.into_iter().map(|row| row.into_iter().map(shown).collect()).collect();
-    let longest = longest_words(header, &rows);
+    let longest = longest_word_per_column(header, &rows);
     table.add_rows(rows);
     table.column_iter_mut().for_each(|column| {
         column.set_padding((0, COLUMN_GAP));
@@ -351,10 +355,10 @@ fn render(
 }
 
 /// Returns for each column the length of its longest unbreakable word.
-fn longest_words(header: &[&str], rows: &[Vec<comfy_table::Cell>]) -> Vec<u16> {
+fn longest_word_per_column(header: &[&str], rows: &[Vec<comfy_table::Cell>]) -> Vec<u16> {
     let longest = |text: &str| {
         let words = text.split_whitespace().map(|word| word.chars().count());
-        words.filter(|chars| *chars <= WORD_CHARS_MAX).max().unwrap_or(0)
+        words.filter(|chars| *chars <= UNBROKEN_WORD_CHARS_MAX).max().unwrap_or(0)
     };
     let of_column = |at: usize| {
         let cells = rows.iter().filter_map(|row| row.get(at)).map(|cell| longest(&cell.content()));
@@ -371,7 +375,7 @@ pub(crate) fn with_age(time: &str, now_ms: u64) -> String {
 }
 
 /// Returns a text on one line for a table, shortened if it is long.
-pub(crate) fn shortened(text: &str) -> String {
+pub(crate) fn shorten_for_cell(text: &str) -> String {
     let rest = if text.chars().nth(CELL_CHARS_MAX).is_some() { "…" } else { "" };
     text.chars().take(CELL_CHARS_MAX).flat_map(char::escape_debug).chain(rest.chars()).collect()
 }
@@ -381,12 +385,12 @@ pub(crate) fn yes_no(yes: bool) -> &'static str {
 }
 
 /// Formats a number of things: `1 key`, or `2 keys`.
-pub(crate) fn counted(n: u64, what: &str) -> String {
+pub(crate) fn count_with_noun(n: u64, what: &str) -> String {
     if n == 1 { format!("1 {what}") } else { format!("{n} {what}s") }
 }
 
 /// Formats `name: value` lines with aligned values. Further lines of a value are indented, so that none of them looks like another field.
-pub(crate) fn fields<V: ToCell>(pairs: &[(&str, V)]) -> String {
+pub(crate) fn format_fields<V: ToCell>(pairs: &[(&str, V)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let has_colour = TableLayout::current().has_colour;
     let line = |(name, value): &(&str, V)| {
@@ -408,14 +412,17 @@ mod tests {
     fn render_at_width(width: Option<u16>) -> String {
         let row = |name: &str, state: Cell| row(&[&name, &state, &"10.0.0.1:8300", &"http://10.0.0.1:8500"]);
         let rows = [row("n1", Cell::new("alive")), row("n2", problem_cell("down"))];
-        render(&HEADER, &["HTTP", "RPC"], rows, TableLayout { width, has_colour: false })
+        render_table(&HEADER, &["HTTP", "RPC"], rows, TableLayout { width, has_colour: false })
     }
 
     #[test]
     fn texts_of_clients_are_escaped_and_cannot_look_like_another_row_or_field() {
         let name = "web\n\x1b[2Jdb  10.0.0.2".to_owned();
         assert_eq!(table(&["NAME"], [row(&[&name])]), "NAME\nweb\\n\\x1b[2Jdb  10.0.0.2");
-        assert_eq!(fields(&[("Name", name), ("Id", "7".to_owned())]), "Name  web\n      \\x1b[2Jdb  10.0.0.2\nId    7");
+        assert_eq!(
+            format_fields(&[("Name", name), ("Id", "7".to_owned())]),
+            "Name  web\n      \\x1b[2Jdb  10.0.0.2\nId    7"
+        );
     }
 
     #[test]
@@ -445,7 +452,7 @@ mod tests {
         let id = "5f2c8a4e-0b1d-4c3e-9a7f-1234567890ab";
         let row = [id, "2026-12-22T01:22:41Z", "a long description of many words", "operator"].map(Cell::new).to_vec();
         let header = ["ID", "TIME", "DESCRIPTION", "POLICIES"];
-        let shown = render(&header, &[], [row], TableLayout { width: Some(80), has_colour: false });
+        let shown = render_table(&header, &[], [row], TableLayout { width: Some(80), has_colour: false });
         assert!(shown.contains(id) && shown.contains("2026-12-22T01:22:41Z"), "{shown}");
     }
 
@@ -464,7 +471,7 @@ mod tests {
     #[test]
     fn only_problems_are_coloured_and_only_on_a_terminal() {
         let rows = || [vec![Cell::new("alive")], vec![problem_cell("down")]];
-        let of = |has_colour| render(&["STATE"], &[], rows(), TableLayout { width: None, has_colour });
+        let of = |has_colour| render_table(&["STATE"], &[], rows(), TableLayout { width: None, has_colour });
         assert_eq!(of(false), "STATE\nalive\ndown");
         let coloured = of(true);
         assert!(coloured.starts_with("STATE\nalive\n\x1b[") && coloured.contains("down"), "{coloured:?}");

@@ -29,37 +29,37 @@ impl Path {
     }
 
     fn of_key(before: &str, key: &[u8]) -> Self {
-        let is_plain = key.iter().all(|byte| (b' '..=b'~').contains(byte)) && normalized(key).is_none();
+        let is_plain = key.iter().all(|byte| (b' '..=b'~').contains(byte)) && normalized_key(key).is_none();
         let set = if is_plain { PATH_ENCODE_SET } else { QUERY_ENCODE_SET };
-        Self::new(&format!("{before}{}", percent_encode(key, set))).flag(LITERAL_KEY_PARAMETER, !is_plain)
+        Self::new(&format!("{before}{}", percent_encode(key, set))).with_flag(LITERAL_KEY_PARAMETER, !is_plain)
     }
 
     /// Returns the path of a named object, below a path of the API.
-    pub(crate) fn below(path: &str, name: &str) -> Self {
+    pub(crate) fn of_object(path: &str, name: &str) -> Self {
         Self::new(&format!("{path}{}", utf8_percent_encode(name, QUERY_ENCODE_SET)))
     }
 
     /// Adds a parameter without a value, if `present` is true.
-    pub(crate) fn flag(self, name: &str, present: bool) -> Self {
-        if present { self.push(name, None) } else { self }
+    pub(crate) fn with_flag(self, name: &str, present: bool) -> Self {
+        if present { self.push_param(name, None) } else { self }
     }
 
     /// Adds a parameter with a value.
-    pub(crate) fn with(self, name: &str, value: &(impl ToString + ?Sized)) -> Self {
-        self.push(name, Some(value.to_string().as_bytes()))
+    pub(crate) fn with_param(self, name: &str, value: &(impl ToString + ?Sized)) -> Self {
+        self.push_param(name, Some(value.to_string().as_bytes()))
     }
 
     /// Adds a parameter if it has a value.
-    pub(crate) fn with_some(self, name: &str, value: Option<impl ToString>) -> Self {
+    pub(crate) fn with_optional_param(self, name: &str, value: Option<impl ToString>) -> Self {
         match value {
-            Some(value) => self.with(name, &value),
+            Some(value) => self.with_param(name, &value),
             None => self,
         }
     }
 
     /// Adds a parameter whose value may contain any bytes.
-    pub(crate) fn with_bytes(self, name: &str, value: &[u8]) -> Self {
-        self.push(name, Some(value))
+    pub(crate) fn with_bytes_param(self, name: &str, value: &[u8]) -> Self {
+        self.push_param(name, Some(value))
     }
 
     /// Returns the path for messages, without the query, which may be long.
@@ -68,7 +68,7 @@ impl Path {
     }
 
     /// Returns whether the query has this parameter.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn has_param(&self, name: &str) -> bool {
         let query = self.0.split_once('?').map_or("", |(_, query)| query);
         query.split('&').any(|pair| pair.split_once('=').map_or(pair, |(found, _)| found) == name)
     }
@@ -78,7 +78,7 @@ impl Path {
         &self.0
     }
 
-    fn push(mut self, name: &str, value: Option<&[u8]>) -> Self {
+    fn push_param(mut self, name: &str, value: Option<&[u8]>) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
         if let Some(value) = value {
@@ -96,7 +96,7 @@ impl<T: AsRef<str>> From<T> for Path {
 }
 
 /// Returns a key without empty, `.` and `..` segments, which clients of Consul remove. Returns `None` if it has none of them.
-pub(crate) fn normalized(key: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn normalized_key(key: &[u8]) -> Option<Vec<u8>> {
     let mut segments: Vec<&[u8]> = Vec::new();
     let last = key.split(|byte| *byte == b'/').count() - 1;
     for (n, segment) in key.split(|byte| *byte == b'/').enumerate() {
@@ -115,21 +115,22 @@ pub(crate) fn normalized(key: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Path, normalized};
+    use super::{Path, normalized_key};
 
     #[test]
     fn keys_and_query_values_are_percent_encoded() {
-        let path = Path::kv("a b/ü?#%2F+&").flag("recurse", true).flag("stale", false).with("separator", "/&");
+        let path =
+            Path::kv("a b/ü?#%2F+&").with_flag("recurse", true).with_flag("stale", false).with_param("separator", "/&");
         assert_eq!(path.as_str(), "/v1/kv/a%20b%2F%C3%BC%3F%23%252F%2B%26?literal&recurse&separator=%2F%26");
         assert_eq!(path.without_query(), "/v1/kv/a%20b%2F%C3%BC%3F%23%252F%2B%26");
-        assert!(path.has("recurse") && path.has("separator") && !path.has("stale"));
+        assert!(path.has_param("recurse") && path.has_param("separator") && !path.has_param("stale"));
     }
 
     #[test]
     fn a_key_that_a_server_would_clean_is_named_literally() {
         /// A key, its path, and the key that Consul's clients would send.
-        type Case = (&'static [u8], &'static str, Option<&'static [u8]>);
-        let table: [Case; 11] = [
+        type KeyPathCase = (&'static [u8], &'static str, Option<&'static [u8]>);
+        let table: [KeyPathCase; 11] = [
             (b"", "", None),
             (b"app/color", "app/color", None),
             (b"app/", "app/", None),
@@ -144,7 +145,7 @@ mod tests {
         ];
         for (key, path, clean) in table {
             assert_eq!(Path::kv(key).as_str(), format!("/v1/kv/{path}"));
-            assert_eq!(normalized(key).as_deref(), clean, "{path}");
+            assert_eq!(normalized_key(key).as_deref(), clean, "{path}");
         }
     }
 }

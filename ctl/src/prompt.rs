@@ -1,6 +1,6 @@
 //! Prompts for a user at the terminal.
 
-use crate::{context::Context, exit::usage, file, output::Output};
+use crate::{context::Context, exit::usage_error, file, output::Output};
 use anyhow::Context as _;
 use std::{
     io::{self, IsTerminal as _},
@@ -8,22 +8,22 @@ use std::{
 };
 
 /// Returns whether there is a user who can answer a question.
-pub(crate) fn is_possible(output: Output) -> bool {
+pub(crate) fn is_interactive(output: Output) -> bool {
     io::stdin().is_terminal() && !output.is_json()
 }
 
 /// Returns whether the user confirms the question. Without a terminal or with --json, returns the usage error `refusal`, which names the
 /// option that replaces the reply.
-pub(crate) fn is_confirmed(question: &str, refusal: &str, output: Output) -> anyhow::Result<bool> {
-    if !is_possible(output) {
-        return Err(usage(refusal));
+pub(crate) fn ask_confirmation(question: &str, refusal: &str, output: Output) -> anyhow::Result<bool> {
+    if !is_interactive(output) {
+        return Err(usage_error(refusal));
     }
-    let reply = line(&format!("{question} [y/N] "), output)?;
+    let reply = read_line(&format!("{question} [y/N] "), output)?;
     Ok(matches!(reply.trim(), "y" | "Y" | "yes"))
 }
 
 /// Reads one line from the terminal.
-pub(crate) fn line(question: &str, output: Output) -> anyhow::Result<String> {
+pub(crate) fn read_line(question: &str, output: Output) -> anyhow::Result<String> {
     output.prompt(question)?;
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).context("read the reply from the terminal")?;
@@ -37,11 +37,11 @@ pub(crate) fn read_token(
     context: &Context,
 ) -> anyhow::Result<String> {
     if let Some(path) = token_file {
-        return file::text_file(&path).with_context(|| format!("read the token from {}", path.display()));
+        return file::read_any_encoding(&path).with_context(|| format!("read the token from {}", path.display()));
     }
     match given {
         Some(token) if token != "-" => Ok(token),
-        Some(_) | None if io::stdin().is_terminal() => line("Paste the token: ", context.output),
+        Some(_) | None if io::stdin().is_terminal() => read_line("Paste the token: ", context.output),
         Some(_) | None => file::read_text("-").context("read the token from standard input"),
     }
 }

@@ -1,6 +1,6 @@
 //! Addresses of servers: `http://host:port`, `https://host:port`, `host:port`, `host`, or `unix:///path` of a socket on this host.
 
-use crate::{connection::Stream, exit::usage, tls};
+use crate::{connection::Stream, exit::usage_error, tls};
 use rustix::fs::{Access, access};
 use std::{
     fmt,
@@ -14,20 +14,20 @@ use std::{
 use tokio::net::{TcpStream, UnixStream};
 
 /// The port of Consul's HTTP API, unless the configuration names another one.
-pub(crate) const PORT: u16 = 8500;
+pub(crate) const DEFAULT_HTTP_PORT: u16 = 8500;
 /// The port of Consul's HTTPS API.
-const TLS_PORT: u16 = 8501;
+const DEFAULT_HTTPS_PORT: u16 = 8501;
 /// The socket on which konsuld listens for administrators of its host.
 pub(crate) const ADMIN_SOCKET: &str = "/run/konsul/admin.sock";
 /// The admin socket on a host without the packages, in the default data directory.
-const ADMIN_SOCKET_IN_DATA: &str = "/var/lib/konsul/admin.sock";
+const DATA_DIR_ADMIN_SOCKET: &str = "/var/lib/konsul/admin.sock";
 
 /// The default port for connections between nodes.
 const PEER_PORT: u16 = 8300;
 
 /// The source of the servers' addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum AddressOrigin {
     /// The command line.
     Flag,
     /// An environment variable.
@@ -36,7 +36,7 @@ pub(crate) enum Source {
     Default,
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for AddressOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Flag => f.write_str("address from --server"),
@@ -63,17 +63,17 @@ impl Server {
     /// Returns the default server: the admin socket if this user may use it, otherwise the HTTP port of this host.
     pub(crate) fn of_this_host() -> Self {
         let may_use = |path: &&str| access(*path, Access::WRITE_OK).is_ok();
-        match [ADMIN_SOCKET, ADMIN_SOCKET_IN_DATA].into_iter().find(may_use) {
+        match [ADMIN_SOCKET, DATA_DIR_ADMIN_SOCKET].into_iter().find(may_use) {
             Some(path) => Self::Unix(path.into()),
-            None => Self::Tcp { host: "127.0.0.1".to_owned(), port: PORT, tls: false },
+            None => Self::Tcp { host: "127.0.0.1".to_owned(), port: DEFAULT_HTTP_PORT, tls: false },
         }
     }
 
     /// Suggests a correction of this address, if no HTTP API answers there.
-    pub(crate) fn hint(&self) -> Option<String> {
+    pub(crate) fn correction_hint(&self) -> Option<String> {
         let Self::Tcp { host, port, .. } = self else { return None };
         if *port == PEER_PORT {
-            return Some(format!("port {PEER_PORT} is for connections between nodes; clients use {PORT}"));
+            return Some(format!("port {PEER_PORT} is for connections between nodes; clients use {DEFAULT_HTTP_PORT}"));
         }
         // `::1:8500` is a valid address without a port, but probably one with a port is meant.
         let (address, last) = host.rsplit_once(':')?;
@@ -117,7 +117,7 @@ async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Returns the prefix of commands for administrators: `sudo ` if the packages have created the admin socket and this user is not root.
-pub(crate) fn sudo() -> &'static str {
+pub(crate) fn sudo_prefix() -> &'static str {
     let is_root = rustix::process::geteuid().is_root() && std::env::var_os("SUDO_USER").is_none();
     if is_root || !Path::new(ADMIN_SOCKET).exists() { "" } else { "sudo " }
 }
@@ -128,20 +128,20 @@ pub(crate) fn host_name() -> String {
 }
 
 /// Returns the servers that the environment names, otherwise that of this host.
-pub(crate) fn default_servers() -> anyhow::Result<(Vec<Server>, Source)> {
+pub(crate) fn default_servers() -> anyhow::Result<(Vec<Server>, AddressOrigin)> {
     // Consul's own variable is read second. A host that is set up for Consul's clients needs no other setting.
-    if let Some((variable, addresses)) = tls::variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
+    if let Some((variable, addresses)) = tls::first_set_variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
         // Consul's clients use `https://` for such an address if another variable enables TLS.
-        let is_tls = variable == "CONSUL_HTTP_ADDR" && tls::is_default();
+        let is_tls = variable == "CONSUL_HTTP_ADDR" && tls::is_https_default();
         let server = |address: &str| match address.contains("://") {
             false if is_tls => format!("https://{address}").parse(),
             _ => address.parse(),
         };
         let servers: Result<Vec<Server>, String> = addresses.split(',').map(server).collect();
-        let servers = servers.map_err(|e| usage(format!("{variable}: {e}")))?;
-        return Ok((servers, Source::Variable(variable)));
+        let servers = servers.map_err(|e| usage_error(format!("{variable}: {e}")))?;
+        return Ok((servers, AddressOrigin::Variable(variable)));
     }
-    Ok((vec![Server::of_this_host()], Source::Default))
+    Ok((vec![Server::of_this_host()], AddressOrigin::Default))
 }
 
 impl fmt::Display for Server {
@@ -171,7 +171,8 @@ impl FromStr for Server {
         };
         let rest = rest.trim_end_matches('/');
         let (host, port) = split_host_port(rest).ok_or_else(wrong)?;
-        let port = port.map_or(Ok(if tls { TLS_PORT } else { PORT }), |p| p.parse().map_err(|_| wrong()))?;
+        let port = port
+            .map_or(Ok(if tls { DEFAULT_HTTPS_PORT } else { DEFAULT_HTTP_PORT }), |p| p.parse().map_err(|_| wrong()))?;
         if host.is_empty() || host.contains(['/', '?', '#', '@', ' ']) {
             return Err(wrong());
         }
@@ -228,7 +229,7 @@ mod tests {
             let server: Result<Server, String> = text.parse();
             assert_eq!(server.map(|s| s.to_string()), Ok(expected.to_owned()), "{text}");
         }
-        let hint = |text: &str| text.parse::<Server>().expect("a server").hint();
+        let hint = |text: &str| text.parse::<Server>().expect("a server").correction_hint();
         assert_eq!(hint("http://::1:8500").as_deref(), Some("did you mean http://[::1]:8500?"));
         assert_eq!(hint("n1:8300").as_deref(), Some("port 8300 is for connections between nodes; clients use 8500"));
         for fine in ["n1", "[::1]:8500", "http://[2001:db8::5]:8501", "2001:db8::5", "unix:///run/konsul/admin.sock"] {

@@ -16,31 +16,31 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Created for the first server whose address begins with `https`.
-static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
+static CLIENT_CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
 /// Set if all servers are processes on this host.
-static LOCAL_ONLY_IDENTITY: OnceLock<Option<Identity>> = OnceLock::new();
+static LOCAL_ONLY_IDENTITY: OnceLock<Option<ClientCertFiles>> = OnceLock::new();
 
 /// The files of a certificate for clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct ClientCertFiles {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
 /// Declares that no connection of this process leaves the host. They then need no more proof than those without TLS, so the certificate
 /// of a server need not have its local address. `identity` applies unless the environment names another one.
-pub(crate) fn set_local_only(identity: Option<Identity>) {
+pub(crate) fn set_local_only(identity: Option<ClientCertFiles>) {
     LOCAL_ONLY_IDENTITY.get_or_init(|| identity);
 }
 
 /// Returns the first of these variables that is set and not empty.
-pub(crate) fn variable(names: &[&'static str]) -> Option<(&'static str, String)> {
+pub(crate) fn first_set_variable(names: &[&'static str]) -> Option<(&'static str, String)> {
     names.iter().find_map(|name| Some((*name, std::env::var(name).ok().filter(|value| !value.is_empty())?)))
 }
 
 /// Returns whether addresses without a scheme mean `https`.
-pub(crate) fn is_default() -> bool {
-    variable(&["CONSUL_HTTP_SSL"]).is_some_and(|(_, value)| is_true(&value))
+pub(crate) fn is_https_default() -> bool {
+    first_set_variable(&["CONSUL_HTTP_SSL"]).is_some_and(|(_, value)| is_true(&value))
 }
 
 fn is_true(value: &str) -> bool {
@@ -49,8 +49,9 @@ fn is_true(value: &str) -> bool {
 
 /// Performs the client's side of a TLS handshake.
 pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-    let config = CONFIG.get_or_init(|| config().map(Arc::new)).clone().map_err(io::Error::other)?;
-    let name = variable(&["CONSUL_TLS_SERVER_NAME"]).map_or_else(|| host.to_owned(), |(_, name)| name);
+    let config =
+        CLIENT_CONFIG.get_or_init(|| client_config_from_env().map(Arc::new)).clone().map_err(io::Error::other)?;
+    let name = first_set_variable(&["CONSUL_TLS_SERVER_NAME"]).map_or_else(|| host.to_owned(), |(_, name)| name);
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
         let is_unknown = error.to_string().contains("UnknownIssuer");
@@ -61,11 +62,12 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
 }
 
 /// Returns whether the HTTPS server at this address of the host refuses a client without a certificate.
-pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::Result<bool> {
+pub(crate) async fn needs_client_certificate(address: std::net::SocketAddr) -> anyhow::Result<bool> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider())));
+    let builder = ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
+    let builder =
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(crypto_provider())));
     let connector = TlsConnector::from(Arc::new(builder.with_no_client_auth()));
     let stream = TcpStream::connect(address).await?;
     // With TLS 1.3, the refusal arrives after the handshake.
@@ -79,13 +81,13 @@ pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::
 
 /// Returns the configuration for servers that do not belong to the cluster, such as object stores. It trusts the CAs of this host,
 /// whatever the environment says about the cluster.
-pub(crate) fn external_config() -> Result<Arc<ClientConfig>, String> {
+pub(crate) fn config_for_external_servers() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
         return Err("this system trusts no certificate authority; install the package ca-certificates".to_owned());
     }
-    let versions = ClientConfig::builder_with_provider(provider());
+    let versions = ClientConfig::builder_with_provider(crypto_provider());
     let config = versions.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
     Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
 }
@@ -94,29 +96,29 @@ pub(crate) fn external_config() -> Result<Arc<ClientConfig>, String> {
     deprecated,
     reason = "the other provider has post-quantum algorithms, but takes minutes to compile and needs CMake on some hosts"
 )]
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn config() -> Result<ClientConfig, String> {
-    let provider = provider();
+fn client_config_from_env() -> Result<ClientConfig, String> {
+    let provider = crypto_provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?;
-    let is_waived = variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
+    let is_waived = first_set_variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
     let builder = if is_waived || LOCAL_ONLY_IDENTITY.get().is_some() {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
     } else {
-        builder.with_root_certificates(roots()?)
+        builder.with_root_certificates(load_root_cas()?)
     };
-    let file = |names| variable(names).map(|(name, path)| (name, PathBuf::from(path)));
+    let file = |names| first_set_variable(names).map(|(name, path)| (name, PathBuf::from(path)));
     let ((of_cert, cert), (of_key, key)) = match (
         file(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
         file(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
         LOCAL_ONLY_IDENTITY.get().cloned().flatten(),
     ) {
         (Some(cert), Some(key), _) => (cert, key),
-        (None, None, Some(Identity { cert, key })) => (("cert_file", cert), ("key_file", key)),
+        (None, None, Some(ClientCertFiles { cert, key })) => (("cert_file", cert), ("key_file", key)),
         (None, None, None) => return Ok(builder.with_no_client_auth()),
         (Some((name, _)), None, _) => return Err(format!("{name} is set, but not KONSUL_CLIENT_KEY, its key")),
         (None, Some((name, _)), _) => {
@@ -125,19 +127,19 @@ fn config() -> Result<ClientConfig, String> {
     };
     let secret = PrivateKeyDer::from_pem_slice(&read_pem(of_key, &key)?);
     let secret = secret.map_err(|error| format!("{of_key}={}: {error}", key.display()))?;
-    builder.with_client_auth_cert(certificates(of_cert, &cert)?, secret).map_err(|error| error.to_string())
+    builder.with_client_auth_cert(read_certificates(of_cert, &cert)?, secret).map_err(|error| error.to_string())
 }
 
 /// Returns the configured CAs, otherwise those of this host.
-fn roots() -> Result<RootCertStore, String> {
+fn load_root_cas() -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    let found = if let Some((name, path)) = variable(&["KONSUL_CACERT", "CONSUL_CACERT"]) {
-        certificates(name, Path::new(&path))?
-    } else if let Some((name, path)) = variable(&["CONSUL_CAPATH"]) {
+    let found = if let Some((name, path)) = first_set_variable(&["KONSUL_CACERT", "CONSUL_CACERT"]) {
+        read_certificates(name, Path::new(&path))?
+    } else if let Some((name, path)) = first_set_variable(&["CONSUL_CAPATH"]) {
         let files = std::fs::read_dir(&path).map_err(|error| format!("{name}={path}: {error}"))?;
         let files: Vec<PathBuf> =
             files.filter_map(|file| Some(file.ok()?.path())).filter(|file| file.is_file()).collect();
-        files.iter().filter_map(|file| certificates(name, file).ok()).flatten().collect()
+        files.iter().filter_map(|file| read_certificates(name, file).ok()).flatten().collect()
     } else {
         rustls_native_certs::load_native_certs().certs
     };
@@ -155,7 +157,7 @@ fn read_pem(variable: &str, path: &Path) -> Result<Vec<u8>, String> {
         .map_err(|error| wrong(&error))
 }
 
-fn certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |why: &dyn std::fmt::Display| format!("{variable}={}: {why}", path.display());
     let pem = read_pem(variable, path)?;
     let found: Vec<_> =

@@ -1,14 +1,14 @@
 //! Reads the keys of the cluster, and applies the steps of a plan.
 
 use super::{
-    directory::{Directory, LeftOutFile},
+    directory::{Directory, UnappliableFile},
     permissions,
-    plan::{Entries, Step},
+    plan::{ClusterEntries, Step},
 };
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
-    keys::writes::{BATCH_WRITES_MAX, Write, batches, send},
+    keys::writes::{BATCH_WRITES_MAX, Write, send, split_into_batches},
     path::Path,
 };
 use anyhow::bail;
@@ -24,52 +24,55 @@ use std::collections::HashMap;
 /// Maximum number of permissions in one request.
 const PERMISSIONS_PER_REQUEST_MAX: usize = 512;
 /// Maximum number of differences of which the authors are shown.
-const AUTHORS_MAX: usize = 100;
+const SHOWN_AUTHORS_MAX: usize = 100;
 
 /// Reads the keys that the directory covers. Fails if the client may not read one that has a file. Other keys that it may not read, such as
 /// secrets, are in no plan, so they are never changed.
-pub(crate) async fn read_entries(directory: &Directory, context: &Context) -> anyhow::Result<Entries> {
-    let mut entries = Entries::new();
-    let prefixes = directory.scope.prefixes().iter().map(|prefix| Path::kv(prefix).flag("recurse", true));
+pub(crate) async fn read_entries(directory: &Directory, context: &Context) -> anyhow::Result<ClusterEntries> {
+    let mut entries = ClusterEntries::new();
+    let prefixes = directory.scope.prefixes().iter().map(|prefix| Path::kv(prefix).with_flag("recurse", true));
     for path in prefixes.chain(directory.unscoped_keys().map(Path::kv)) {
         let listed: Vec<KvEntry> = context.client.list(path).await?;
         entries.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry)));
     }
     if context.client.was_acl_filtered() {
         let unseen = directory.keys.keys().filter(|key| !entries.contains_key(*key));
-        require_permissions(&unseen.map(|key| permission("key", "read", key)).collect::<Vec<_>>(), context).await?;
+        require_permissions(&unseen.map(|key| permission_query("key", "read", key)).collect::<Vec<_>>(), context)
+            .await?;
     }
     Ok(entries)
 }
 
 /// Returns the files that count as differences, but are not written. `entries`: the result of [`read_entries`].
-pub(crate) async fn left_out_files(
+pub(crate) async fn unappliable_files(
     directory: &Directory,
-    entries: &Entries,
+    entries: &ClusterEntries,
     context: &Context,
-) -> anyhow::Result<Vec<LeftOutFile>> {
-    let mut outside = Entries::new();
+) -> anyhow::Result<Vec<UnappliableFile>> {
+    let mut outside = ClusterEntries::new();
     // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
     for key in directory
-        .literal_names
+        .ignored_paths_by_key
         .keys()
         .filter(|key| !directory.has_manifest && directory.scope.owning_prefix(key).is_none())
     {
-        let listed: Result<Vec<KvEntry>, ClientError> = context.client.list(Path::kv(key).flag("recurse", true)).await;
+        let listed: Result<Vec<KvEntry>, ClientError> =
+            context.client.list(Path::kv(key).with_flag("recurse", true)).await;
         match listed {
             Ok(listed) => outside.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry))),
             Err(error) if error.status() == Some(403) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let strays = entries.iter().chain(&outside).filter_map(|(key, entry)| directory.differing_stray(key, &entry.value));
-    Ok(directory.left_out.iter().cloned().chain(strays).collect())
+    let strays =
+        entries.iter().chain(&outside).filter_map(|(key, entry)| directory.differing_ignored_file(key, &entry.value));
+    Ok(directory.unappliable_files.iter().cloned().chain(strays).collect())
 }
 
 /// Returns who made the first of these differences: the change that wrote or deleted each key, as far as the history has it.
 pub(crate) async fn last_changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
     let keys = steps.iter().filter_map(|step| Some((step.key()?, step.index() > 0)));
-    let newest = keys.take(AUTHORS_MAX).map(async |(key, exists)| {
+    let newest = keys.take(SHOWN_AUTHORS_MAX).map(async |(key, exists)| {
         let history: History = context.client.get(Path::history(key)).await?;
         let newest = history.changes.into_iter().next();
         let newest = newest.filter(|change| change.time.is_some() && exists != (change.kind == ChangeKind::Deleted));
@@ -85,13 +88,13 @@ pub(crate) async fn check_permissions(steps: &[Step], context: &Context) -> anyh
         return Ok(());
     }
     let needed_for = |step: &Step| match step.key() {
-        Some(key) => permission("key", "write", key),
-        None => permission("acl", "write", b""),
+        Some(key) => permission_query("key", "write", key),
+        None => permission_query("acl", "write", b""),
     };
     require_permissions(&steps.iter().map(needed_for).collect::<Vec<_>>(), context).await
 }
 
-fn permission(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
+fn permission_query(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
     let segment = String::from_utf8_lossy(name).into_owned();
     PermissionCheck { resource: resource.to_owned(), access: access.to_owned(), segment, allow: false }
 }
@@ -100,7 +103,7 @@ fn permission(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
 async fn require_permissions(permissions: &[PermissionCheck], context: &Context) -> anyhow::Result<()> {
     for chunk in permissions.chunks(PERMISSIONS_PER_REQUEST_MAX) {
         let request = ApiRequest::post("/v1/internal/acl/authorize").json(&chunk)?;
-        let decisions: Vec<PermissionCheck> = context.client.json(&request).await?;
+        let decisions: Vec<PermissionCheck> = context.client.send_for_json(&request).await?;
         if let Some(missing) = decisions.iter().find(|decision| !decision.allow) {
             let name = text::escape_name(missing.segment.as_bytes());
             bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);
@@ -115,16 +118,20 @@ pub(crate) async fn apply_steps(steps: Vec<Step>, made: &mut usize, context: &Co
     let mut deletions = Vec::new();
     for step in steps {
         let is_written = match step {
-            Step::Acl { subject: (kind, _), before, wanted } => {
-                permissions::write(kind, before, &wanted.body, context).await?
+            Step::WriteAcl { subject: (kind, _), stored, wanted } => {
+                permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await?
             }
-            Step::Put { key, before, value } => {
-                let index = Some(before.map_or(0, |before| before.modify_index));
-                puts.push(Write { key, value: Some((value.bytes, value.flags)), index });
+            Step::Put { key, stored, value } => {
+                let index = Some(stored.map_or(0, |stored| stored.modify_index));
+                puts.push(Write { key, value_and_flags: Some((value.bytes, value.flags)), index });
                 continue;
             }
-            Step::Delete { before, .. } => {
-                deletions.push(Write { key: before.name().to_vec(), value: None, index: Some(before.modify_index) });
+            Step::Delete { stored, .. } => {
+                deletions.push(Write {
+                    key: stored.name().to_vec(),
+                    value_and_flags: None,
+                    index: Some(stored.modify_index),
+                });
                 continue;
             }
         };
@@ -135,7 +142,7 @@ pub(crate) async fn apply_steps(steps: Vec<Step>, made: &mut usize, context: &Co
     }
     // A server that cannot check sizes in advance refuses the largest value before any key is written.
     puts.sort_by_key(|write| std::cmp::Reverse(write.size_bytes()));
-    for batch in batches(puts.into_iter().chain(deletions).map(Ok), BATCH_WRITES_MAX) {
+    for batch in split_into_batches(puts.into_iter().chain(deletions).map(Ok), BATCH_WRITES_MAX) {
         let batch = batch?;
         let count = batch.len();
         if send(batch, true, context).await? < count {

@@ -2,8 +2,8 @@
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
-use super::scope::{MANIFEST, Scope, read_manifest};
-use crate::{exit::usage, file, keys::entries::Entry, output::counted};
+use super::scope::{MANIFEST_FILE, Scope, read_manifest};
+use crate::{exit::usage_error, file, keys::entries::Entry, output::count_with_noun};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use konsul_api::{number::to_u64, text};
 use std::{
@@ -20,13 +20,13 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of prefixes that are named as compared.
 const LISTED_PREFIXES_MAX: usize = 5;
 /// Names and endings of files that editors, Git and operating systems leave behind, or that describe a repository. In lower case.
-const STRAY_NAMES: [&str; 7] =
+const IGNORED_FILE_NAMES: [&str; 7] =
     ["readme", "readme.md", "readme.rst", "readme.txt", "codeowners", "thumbs.db", "desktop.ini"];
-const STRAY_ENDINGS: [&str; 7] = ["~", ".bak", ".orig", ".rej", ".swo", ".swp", ":zone.identifier"];
+const IGNORED_FILE_SUFFIXES: [&str; 7] = ["~", ".bak", ".orig", ".rej", ".swo", ".swp", ":zone.identifier"];
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Value {
+pub(crate) struct KvValue {
     pub(crate) bytes: Vec<u8>,
     pub(crate) flags: u64,
 }
@@ -43,9 +43,9 @@ pub(crate) struct AclFile {
 
 /// A file that is meant for the cluster, but cannot be compared with it. It counts as a difference.
 #[derive(Debug, Clone)]
-pub(crate) struct LeftOutFile {
+pub(crate) struct UnappliableFile {
     pub(crate) path: PathBuf,
-    pub(crate) why: &'static str,
+    pub(crate) reason: &'static str,
 }
 
 /// The content of a directory.
@@ -53,18 +53,18 @@ pub(crate) struct LeftOutFile {
 pub(crate) struct Directory {
     /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
     pub(crate) scope: Scope,
-    pub(crate) keys: BTreeMap<Vec<u8>, Value>,
+    pub(crate) keys: BTreeMap<Vec<u8>, KvValue>,
     pub(crate) acl_files: BTreeMap<AclName, AclFile>,
     /// Files that stand for nothing.
-    pub(crate) stray_files: Vec<PathBuf>,
-    pub(crate) left_out: Vec<LeftOutFile>,
+    pub(crate) ignored_files: Vec<PathBuf>,
+    pub(crate) unappliable_files: Vec<UnappliableFile>,
     /// The keys and prefixes for which stray files and links could stand.
     pub(crate) skipped_keys: HashSet<Vec<u8>>,
     /// The stray files and directories that are keys with `--literal`, as they were in 0.3.0, by key.
-    pub(crate) literal_names: BTreeMap<Vec<u8>, PathBuf>,
+    pub(crate) ignored_paths_by_key: BTreeMap<Vec<u8>, PathBuf>,
     /// The values with `--literal`, for the files whose text was converted. A key with such a value does not differ.
-    pub(crate) literal_values: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub(crate) is_literal: bool,
+    pub(crate) unconverted_values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) is_literal_mode: bool,
     pub(crate) has_manifest: bool,
 }
 
@@ -77,16 +77,16 @@ struct DirItem {
 
 impl Directory {
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
-        Self::read_as(dir, false)
+        Self::read_with_mode(dir, false)
     }
 
-    pub(crate) fn read_as(dir: &Path, is_literal: bool) -> anyhow::Result<Self> {
+    pub(crate) fn read_with_mode(dir: &Path, is_literal_mode: bool) -> anyhow::Result<Self> {
         if !dir.is_dir() {
-            return Err(usage(format!("the directory {} does not exist", dir.display())));
+            return Err(usage_error(format!("the directory {} does not exist", dir.display())));
         }
         let manifest = read_manifest(dir)?;
-        let mut directory = Self { is_literal, has_manifest: manifest.is_some(), ..Self::default() };
-        check_top_names(dir, manifest.is_some())?;
+        let mut directory = Self { is_literal_mode, has_manifest: manifest.is_some(), ..Self::default() };
+        check_top_level_names(dir, manifest.is_some())?;
         if let Some(text) = &manifest {
             directory.scope = Scope::parse(text, dir)?;
         }
@@ -94,7 +94,7 @@ impl Directory {
         if manifest.is_none() {
             directory.scope = Scope::from_prefixes(with_files);
         }
-        for DirItem { path, name, is_dir } in directory.entries(&dir.join("acl"), None)? {
+        for DirItem { path, name, is_dir } in directory.list_relevant_items(&dir.join("acl"), None)? {
             match name.as_str() {
                 "policies" if is_dir => directory.read_acl_files(&path, "policy", &[".hcl", ".json"])?,
                 "roles" if is_dir => directory.read_acl_files(&path, "role", &[".json"])?,
@@ -123,7 +123,7 @@ impl Directory {
         let mut parts: Vec<String> = self.scope.prefixes().iter().take(LISTED_PREFIXES_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
         parts.extend((others > 0).then(|| format!("and {others} more")));
-        parts.extend((single > 0).then(|| counted(to_u64(single), "single key")));
+        parts.extend((single > 0).then(|| count_with_noun(to_u64(single), "single key")));
         parts.extend((!self.acl_files.is_empty()).then(|| "policies and roles".to_owned()));
         parts.join(", ")
     }
@@ -136,10 +136,10 @@ impl Directory {
     }
 
     /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
-    pub(crate) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOutFile> {
+    pub(crate) fn differing_ignored_file(&self, key: &[u8], value: &[u8]) -> Option<UnappliableFile> {
         let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         let (mut path, rest) =
-            ends.find_map(|end| Some((self.literal_names.get(&key[..end])?.clone(), &key[end..])))?;
+            ends.find_map(|end| Some((self.ignored_paths_by_key.get(&key[..end])?.clone(), &key[end..])))?;
         if self.keys.contains_key(key) || self.scope.ignores(key) {
             return None;
         }
@@ -150,12 +150,15 @@ impl Directory {
             }
         }
         let differs = path.is_file() && !read_file(&path).is_ok_and(|content| without_line_end(content) == value);
-        differs.then_some(LeftOutFile { path, why: "its key has another value, but only --literal writes such a file" })
+        differs.then_some(UnappliableFile {
+            path,
+            reason: "its key has another value, but only --literal writes such a file",
+        })
     }
 
     /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the directories with a key in them.
     fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
-        let entries = self.entries(dir, Some(prefix))?;
+        let entries = self.list_relevant_items(dir, Some(prefix))?;
         let mut with_files = Vec::new();
         if !prefix.is_empty() && entries.iter().any(|found| !found.is_dir) {
             with_files.push(prefix.to_owned());
@@ -163,27 +166,27 @@ impl Directory {
         for DirItem { path, name, is_dir } in entries {
             if is_dir {
                 with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
-            } else if name == MANIFEST {
+            } else if name == MANIFEST_FILE {
                 // As a key it would protect nothing, and the keys that it ignores would be pruned.
                 bail!("{}: this file belongs beside the directory kv; move it there", path.display());
             } else if prefix.is_empty() && name == EXTRA_KEYS_FILE {
-                for (key, value) in read_lines(&path)? {
-                    self.add(key, value, &path)?;
+                for (key, value) in read_ndjson_keys(&path)? {
+                    self.add_key(key, value, &path)?;
                 }
             } else {
                 let content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
                 let key = format!("{prefix}{name}").into_bytes();
-                let converted = as_utf8(&content).filter(|_| !self.is_literal);
+                let converted = decode_bom_text(&content).filter(|_| !self.is_literal_mode);
                 if converted.is_some() {
-                    self.literal_values.insert(key.clone(), without_line_end(content.clone()));
+                    self.unconverted_values.insert(key.clone(), without_line_end(content.clone()));
                 }
-                self.add(key, Value { bytes: without_line_end(converted.unwrap_or(content)), flags: 0 }, &path)?;
+                self.add_key(key, KvValue { bytes: without_line_end(converted.unwrap_or(content)), flags: 0 }, &path)?;
             }
         }
         Ok(with_files)
     }
 
-    fn add(&mut self, key: Vec<u8>, value: Value, path: &Path) -> anyhow::Result<()> {
+    fn add_key(&mut self, key: Vec<u8>, value: KvValue, path: &Path) -> anyhow::Result<()> {
         if self.keys.contains_key(&key) {
             bail!("{}: the directory has the key {} twice", path.display(), String::from_utf8_lossy(&key));
         }
@@ -196,13 +199,13 @@ impl Directory {
 
     /// Reads the policies or roles in `dir`, whose names have one of these endings.
     fn read_acl_files(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
-        for DirItem { path, name, is_dir } in self.entries(dir, None)? {
+        for DirItem { path, name, is_dir } in self.list_relevant_items(dir, None)? {
             let lower = name.to_ascii_lowercase();
             let stem = endings.iter().find_map(|ending| name.get(..lower.strip_suffix(ending)?.len()));
             let Some(name) = stem.filter(|_| !is_dir) else {
                 bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"));
             };
-            let text = file::text_file(&path).with_context(|| format!("read {}", path.display()))?;
+            let text = file::read_any_encoding(&path).with_context(|| format!("read {}", path.display()))?;
             if let Some(other) = self.acl_files.insert((kind, name.to_owned()), AclFile { path, text }) {
                 bail!("{}: the directory has the {kind} {name} twice", other.path.display());
             }
@@ -212,7 +215,7 @@ impl Directory {
 
     /// Returns the files and directories in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
     /// `prefix`: the beginning of their keys, if they stand for keys.
-    fn entries(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<DirItem>> {
+    fn list_relevant_items(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<DirItem>> {
         let read = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(dir)?.collect() };
         let mut entries = match read() {
             Ok(entries) => entries,
@@ -232,9 +235,9 @@ impl Directory {
                 continue;
             }
             let literal_key = key.as_ref().filter(|_| !name.starts_with('.') && (kind.is_file() || kind.is_dir()));
-            if is_stray(&name) && !(self.is_literal && literal_key.is_some()) {
-                self.literal_names.extend(literal_key.map(|key| (key.clone(), path.clone())));
-                self.stray_files.push(path);
+            if is_ignored_name(&name) && !(self.is_literal_mode && literal_key.is_some()) {
+                self.ignored_paths_by_key.extend(literal_key.map(|key| (key.clone(), path.clone())));
+                self.ignored_files.push(path);
             } else if kind.is_file() || kind.is_dir() {
                 found.push(DirItem { path, name, is_dir: kind.is_dir() });
                 continue;
@@ -243,7 +246,7 @@ impl Directory {
                 bail!("{}: this must be a regular file", path.display());
             } else {
                 // A link in a pull request could copy any file of the CI host into a key.
-                self.left_out.push(LeftOutFile { path, why: "it is a link or a special file" });
+                self.unappliable_files.push(UnappliableFile { path, reason: "it is a link or a special file" });
             }
             self.skipped_keys.extend(key);
         }
@@ -252,13 +255,13 @@ impl Directory {
 }
 
 /// Refuses names like `konsul-apply.toml.txt` and `KV`. They would not be read, and the keys that they protect would be pruned.
-fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
+fn check_top_level_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| format!("read the directory {}", dir.display()))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let meant = match name.to_ascii_lowercase().replace('_', "-") {
             lower if lower != name && (lower == "kv" || lower == "acl") => lower,
-            lower if lower.contains(MANIFEST) && !has_manifest => MANIFEST.to_owned(),
+            lower if lower.contains(MANIFEST_FILE) && !has_manifest => MANIFEST_FILE.to_owned(),
             _ => continue,
         };
         bail!("{}: this name has no effect; rename it to {meant}", path.display());
@@ -267,13 +270,13 @@ fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
 }
 
 /// Whether a file or directory with this name stands for nothing.
-pub(crate) fn is_stray(name: &str) -> bool {
+pub(crate) fn is_ignored_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_autosave = name.starts_with('#') && name.ends_with('#');
     name.starts_with('.')
         || is_autosave
-        || STRAY_NAMES.contains(&name.as_str())
-        || STRAY_ENDINGS.iter().any(|ending| name.ends_with(ending))
+        || IGNORED_FILE_NAMES.contains(&name.as_str())
+        || IGNORED_FILE_SUFFIXES.iter().any(|ending| name.ends_with(ending))
 }
 
 /// Whether a key is part of a lock or a semaphore of Consul's clients. No session holds `.lock`, which lists the holders of a semaphore.
@@ -293,9 +296,9 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Returns the keys of a file with one entry on each line.
-pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
-    let content = file::text_file(path).with_context(|| format!("read {}", path.display()))?;
-    let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, Value)> {
+pub(crate) fn read_ndjson_keys(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, KvValue)>> {
+    let content = file::read_any_encoding(path).with_context(|| format!("read {}", path.display()))?;
+    let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, KvValue)> {
         // The error of the parser may quote a value, which can be a secret.
         let invalid =
             |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
@@ -307,7 +310,7 @@ pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
         }
         let key = entry.name()?.into_owned();
         ensure!(!key.is_empty(), "the key is empty");
-        Ok((key, Value { bytes: entry.bytes().context("the value is not base64")?, flags: entry.flags }))
+        Ok((key, KvValue { bytes: entry.decode_value().context("the value is not base64")?, flags: entry.flags }))
     };
     let lines = content.lines().zip(1_u64..).filter(|(line, _)| !line.trim().is_empty());
     lines.map(|(line, number)| entry_of(line).with_context(|| format!("{}, line {number}", path.display()))).collect()
@@ -315,12 +318,12 @@ pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
 /// becomes UTF-8 without one.
-pub(crate) fn file_value(content: Vec<u8>) -> Vec<u8> {
-    without_line_end(as_utf8(&content).unwrap_or(content))
+pub(crate) fn value_from_content(content: Vec<u8>) -> Vec<u8> {
+    without_line_end(decode_bom_text(&content).unwrap_or(content))
 }
 
 /// Converts text with a byte order mark. Returns `None` for all other content.
-fn as_utf8(content: &[u8]) -> Option<Vec<u8>> {
+fn decode_bom_text(content: &[u8]) -> Option<Vec<u8>> {
     let is_marked = matches!(content, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     // A binary value may begin with the same bytes.
     let is_text = |text: &String| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
@@ -340,7 +343,7 @@ fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::scope::MANIFEST, *};
+    use super::{super::scope::MANIFEST_FILE, *};
 
     fn directory_with(files: &[(&str, &str)]) -> anyhow::Result<Directory> {
         let dir = tempfile::tempdir().expect("directory");
@@ -361,17 +364,17 @@ mod tests {
         for (content, value) in
             [("blue", "blue"), ("blue\n", "blue"), ("blue\r\n", "blue"), ("a\nb\n", "a\nb\n"), ("", ""), ("\n", "")]
         {
-            assert_eq!(file_value(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
+            assert_eq!(value_from_content(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
         }
     }
 
     #[test]
     fn windows_text_files_are_converted() {
         for content in [&b"\xef\xbb\xbfred\r\n"[..], b"\xff\xfer\0e\0d\0\r\0\n\0", b"\xfe\xff\0r\0e\0d"] {
-            assert_eq!(file_value(content.to_vec()), b"red", "{content:x?}");
+            assert_eq!(value_from_content(content.to_vec()), b"red", "{content:x?}");
         }
         for binary in [&b"\xff\xfe\x01\0\0\0"[..], b"\xff\xfe\x3d\xd8", b"r\0e\0"] {
-            assert_eq!(file_value(binary.to_vec()), binary);
+            assert_eq!(value_from_content(binary.to_vec()), binary);
         }
     }
 
@@ -392,7 +395,7 @@ mod tests {
         let files: Vec<_> = keys.into_iter().chain(strays).chain(of_permissions).map(|name| (name, "1\n")).collect();
         let read = directory_with(&files).expect("read");
         assert_eq!(read.scope.prefixes(), ["team/a/", "team/b/z/"]);
-        assert_eq!((read.keys.len(), read.stray_files.len(), read.acl_files.len()), (4, 7, 1));
+        assert_eq!((read.keys.len(), read.ignored_files.len(), read.acl_files.len()), (4, 7, 1));
         assert!(read.skips(b".git") && read.skips(b".git/x") && !read.skips(b".github") && !read.skips(b"team/a/x"));
     }
 
@@ -405,7 +408,7 @@ mod tests {
     #[test]
     fn with_a_manifest_no_file_changes_the_scope() {
         let manifest = "prefixes = ['team/a/', 'team/gone/']\nignore = ['team/a/password']";
-        let files = [(MANIFEST, manifest), ("kv/team/notes", ""), ("kv/team/a/x", ""), ("kv/team/a/password", "")];
+        let files = [(MANIFEST_FILE, manifest), ("kv/team/notes", ""), ("kv/team/a/x", ""), ("kv/team/a/password", "")];
         let read = directory_with(&files).expect("read");
         assert_eq!(read.describe_scope(), "team/a/, team/gone/, 1 single key");
         assert_eq!(key_names(&read), ["team/a/x", "team/notes"]);

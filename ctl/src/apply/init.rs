@@ -1,11 +1,11 @@
 //! `konsulctl apply --init`: writes keys of the cluster into a directory.
 
 use super::{
-    directory::{Directory, EXTRA_KEYS_FILE, Value, file_value, is_stray, read_lines},
+    directory::{Directory, EXTRA_KEYS_FILE, KvValue, is_ignored_name, read_ndjson_keys, value_from_content},
     plan::is_coordination_key,
-    scope::{EMPTY_MANIFEST, MANIFEST, Scope, extend_manifest, read_manifest},
+    scope::{EMPTY_MANIFEST, MANIFEST_FILE, Scope, extend_manifest, read_manifest},
 };
-use crate::{context::Context, file, keys::entries::Entry, output::counted, path::Path as ApiPath};
+use crate::{context::Context, file, keys::entries::Entry, output::count_with_noun, path::Path as ApiPath};
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};
@@ -16,17 +16,17 @@ use std::{
 };
 
 /// Most file systems have no longer names.
-const NAME_BYTES_MAX: usize = 255;
+const FILE_NAME_BYTES_MAX: usize = 255;
 
-type Keys = BTreeMap<Vec<u8>, Value>;
+type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 
 /// Returns the number of keys that were written.
 pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
     let name = prefix.trim_matches('/');
     let prefix = prefix_of(name);
-    let manifest = manifest_with(dir, name, ignore)?;
+    let manifest = manifest_with_prefix(dir, name, ignore)?;
     let scope = Scope::parse(&manifest, dir)?;
-    let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).flag("recurse", true)).await?;
+    let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).with_flag("recurse", true)).await?;
     // A token with more permissions would later prune the keys that this one cannot see.
     if context.client.was_acl_filtered() {
         bail!("the token may not read all keys below {prefix}");
@@ -41,13 +41,13 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
         bail!("all keys below {prefix} are locks or are ignored, so there is nothing to write");
     }
     if entries.len() < all {
-        let count = counted(to_u64(all - entries.len()), "key");
+        let count = count_with_noun(to_u64(all - entries.len()), "key");
         context.output.note(&format!("left out, because they are locks or are ignored: {count}"));
     }
     let keys =
-        entries.into_iter().map(|entry| (entry.name().to_vec(), Value { flags: entry.flags, bytes: entry.value }));
+        entries.into_iter().map(|entry| (entry.name().to_vec(), KvValue { flags: entry.flags, bytes: entry.value }));
     let keys = keys.collect();
-    write(dir, name, &keys, &manifest)?;
+    write_keys_and_manifest(dir, name, &keys, &manifest)?;
     Ok(to_u64(keys.len()))
 }
 
@@ -60,7 +60,7 @@ fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow:
         ensure!(
             entries.iter().any(|entry| scope.ignores(entry.name())),
             "--ignore {pattern} matches no key, so nothing was written; for a key that does not exist yet, add the \
-             pattern to {MANIFEST} afterwards"
+             pattern to {MANIFEST_FILE} afterwards"
         );
     }
     Ok(())
@@ -71,7 +71,7 @@ fn prefix_of(name: &str) -> String {
 }
 
 /// Returns the manifest of the directory with a further prefix. A directory without a manifest keeps the prefixes that its files imply.
-fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<String> {
+fn manifest_with_prefix(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<String> {
     let mut prefixes = vec![prefix_of(name)];
     let before = read_manifest(dir)?;
     if before.is_none() && dir.exists() {
@@ -82,7 +82,7 @@ fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<St
 
 /// Writes the keys below `name` into a directory that has none of them yet. They appear there together, and before the manifest names their
 /// prefix, so that an interrupted command leaves no directory that owns keys which it lacks.
-fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<()> {
+fn write_keys_and_manifest(dir: &Path, name: &str, keys: &ValuesByKey, manifest: &str) -> anyhow::Result<()> {
     let root = dir.join("kv");
     let aside = dir.join(".apply-init");
     // Without it, no key below the name can be a file.
@@ -94,7 +94,7 @@ fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<
     let clear = || if aside.exists() { fs::remove_dir_all(&aside).with_context(|| failed(&aside)) } else { Ok(()) };
     clear()?;
     write_files(&aside.join("kv"), keys, &root.join(EXTRA_KEYS_FILE))?;
-    write_file(&aside.join(MANIFEST), manifest.as_bytes())?;
+    write_file(&aside.join(MANIFEST_FILE), manifest.as_bytes())?;
     let moved = |from: PathBuf, to: &Path| {
         if !from.exists() {
             return Ok(());
@@ -108,17 +108,17 @@ fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<
     if let Some(place) = place {
         moved(aside.join("kv").join(name), &place)?;
     }
-    moved(aside.join(MANIFEST), &dir.join(MANIFEST))?;
+    moved(aside.join(MANIFEST_FILE), &dir.join(MANIFEST_FILE))?;
     clear()
 }
 
 /// Writes the keys below `root`. `more`: the file with the lines that the directory has so far, which are kept.
-fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
+fn write_files(root: &Path, keys: &ValuesByKey, more: &Path) -> anyhow::Result<()> {
     let mut lines = Vec::new();
-    let mut before = Keys::new();
+    let mut before = ValuesByKey::new();
     if more.exists() {
-        before.extend(read_lines(more)?);
-        lines = file::text_file(more).with_context(|| format!("read {}", more.display()))?.into_bytes();
+        before.extend(read_ndjson_keys(more)?);
+        lines = file::read_any_encoding(more).with_context(|| format!("read {}", more.display()))?.into_bytes();
     }
     if lines.last().is_some_and(|last| *last != b'\n') {
         lines.push(b'\n');
@@ -133,11 +133,11 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
         let below = [key.as_slice(), b"/"].concat();
         // A file cannot have the name of a directory.
         let is_prefix = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
-        let content = if value.flags == 0 && !is_prefix { file_content(&value.bytes) } else { None };
-        match file_path(key).zip(content).filter(|(name, _)| claim_spelling(&mut spellings, name)) {
+        let content = if value.flags == 0 && !is_prefix { content_for_value(&value.bytes) } else { None };
+        match file_path(key).zip(content).filter(|(name, _)| record_unless_case_clash(&mut spellings, name)) {
             Some((name, content)) => write_file(&root.join(name), &content)?,
             None => {
-                serde_json::to_writer(&mut lines, &Entry::of(key, &STANDARD.encode(&value.bytes), value.flags))?;
+                serde_json::to_writer(&mut lines, &Entry::new(key, &STANDARD.encode(&value.bytes), value.flags))?;
                 lines.push(b'\n');
             }
         }
@@ -147,13 +147,13 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
 
 #[expect(clippy::disallowed_methods, reason = "the cluster still has the keys")]
 fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let written = fs::create_dir_all(file::parent(path)).and_then(|()| fs::write(path, content));
+    let written = fs::create_dir_all(file::parent_dir(path)).and_then(|()| fs::write(path, content));
     written.with_context(|| format!("write {}", path.display()))
 }
 
 /// Records the spelling of a path and of its directories. Returns `false` if one of them differs only in case from an earlier one, because
 /// macOS and Windows would treat both as the same.
-fn claim_spelling<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
+fn record_unless_case_clash<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
     let mut parts = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);
     parts.all(|part| *spellings.entry(part.to_lowercase()).or_insert(part) == part)
 }
@@ -163,33 +163,33 @@ fn file_path(key: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(key).ok()?;
     let is_name = |name: &str| {
         !name.is_empty()
-            && !is_stray(name)
-            && name != MANIFEST
+            && !is_ignored_name(name)
+            && name != MANIFEST_FILE
             // Git refuses this name, which stands for `.git` on Windows.
             && !name.eq_ignore_ascii_case("git~1")
-            && name.len() <= NAME_BYTES_MAX
+            && name.len() <= FILE_NAME_BYTES_MAX
             && !name.chars().any(char::is_control)
     };
     (text.split('/').next() != Some(EXTRA_KEYS_FILE) && text.split('/').all(is_name)).then_some(text)
 }
 
 /// Returns the content of a file that stands for this value, if there is one.
-fn file_content(value: &[u8]) -> Option<Vec<u8>> {
+fn content_for_value(value: &[u8]) -> Option<Vec<u8>> {
     let end: &[u8] = if value.is_empty() { b"" } else { b"\n" };
     let contents = [[value, end].concat(), value.to_vec()];
-    contents.into_iter().find(|content| file_value(content.clone()) == value)
+    contents.into_iter().find(|content| value_from_content(content.clone()) == value)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn init(dir: &Path, name: &str, keys: &Keys) -> anyhow::Result<()> {
-        write(dir, name, keys, &manifest_with(dir, name, &[])?)
+    fn init(dir: &Path, name: &str, keys: &ValuesByKey) -> anyhow::Result<()> {
+        write_keys_and_manifest(dir, name, keys, &manifest_with_prefix(dir, name, &[])?)
     }
 
-    fn value(bytes: &[u8], flags: u64) -> Value {
-        Value { bytes: bytes.to_vec(), flags }
+    fn value(bytes: &[u8], flags: u64) -> KvValue {
+        KvValue { bytes: bytes.to_vec(), flags }
     }
 
     #[test]
@@ -220,7 +220,8 @@ mod tests {
             (b"more.ndjson", b"x", 0),
             (b"more.ndjson/x", b"x", 0),
         ];
-        let keys: BTreeMap<Vec<u8>, Value> = keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
+        let keys: BTreeMap<Vec<u8>, KvValue> =
+            keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
         let dir = tempfile::tempdir().expect("directory");
         init(dir.path(), "", &keys).expect("written");
         let read = Directory::read(dir.path()).expect("read");

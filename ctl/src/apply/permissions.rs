@@ -5,7 +5,7 @@ use super::{
     plan::{Step, StoredAcl, WantedAcl},
     validate::Validator,
 };
-use crate::{client::ApiRequest, context::Context, exit::usage};
+use crate::{client::ApiRequest, context::Context, exit::usage_error};
 use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -38,7 +38,7 @@ pub(crate) async fn plan(
     let roles: HashMap<&String, &Role> = roles.iter().map(|role| (&role.name, role)).collect();
     let mut steps = Vec::new();
     for (subject @ (kind, name), file) in &directory.acl_files {
-        let (before, wanted) = if *kind == "policy" {
+        let (stored, wanted) = if *kind == "policy" {
             let known = match ids.get(name) {
                 // Lists omit the rules.
                 Some(id) => Some(context.client.get(format!("/v1/acl/policy/{id}")).await?),
@@ -46,22 +46,22 @@ pub(crate) async fn plan(
             };
             (known.as_ref().map(stored_policy), wanted_policy(name, file, known))
         } else {
-            let wrong = |why: String| usage(format!("{}: {why}", file.path.display()));
+            let wrong = |why: String| usage_error(format!("{}: {why}", file.path.display()));
             let request = ApiRequest::post("/v1/internal/validate/role").bytes(file.text.clone());
             let role = match validator.validate(&request, file.path.display()).await? {
                 Some(role) => role,
-                None => parsed_role(&file.text).map_err(wrong)?,
+                None => parse_role_locally(&file.text).map_err(wrong)?,
             };
             (roles.get(name).copied().map(stored_role), wanted_role(name, role, directory, &ids).map_err(wrong)?)
         };
-        if before.as_ref().is_some_and(|before| before.text == wanted.text) {
+        if stored.as_ref().is_some_and(|stored| stored.text == wanted.text) {
             continue;
         }
         if *kind == "policy" {
-            let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.body)?;
+            let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
             validator.validate::<bool>(&request, file.path.display()).await?;
         }
-        steps.push(Step::Acl { subject: subject.clone(), before, wanted });
+        steps.push(Step::WriteAcl { subject: subject.clone(), stored, wanted });
     }
     Ok(steps)
 }
@@ -73,15 +73,16 @@ fn stored_policy(policy: &Policy) -> StoredAcl {
 /// The file of a policy has only its rules, so everything else stays as it is.
 fn wanted_policy(name: &str, file: &AclFile, known: Option<Policy>) -> WantedAcl {
     let Policy { description, datacenters, .. } = known.unwrap_or_default();
-    let body = json!({ "Name": name, "Rules": file.text, "Description": description, "Datacenters": datacenters });
-    WantedAcl { text: file.text.trim_end().to_owned(), body }
+    let request_body =
+        json!({ "Name": name, "Rules": file.text, "Description": description, "Datacenters": datacenters });
+    WantedAcl { text: file.text.trim_end().to_owned(), request_body }
 }
 
 fn stored_role(role: &Role) -> StoredAcl {
     StoredAcl {
         id: role.id.clone(),
         modify_index: role.modify_index,
-        text: format!("{:#}", role_content(role.clone())),
+        text: format!("{:#}", without_generated_fields(role.clone())),
     }
 }
 
@@ -106,12 +107,12 @@ fn wanted_role(
     }
     let mut seen = HashSet::new();
     role.policies.retain(|link| seen.insert(link.name.clone()));
-    let body = role_content(role);
-    Ok(WantedAcl { text: format!("{body:#}"), body })
+    let request_body = without_generated_fields(role);
+    Ok(WantedAcl { text: format!("{request_body:#}"), request_body })
 }
 
 /// Returns a role without what the cluster adds to it.
-fn role_content(mut role: Role) -> Value {
+fn without_generated_fields(mut role: Role) -> Value {
     role.policies.iter_mut().for_each(|PolicyOrRoleLink { id, .. }| id.clear());
     let mut content = json!(role);
     if let Some(fields) = content.as_object_mut() {
@@ -121,7 +122,7 @@ fn role_content(mut role: Role) -> Value {
 }
 
 /// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each field.
-fn parsed_role(text: &str) -> Result<Role, String> {
+fn parse_role_locally(text: &str) -> Result<Role, String> {
     let wrong = |error: serde_json::Error| format!("not a role in JSON: {error}");
     let fields: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;
     match fields.keys().find(|name| !ROLE_FIELDS.contains(&name.as_str())) {
@@ -131,7 +132,7 @@ fn parsed_role(text: &str) -> Result<Role, String> {
 }
 
 /// Writes a policy or a role. Returns `false` if it was changed since it was read.
-pub(crate) async fn write(
+pub(crate) async fn write_if_unchanged(
     kind: &str,
     before: Option<StoredAcl>,
     body: &Value,
@@ -145,7 +146,7 @@ pub(crate) async fn write(
             return Ok(false);
         }
     }
-    let _written: Value = context.client.json(&ApiRequest::put(path).json(body)?).await?;
+    let _written: Value = context.client.send_for_json(&ApiRequest::put(path).json(body)?).await?;
     Ok(true)
 }
 
@@ -155,7 +156,7 @@ mod tests {
 
     fn role_text(text: &str) -> Result<String, String> {
         let ids = [("web".to_owned(), "7a".to_owned())].into();
-        Ok(wanted_role("r", parsed_role(text)?, &Directory::default(), &ids)?.text)
+        Ok(wanted_role("r", parse_role_locally(text)?, &Directory::default(), &ids)?.text)
     }
 
     #[test]

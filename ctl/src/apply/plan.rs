@@ -1,11 +1,11 @@
 //! Plans the changes that make the cluster match the directory. A pure function.
 
-use super::directory::{AclName, Directory, Value, is_lock_key};
+use super::directory::{AclName, Directory, KvValue, is_lock_key};
 use konsul_api::kv::{KvEntry, NOTIFICATIONS_KEY};
 use std::collections::{BTreeMap, HashMap};
 
 /// The keys of the cluster that a directory is about.
-pub(crate) type Entries = BTreeMap<Vec<u8>, KvEntry>;
+pub(crate) type ClusterEntries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
 #[derive(Debug, Clone)]
@@ -22,24 +22,24 @@ pub(crate) struct WantedAcl {
     /// The rules, or the role in JSON.
     pub(crate) text: String,
     /// The object for the server. Everything in it is either in `text`, or unchanged.
-    pub(crate) body: serde_json::Value,
+    pub(crate) request_body: serde_json::Value,
 }
 
 /// One change of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
-    Acl {
+    WriteAcl {
         subject: AclName,
-        before: Option<StoredAcl>,
+        stored: Option<StoredAcl>,
         wanted: WantedAcl,
     },
     Put {
         key: Vec<u8>,
-        before: Option<KvEntry>,
-        value: Value,
+        stored: Option<KvEntry>,
+        value: KvValue,
     },
     Delete {
-        before: KvEntry,
+        stored: KvEntry,
         /// Whether the plan deletes more than half of the keys below the prefix of this key.
         is_mass_deletion: bool,
     },
@@ -55,39 +55,39 @@ pub(crate) struct StepId {
 
 impl Step {
     /// The kind and the name of what it changes.
-    pub(crate) fn subject(&self) -> (&'static str, &[u8]) {
+    pub(crate) fn kind_and_name(&self) -> (&'static str, &[u8]) {
         match self {
-            Self::Acl { subject: (kind, name), .. } => (kind, name.as_bytes()),
+            Self::WriteAcl { subject: (kind, name), .. } => (kind, name.as_bytes()),
             Self::Put { key, .. } => ("key", key),
-            Self::Delete { before, .. } => ("key", before.name()),
+            Self::Delete { stored, .. } => ("key", stored.name()),
         }
     }
 
     /// The lock or semaphore that has the name of a file. Such a key belongs to its clients, and is never changed.
     pub(crate) fn conflicting_lock(&self) -> Option<&KvEntry> {
         match self {
-            Self::Put { before, .. } => before.as_ref().filter(|before| is_lock(before)),
-            Self::Delete { .. } | Self::Acl { .. } => None,
+            Self::Put { stored, .. } => stored.as_ref().filter(|stored| is_lock(stored)),
+            Self::Delete { .. } | Self::WriteAcl { .. } => None,
         }
     }
 
     /// The key that it changes, if it changes one.
     pub(crate) fn key(&self) -> Option<&[u8]> {
-        let (kind, name) = self.subject();
+        let (kind, name) = self.kind_and_name();
         (kind == "key").then_some(name)
     }
 
     /// The index of the last change before this one; 0: what it changes does not exist.
     pub(crate) fn index(&self) -> u64 {
         match self {
-            Self::Acl { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
-            Self::Put { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
-            Self::Delete { before, .. } => before.modify_index,
+            Self::WriteAcl { stored, .. } => stored.as_ref().map_or(0, |stored| stored.modify_index),
+            Self::Put { stored, .. } => stored.as_ref().map_or(0, |stored| stored.modify_index),
+            Self::Delete { stored, .. } => stored.modify_index,
         }
     }
 
     pub(crate) fn id(&self) -> StepId {
-        let (kind, name) = self.subject();
+        let (kind, name) = self.kind_and_name();
         StepId { kind, name: name.to_vec(), index: self.index() }
     }
 }
@@ -102,13 +102,13 @@ pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
-pub(crate) fn plan(directory: &Directory, entries: &Entries) -> Vec<Step> {
+pub(crate) fn plan(directory: &Directory, entries: &ClusterEntries) -> Vec<Step> {
     let mut steps = Vec::new();
     for (key, value) in &directory.keys {
         let before = entries.get(key);
-        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values.get(key) == Some(bytes);
+        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || directory.unconverted_values.get(key) == Some(bytes);
         if before.is_none_or(|before| !is_same(&before.value) || before.flags != value.flags) {
-            steps.push(Step::Put { key: key.clone(), before: before.cloned(), value: value.clone() });
+            steps.push(Step::Put { key: key.clone(), stored: before.cloned(), value: value.clone() });
         }
     }
     let mut extra = Vec::new();
@@ -124,7 +124,7 @@ pub(crate) fn plan(directory: &Directory, entries: &Entries) -> Vec<Step> {
         }
     }
     let deletion = |(prefix, entry): (&str, &KvEntry)| Step::Delete {
-        before: entry.clone(),
+        stored: entry.clone(),
         is_mass_deletion: balance[prefix] > 0,
     };
     steps.extend(extra.into_iter().map(deletion));
@@ -148,18 +148,18 @@ mod tests {
         }
     }
 
-    fn planned(prefixes: &[&str], keys: &[(&str, &str)], entries: Vec<KvEntry>) -> Vec<String> {
-        let keys = keys.iter().map(|(key, value)| ((*key).into(), Value { bytes: (*value).into(), flags: 0 }));
+    fn planned_steps(prefixes: &[&str], keys: &[(&str, &str)], entries: Vec<KvEntry>) -> Vec<String> {
+        let keys = keys.iter().map(|(key, value)| ((*key).into(), KvValue { bytes: (*value).into(), flags: 0 }));
         let scope = Scope::from_prefixes(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
         let directory = Directory { scope, keys: keys.collect(), ..Directory::default() };
         let described = |step: &Step| {
             let does = match step {
                 Step::Delete { is_mass_deletion: true, .. } => "delete with most",
                 Step::Delete { .. } => "delete",
-                Step::Put { .. } | Step::Acl { .. } if step.conflicting_lock().is_some() => "keep",
-                Step::Put { .. } | Step::Acl { .. } => "write",
+                Step::Put { .. } | Step::WriteAcl { .. } if step.conflicting_lock().is_some() => "keep",
+                Step::Put { .. } | Step::WriteAcl { .. } => "write",
             };
-            format!("{does} {} at {}", String::from_utf8_lossy(step.subject().1), step.index())
+            format!("{does} {} at {}", String::from_utf8_lossy(step.kind_and_name().1), step.index())
         };
         let entries = entries.into_iter().map(|entry| (entry.name().to_vec(), entry)).collect();
         plan(&directory, &entries).iter().map(described).collect()
@@ -169,14 +169,14 @@ mod tests {
     fn only_differences_are_steps_and_deletions_come_last() {
         let entries =
             vec![entry("app/a", "1", 5), entry("app/b", "old", 6), entry("app/old", "x", 7), entry("other", "x", 8)];
-        let steps = planned(&["app/"], &[("app/a", "1"), ("app/b", "new"), ("app/c", "3")], entries);
+        let steps = planned_steps(&["app/"], &[("app/a", "1"), ("app/b", "new"), ("app/c", "3")], entries);
         assert_eq!(steps, ["write app/b at 6", "write app/c at 0", "delete app/old at 7"]);
     }
 
     #[test]
     fn the_deletion_of_most_keys_is_noticed_for_each_prefix() {
         let entries = vec![entry("a/1", "", 5), entry("a/2", "", 6), entry("b/1", "", 7)];
-        let steps = planned(&["a/", "b/"], &[("a/1", ""), ("b/new", "")], entries);
+        let steps = planned_steps(&["a/", "b/"], &[("a/1", ""), ("b/new", "")], entries);
         assert_eq!(steps, ["write b/new at 0", "delete a/2 at 6", "delete with most b/1 at 7"]);
     }
 
@@ -191,6 +191,6 @@ mod tests {
             entry("app/convert/.lock", "", 5),
             entry(NOTIFICATIONS_KEY, "", 5),
         ];
-        assert_eq!(planned(&[""], &[("app/file", "x")], entries), ["keep app/file at 5"]);
+        assert_eq!(planned_steps(&[""], &[("app/file", "x")], entries), ["keep app/file at 5"]);
     }
 }

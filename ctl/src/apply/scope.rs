@@ -1,6 +1,6 @@
 //! The keys that a directory owns, and the file `konsul-apply.toml` that names them.
 
-use crate::{exit::usage, file};
+use crate::{exit::usage_error, file};
 use anyhow::Context as _;
 use glob::Pattern;
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use std::{fs, io, path::Path};
 use toml::Spanned;
 
 /// The name of the file.
-pub(crate) const MANIFEST: &str = "konsul-apply.toml";
+pub(crate) const MANIFEST_FILE: &str = "konsul-apply.toml";
 
 /// The file before `--init` adds its first prefix.
 pub(crate) const EMPTY_MANIFEST: &str = "\
@@ -31,19 +31,19 @@ struct Manifest {
 pub(crate) struct Scope {
     /// Sorted, and none begins with another one.
     prefixes: Vec<String>,
-    ignored: Vec<Pattern>,
+    ignore_patterns: Vec<Pattern>,
 }
 
 impl Scope {
     pub(crate) fn from_prefixes(mut prefixes: Vec<String>) -> Self {
         prefixes.sort();
         prefixes.dedup_by(|inner, outer| inner.starts_with(outer.as_str()));
-        Self { prefixes, ignored: Vec::new() }
+        Self { prefixes, ignore_patterns: Vec::new() }
     }
 
     /// Parses the manifest of the directory `dir`.
     pub(crate) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
-        let wrong = |why: String| usage(format!("{}: {why}", dir.join(MANIFEST).display()));
+        let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
         let Manifest { prefixes, ignore } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let prefixes = prefixes.into_inner();
         if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
@@ -62,7 +62,9 @@ impl Scope {
             }
             for pattern in [name.to_owned(), format!("{name}/*")] {
                 let pattern = Pattern::new(&pattern);
-                scope.ignored.push(pattern.map_err(|error| wrong(format!("{entry:?} in `ignore`: {}", error.msg)))?);
+                scope
+                    .ignore_patterns
+                    .push(pattern.map_err(|error| wrong(format!("{entry:?} in `ignore`: {}", error.msg)))?);
             }
         }
         Ok(scope)
@@ -79,14 +81,14 @@ impl Scope {
     }
 
     pub(crate) fn ignores(&self, key: &[u8]) -> bool {
-        self.ignored.iter().any(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
+        self.ignore_patterns.iter().any(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
     }
 }
 
 /// Returns the text of the manifest of a directory, if it has one.
 pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
-    let path = dir.join(MANIFEST);
-    match file::text_file(&path) {
+    let path = dir.join(MANIFEST_FILE);
+    match file::read_any_encoding(&path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => Ok(None),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
@@ -95,21 +97,21 @@ pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
 
 /// Adds prefixes and ignored keys to the text of a manifest, and keeps its comments.
 pub(crate) fn extend_manifest(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
-    let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST}"));
+    let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST_FILE}"));
     let mut text = text.to_owned();
     let list = parse(&text)?.prefixes;
-    insert(&mut text, &list, prefixes);
+    prepend_missing(&mut text, &list, prefixes);
     if parse(&text)?.ignore.is_none() && !ignore.is_empty() {
         text.push_str("\nignore = []\n");
     }
     if let Some(list) = parse(&text)?.ignore {
-        insert(&mut text, &list, ignore);
+        prepend_missing(&mut text, &list, ignore);
     }
     Ok(text)
 }
 
 /// Inserts the entries that a list lacks at its beginning.
-fn insert(text: &mut String, list: &Spanned<Vec<String>>, entries: &[String]) {
+fn prepend_missing(text: &mut String, list: &Spanned<Vec<String>>, entries: &[String]) {
     let new = entries.iter().filter(|entry| !list.get_ref().contains(entry));
     let mut quoted: Vec<String> = new.map(|entry| toml::Value::from(entry.as_str()).to_string()).collect();
     if !list.get_ref().is_empty() {
@@ -122,21 +124,21 @@ fn insert(text: &mut String, list: &Spanned<Vec<String>>, entries: &[String]) {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> anyhow::Result<Scope> {
+    fn parse_scope(text: &str) -> anyhow::Result<Scope> {
         Scope::parse(text, Path::new("config"))
     }
 
     #[test]
     fn a_key_belongs_to_the_topmost_prefix() {
-        let scope = parsed(r#"prefixes = ["b/", "a/x/", "a/", "a-b/"]"#).expect("valid");
+        let scope = parse_scope(r#"prefixes = ["b/", "a/x/", "a/", "a-b/"]"#).expect("valid");
         let owners = ["a/x/1", "a/z", "a-b/c", "a", "b/", "c/d", ""].map(|key| scope.owning_prefix(key.as_bytes()));
         assert_eq!(owners, [Some("a/"), Some("a/"), Some("a-b/"), None, Some("b/"), None, None]);
-        assert_eq!(parsed(r#"prefixes = ["a/", ""]"#).expect("valid").owning_prefix(b"z"), Some(""));
+        assert_eq!(parse_scope(r#"prefixes = ["a/", ""]"#).expect("valid").owning_prefix(b"z"), Some(""));
     }
 
     #[test]
     fn an_ignored_key_includes_the_keys_below_it() {
-        let scope = parsed("prefixes = ['app/']\nignore = ['app/db', 'app/tls/', '*/password']").expect("valid");
+        let scope = parse_scope("prefixes = ['app/']\nignore = ['app/db', 'app/tls/', '*/password']").expect("valid");
         for key in ["app/db", "app/db/host", "app/tls/a/key", "app/x/y/password", "app/password/old"] {
             assert!(scope.ignores(key.as_bytes()), "{key}");
         }
@@ -154,8 +156,8 @@ mod tests {
             ("prefixes = ['app/']\nignore = ['kv/app/password']", "write the whole key"),
             ("prefixes = ['app/']\nignore = ['app/[a']", "in `ignore`: invalid range"),
         ] {
-            let error = parsed(text).expect_err(text).to_string();
-            assert!(error.contains(why) && error.contains(MANIFEST), "{error}");
+            let error = parse_scope(text).expect_err(text).to_string();
+            assert!(error.contains(why) && error.contains(MANIFEST_FILE), "{error}");
         }
     }
 

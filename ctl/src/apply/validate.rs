@@ -5,7 +5,7 @@ use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
     difference::escape_line,
-    exit::usage,
+    exit::usage_error,
     path::Path,
 };
 use hyper::StatusCode;
@@ -15,12 +15,12 @@ use std::{cell::Cell, fmt::Display};
 pub(crate) struct Validator<'c> {
     context: &'c Context,
     /// Whether the server lacks the routes, as those up to version 0.3 do.
-    is_unsupported: Cell<bool>,
+    server_lacks_validation: Cell<bool>,
 }
 
 impl<'c> Validator<'c> {
     pub(crate) fn new(context: &'c Context) -> Self {
-        Self { context, is_unsupported: Cell::new(false) }
+        Self { context, server_lacks_validation: Cell::new(false) }
     }
 
     /// Fails with the name `what` if the server finds a mistake. Returns `None` if the server cannot check anything.
@@ -29,35 +29,37 @@ impl<'c> Validator<'c> {
         request: &ApiRequest,
         what: impl Display,
     ) -> anyhow::Result<Option<T>> {
-        if self.is_unsupported.get() {
+        if self.server_lacks_validation.get() {
             return Ok(None);
         }
-        match self.context.client.send_accepting(request, StatusCode::NOT_FOUND).await {
+        match self.context.client.send_allowing_status(request, StatusCode::NOT_FOUND).await {
             Ok(response) if response.status == StatusCode::NOT_FOUND => {
-                self.is_unsupported.set(true);
+                self.server_lacks_validation.set(true);
                 let note =
                     "this server is too old to check files in advance, so `apply` may fail after its first write";
                 self.context.output.note(note);
                 Ok(None)
             }
             Ok(response) => Ok(Some(response.json().await?)),
-            Err(ClientError::Status {
-                status: StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE, text, ..
-            }) => Err(usage(format!("{what}: {text}"))),
+            Err(ClientError::ErrorStatus {
+                status: StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE,
+                text,
+                ..
+            }) => Err(usage_error(format!("{what}: {text}"))),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Checks the longest key of a directory. A server would also refuse to read it, but without naming the file.
-    pub(crate) async fn check_names(&self, directory: &Directory) -> anyhow::Result<()> {
+    pub(crate) async fn check_longest_key(&self, directory: &Directory) -> anyhow::Result<()> {
         self.check_key(directory.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
     }
 
     /// Checks the largest value that these steps write.
-    pub(crate) async fn check_values(&self, steps: &[Step]) -> anyhow::Result<()> {
+    pub(crate) async fn check_largest_value(&self, steps: &[Step]) -> anyhow::Result<()> {
         let written = steps.iter().filter_map(|step| match step {
             Step::Put { key, value, .. } => Some((key, value.bytes.len())),
-            Step::Acl { .. } | Step::Delete { .. } => None,
+            Step::WriteAcl { .. } | Step::Delete { .. } => None,
         });
         self.check_key(written.max_by_key(|(_, bytes)| *bytes)).await
     }
@@ -65,7 +67,9 @@ impl<'c> Validator<'c> {
     /// Checks a key and the size of its value, if there is one.
     async fn check_key(&self, written: Option<(&Vec<u8>, usize)>) -> anyhow::Result<()> {
         let Some((key, bytes)) = written else { return Ok(()) };
-        let path = Path::new("/v1/internal/validate/key").with("key_bytes", &key.len()).with("value_bytes", &bytes);
+        let path = Path::new("/v1/internal/validate/key")
+            .with_param("key_bytes", &key.len())
+            .with_param("value_bytes", &bytes);
         self.validate::<bool>(&ApiRequest::get(path), format!("kv/{}", escape_line(key))).await?;
         Ok(())
     }

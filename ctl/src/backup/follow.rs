@@ -5,8 +5,8 @@ use super::{
     SettingsCheck,
     archive::{age::Recipients, daemon::Konsuld},
     destination::{
-        bucket::KeysRefused,
-        draft::Draft,
+        bucket::CredentialsRejected,
+        draft::PendingArchive,
         listing,
         location::Location,
         log_end,
@@ -18,7 +18,7 @@ use super::{
     save::{self, SaveOptions},
     scheduled_node,
 };
-use crate::{context::Context, exit::Exit, file::Scratch, interrupt::StopSignals};
+use crate::{context::Context, exit::Exit, file::ScratchFile, interrupt::StopSignals};
 use anyhow::Context as _;
 use konsul_api::{
     archive::{BackupOperation, SegmentInfo},
@@ -41,18 +41,18 @@ const DRAIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of segments that wait to be written: some gigabytes on the disk of this host.
 const QUEUED_SEGMENTS_MAX: usize = 1_000;
 /// Maximum number of segments that are written between two maintenance runs.
-const SEGMENTS_PER_MAINTENANCE: u32 = 300;
+const SEGMENTS_BETWEEN_PRUNES: u32 = 300;
 /// The longest pause between two reports of a failure.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// The options of `konsulctl snapshot follow`, whose help explains them.
 #[derive(Debug, Clone)]
 pub(crate) struct FollowOptions {
-    pub(crate) to: Location,
+    pub(crate) destination: Location,
     pub(crate) scheduled: bool,
-    pub(crate) every: Duration,
+    pub(crate) segment_interval: Duration,
     pub(crate) once: bool,
-    pub(crate) bounds: LogLimits,
+    pub(crate) log_limits: LogLimits,
     pub(crate) recipients: Recipients,
     pub(crate) konsuld: Konsuld,
     pub(crate) check_settings: SettingsCheck,
@@ -64,10 +64,10 @@ pub(crate) struct FollowOptions {
 struct ArchivedElsewhere(String);
 
 struct QueuedSegment {
-    facts: SegmentInfo,
-    file: Scratch,
+    info: SegmentInfo,
+    file: ScratchFile,
     /// Whether it continues a segment, and not an archive.
-    continues: bool,
+    follows_segment: bool,
 }
 
 /// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
@@ -83,16 +83,17 @@ struct LogArchiver<'f> {
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
     purged_index: Cell<u64>,
     /// Number of segments that were written since the last maintenance run.
-    new_segments: Cell<u32>,
+    segments_since_prune: Cell<u32>,
     /// The size of these segments.
-    new_bytes: Cell<u64>,
+    bytes_since_prune: Cell<u64>,
     is_stopping: Cell<bool>,
-    ended: Notify,
+    fetching_ended: Notify,
     health: LogHealth,
 }
 
 pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Result<Exit> {
-    let args = &FollowOptions { recipients: args.to.recipients(&args.recipients, context.output)?, ..args.clone() };
+    let args =
+        &FollowOptions { recipients: args.destination.recipients(&args.recipients, context.output)?, ..args.clone() };
     let archiver = LogArchiver {
         args,
         context,
@@ -101,21 +102,21 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
         segment_queued: Notify::new(),
         archived_index: Cell::new(0),
         purged_index: Cell::new(0),
-        new_segments: Cell::new(SEGMENTS_PER_MAINTENANCE),
-        new_bytes: Cell::new(0),
+        segments_since_prune: Cell::new(SEGMENTS_BETWEEN_PRUNES),
+        bytes_since_prune: Cell::new(0),
         is_stopping: Cell::new(false),
-        ended: Notify::new(),
+        fetching_ended: Notify::new(),
         health: LogHealth::default(),
     };
     let request = async {
         if !args.once {
             let mut stop = StopSignals::listen()?;
             // After a start, the first segment is written before the first report.
-            let pause = args.every.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
-            let reports = Box::pin(archiver.health.report(pause, args.check_settings, context));
+            let pause = args.segment_interval.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
+            let reports = Box::pin(archiver.health.report_periodically(pause, args.check_settings, context));
             tokio::select! {
                 refused = archiver.fetch_loop() => return Err(refused),
-                never = reports, if args.scheduled && !args.to.is_extra_copy() => match never {},
+                never = reports, if args.scheduled && !args.destination.is_extra_copy() => match never {},
                 () = stop.recv() => {}
             }
         }
@@ -127,12 +128,12 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
         };
         archiver.is_stopping.set(true);
         archiver.segment_queued.notify_one();
-        archiver.ended.notify_one();
+        archiver.fetching_ended.notify_one();
         // When the service ends, another node may already lead, or none may.
         if args.once { rest } else { Ok(()) }
     };
     let late = async {
-        archiver.ended.notified().await;
+        archiver.fetching_ended.notified().await;
         sleep(DRAIN_TIMEOUT).await;
     };
     let keep = async {
@@ -146,7 +147,8 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
         }
     };
     let done = tokio::try_join!(request, keep);
-    if let Some(error) = done.as_ref().err().filter(|error| archiver.needs_new_keys(error) && !args.to.is_extra_copy())
+    if let Some(error) =
+        done.as_ref().err().filter(|error| archiver.needs_new_credentials(error) && !args.destination.is_extra_copy())
     {
         report::send_failure(BackupOperation::Log, Some(error), context).await;
     }
@@ -158,16 +160,16 @@ impl LogArchiver<'_> {
     async fn fetch_loop(&self) -> anyhow::Error {
         let mut reported = String::new();
         loop {
-            let Err(error) = self.fetch_segment(self.args.every).await else { continue };
-            if self.needs_new_keys(&error) {
+            let Err(error) = self.fetch_segment(self.args.segment_interval).await else { continue };
+            if self.needs_new_credentials(&error) {
                 return error;
             }
             let text = format!("{error:#}");
             if error.is::<ArchivedElsewhere>() {
-                self.health.reading.clear();
+                self.health.read_failure.clear();
             }
-            if !error.is::<ArchivedElsewhere>() && !log_health::is_outage(&error) {
-                self.health.reading.set(text.clone(), self.context.output);
+            if !error.is::<ArchivedElsewhere>() && !log_health::is_cluster_outage(&error) {
+                self.health.read_failure.set(text.clone(), self.context.output);
             } else if text != reported {
                 self.context.output.note(&format!("{text}; trying again"));
             }
@@ -178,8 +180,8 @@ impl LogArchiver<'_> {
     }
 
     /// Returns whether the service has to start again, because only then systemd gives it the present keys of the bucket.
-    fn needs_new_keys(&self, error: &anyhow::Error) -> bool {
-        self.args.scheduled && error.is::<KeysRefused>()
+    fn needs_new_credentials(&self, error: &anyhow::Error) -> bool {
+        self.args.scheduled && error.is::<CredentialsRejected>()
     }
 
     /// Requests everything that the log has until now.
@@ -199,31 +201,37 @@ impl LogArchiver<'_> {
     }
 
     /// Fails if another host archives the log.
-    async fn ensure_responsible(&self) -> anyhow::Result<()> {
-        let FollowOptions { to, recipients, .. } = self.args;
-        self.health.report_settings(to, recipients, self.context).await?;
-        let other = scheduled_node::skip_reason(BackupOperation::Log, to, self.context).await?;
+    async fn ensure_archiving_host(&self) -> anyhow::Result<()> {
+        let FollowOptions { destination, recipients, .. } = self.args;
+        self.health.report_settings(destination, recipients, self.context).await?;
+        let other = scheduled_node::skip_reason(BackupOperation::Log, destination, self.context).await?;
         other.map_or(Ok(()), |why| Err(ArchivedElsewhere(why).into()))
     }
 
     /// Returns whether this is the archived log of the cluster, and no further copy.
     async fn is_primary_copy(&self) -> anyhow::Result<bool> {
         let destination = report::local_status(self.context).await?.destination;
-        Ok(destination.is_none_or(|at| at.location == self.args.to.reported_name())
-            && !report::is_second_copy(self.context).await?)
+        Ok(destination.is_none_or(|at| at.location == self.args.destination.reported_name())
+            && !report::host_keeps_second_copy(self.context).await?)
     }
 
     /// Requests the next segment. Returns whether there may be more.
     async fn fetch_segment(&self, every: Duration) -> anyhow::Result<bool> {
         if self.args.scheduled {
-            Box::pin(self.ensure_responsible()).await?;
+            Box::pin(self.ensure_archiving_host()).await?;
         }
         if self.queue.borrow().len() >= QUEUED_SEGMENTS_MAX {
             sleep(RETRY_DELAY).await;
             return Ok(true);
         }
         // Before the log is requested: temporary files, which may be on the same disk, need the same space.
-        log_retention::ensure_space(&self.args.to, 0, self.args.bounds.old_log(), self.context.output).await?;
+        log_retention::ensure_space(
+            &self.args.destination,
+            0,
+            self.args.log_limits.old_log_policy(),
+            self.context.output,
+        )
+        .await?;
         let at = self.position.borrow().clone();
         let Some(at) = at else {
             let found = self.resume_position().await?;
@@ -233,10 +241,10 @@ impl LogArchiver<'_> {
         // The metric is about the log of the cluster, which a second copy must not hide.
         let kept = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
         let next = at.fetch_next(kept, every, self.context).await?;
-        self.health.reading.clear();
+        self.health.read_failure.clear();
         match next {
             FetchOutcome::UpToDate => return Ok(false),
-            FetchOutcome::Gone => {
+            FetchOutcome::EntriesGone => {
                 // The newest archive may reach further than the segments. If it does not, a new archive is made.
                 self.purged_index.set(at.index + 1);
                 self.position.replace(None);
@@ -244,9 +252,9 @@ impl LogArchiver<'_> {
             FetchOutcome::Segment(facts, file) => {
                 self.position.replace(Some(Position::after(&facts)));
                 self.queue.borrow_mut().push_back(QueuedSegment {
-                    facts: *facts,
+                    info: *facts,
                     file,
-                    continues: !at.previous_id.is_empty(),
+                    follows_segment: !at.previous_segment_id.is_empty(),
                 });
                 self.segment_queued.notify_one();
             }
@@ -258,15 +266,18 @@ impl LogArchiver<'_> {
     /// newest archive. If there is no archive, one is made.
     async fn resume_position(&self) -> anyhow::Result<Position> {
         if let Some(waiting) = self.queue.borrow().back()
-            && waiting.facts.last >= self.purged_index.get()
+            && waiting.info.last >= self.purged_index.get()
         {
-            return Ok(Position::after(&waiting.facts));
+            return Ok(Position::after(&waiting.info));
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
-        let (destination, output) = (&self.args.to, self.context.output);
+        let (destination, output) = (&self.args.destination, self.context.output);
         // A directory is created with its first archive.
         let is_new = destination.path().is_some_and(|dir| !dir.exists());
-        let list = self.health.reading.set_while_overdue(Box::pin(listing::all(destination, output)), output);
+        let list = self
+            .health
+            .read_failure
+            .set_while_overdue(Box::pin(listing::archives_and_segments(destination, output)), output);
         let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
         let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.purged_index.get();
         let newest = archives.into_iter().find(|archive| is_ours(&archive.cluster_id, archive.index));
@@ -277,17 +288,18 @@ impl LogArchiver<'_> {
                 false,
                 self.args.konsuld.clone(),
             );
-            save.old_log = Some(self.args.bounds.old_log());
-            let saved = save::archive(&save, self.args.check_settings, self.context).await?.done()?.archive;
+            save.old_log_policy = Some(self.args.log_limits.old_log_policy());
+            let saved =
+                save::save_archive(&save, self.args.check_settings, self.context).await?.require_done()?.archive;
             self.archived_index.set(saved.index);
-            return Ok(Position { index: saved.index, epoch: saved.epoch, previous_id: String::new() });
+            return Ok(Position { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
         };
         let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
-            Some(last) => Position { index: last.last, epoch: last.epoch, previous_id: last.id },
-            None => Position { index: newest.index, epoch: newest.epoch, previous_id: String::new() },
+            Some(last) => Position { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
+            None => Position { index: newest.index, epoch: newest.epoch, previous_segment_id: String::new() },
         };
         self.archived_index.set(at.index);
         Ok(at)
@@ -302,22 +314,22 @@ impl LogArchiver<'_> {
                 if self.is_stopping.get() {
                     // Even if no segment was written, another bound may apply than in the last run.
                     if self.args.once {
-                        self.maintain().await;
+                        self.prune_and_bundle().await;
                     }
                     return Ok(());
                 }
                 self.segment_queued.notified().await;
                 continue;
             };
-            match self.health.writing.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
+            match self.health.write_failure.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
                 Ok(()) => {
-                    self.archived_index.set(waiting.facts.last);
-                    self.health.writing.clear();
-                    self.maintain_if_due(waiting.facts.bytes).await;
+                    self.archived_index.set(waiting.info.last);
+                    self.health.write_failure.clear();
+                    self.prune_and_bundle_if_due(waiting.info.bytes).await;
                 }
-                Err(error) if self.args.once || self.needs_new_keys(&error) => return Err(error),
+                Err(error) if self.args.once || self.needs_new_credentials(&error) => return Err(error),
                 Err(error) => {
-                    self.health.writing.set(format!("{error:#}"), output);
+                    self.health.write_failure.set(format!("{error:#}"), output);
                     self.queue.borrow_mut().push_front(waiting);
                     sleep(RETRY_DELAY).await;
                 }
@@ -326,42 +338,46 @@ impl LogArchiver<'_> {
     }
 
     /// Maintains the log after a number of new segments, or earlier if they are large. `bytes`: the size of the newest one.
-    async fn maintain_if_due(&self, bytes: u64) {
-        self.new_segments.set(self.new_segments.get() + 1);
-        self.new_bytes.set(self.new_bytes.get().saturating_add(bytes));
-        let is_large = self.new_bytes.get() >= self.args.bounds.new_bytes_max(&self.args.to);
-        if is_large || self.new_segments.get() >= SEGMENTS_PER_MAINTENANCE {
-            self.maintain().await;
+    async fn prune_and_bundle_if_due(&self, bytes: u64) {
+        self.segments_since_prune.set(self.segments_since_prune.get() + 1);
+        self.bytes_since_prune.set(self.bytes_since_prune.get().saturating_add(bytes));
+        let is_large =
+            self.bytes_since_prune.get() >= self.args.log_limits.bytes_between_prunes(&self.args.destination);
+        if is_large || self.segments_since_prune.get() >= SEGMENTS_BETWEEN_PRUNES {
+            self.prune_and_bundle().await;
         }
     }
 
     /// Removes or bundles old segments. A failure does not stop the writing of new ones.
-    async fn maintain(&self) {
-        self.new_segments.set(0);
-        self.new_bytes.set(0);
-        if let Err(error) = log_retention::run(&self.args.to, self.args.bounds, self.context).await {
+    async fn prune_and_bundle(&self) {
+        self.segments_since_prune.set(0);
+        self.bytes_since_prune.set(0);
+        if let Err(error) =
+            log_retention::prune_and_bundle(&self.args.destination, self.args.log_limits, self.context).await
+        {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }
 
     async fn write_segment(&self, waiting: &QueuedSegment) -> anyhow::Result<()> {
-        let old_log = self.args.bounds.old_log();
-        log_retention::ensure_space(&self.args.to, waiting.facts.bytes, old_log, self.context.output).await?;
-        let name = listing::segment_name(&waiting.facts, !self.args.recipients.is_empty())?;
-        let name = if waiting.continues { listing::mark_continuation(&name) } else { name };
-        let mut draft = Draft::for_destination(&self.args.to, name, self.context.output).await?;
+        let old_log = self.args.log_limits.old_log_policy();
+        log_retention::ensure_space(&self.args.destination, waiting.info.bytes, old_log, self.context.output).await?;
+        let name = listing::segment_name(&waiting.info, !self.args.recipients.is_empty())?;
+        let name = if waiting.follows_segment { listing::mark_continuation(&name) } else { name };
+        let mut draft = PendingArchive::for_destination(&self.args.destination, name, self.context.output).await?;
         let bytes = std::fs::read(waiting.file.path()).context("read a temporary file")?;
         if self.args.recipients.is_empty() {
             draft.write(&bytes)?;
         } else {
-            let mut encrypting = self.args.recipients.encrypt(draft.handle()?)?;
+            let mut encrypting = self.args.recipients.encrypt(draft.clone_write_handle()?)?;
             encrypting.write(&bytes)?;
             encrypting.finish()?;
         }
-        draft.stamped()?.finish().await?;
+        draft.with_integrity_stamp()?.finish().await?;
         // An error would store the segment a second time.
         if self.args.scheduled
-            && let Err(error) = Box::pin(log_end::write(&self.args.to, &waiting.facts, self.context.output)).await
+            && let Err(error) =
+                Box::pin(log_end::write(&self.args.destination, &waiting.info, self.context.output)).await
         {
             self.context.output.warn(&format!("the end of the log was not recorded for the weekly test: {error:#}"));
         }

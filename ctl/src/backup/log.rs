@@ -1,6 +1,6 @@
 //! Requests log segments from a node.
 
-use crate::{client::ApiRequest, context::Context, duration, exit::unmet, file::Scratch, path::Path};
+use crate::{client::ApiRequest, context::Context, duration, exit::precondition_error, file::ScratchFile, path::Path};
 use anyhow::Context as _;
 use konsul_api::archive::{SEGMENT_INFO_HEADER, SegmentInfo};
 use std::time::Duration;
@@ -15,21 +15,21 @@ pub(crate) struct Position {
     /// Number of forced recoveries of the cluster up to this position.
     pub(crate) epoch: u32,
     /// The id of the preceding segment. Empty if there is none.
-    pub(crate) previous_id: String,
+    pub(crate) previous_segment_id: String,
 }
 
 /// The response of the node.
 pub(crate) enum FetchOutcome {
-    Segment(Box<SegmentInfo>, Scratch),
+    Segment(Box<SegmentInfo>, ScratchFile),
     /// No entries were written after the position.
     UpToDate,
     /// The node no longer has these entries, or the cluster was recovered by force in the meantime.
-    Gone,
+    EntriesGone,
 }
 
 impl Position {
     pub(crate) fn after(facts: &SegmentInfo) -> Self {
-        Self { index: facts.last, epoch: facts.epoch, previous_id: facts.id.clone() }
+        Self { index: facts.last, epoch: facts.epoch, previous_segment_id: facts.id.clone() }
     }
 
     /// Requests the segment after this position. `archived_index` is the last entry that was written to the destination, for the metrics; 0 reports
@@ -42,17 +42,17 @@ impl Position {
     ) -> anyhow::Result<FetchOutcome> {
         let every = every.min(SEGMENT_INTERVAL_MAX);
         let path = Path::new("/v1/cluster/log")
-            .with("after", &self.index)
-            .with("epoch", &self.epoch)
-            .with("previous", &self.previous_id)
-            .with("kept", &archived_index)
-            .with("every", &duration::to_query(every));
+            .with_param("after", &self.index)
+            .with_param("epoch", &self.epoch)
+            .with_param("previous", &self.previous_segment_id)
+            .with_param("kept", &archived_index)
+            .with_param("every", &duration::to_query(every));
         let mut response = context.client.send(&ApiRequest::get(path).extend_timeout(every * 3)).await?;
         match response.status.as_u16() {
-            404 => return Ok(FetchOutcome::Gone),
+            404 => return Ok(FetchOutcome::EntriesGone),
             409 => {
                 let error = response.into_error().await;
-                return Err(unmet(error.to_string()));
+                return Err(precondition_error(error.to_string()));
             }
             _ if !response.status.is_success() => return Err(response.into_error().await.into()),
             _ => {}
@@ -63,7 +63,7 @@ impl Position {
         };
         let facts: SegmentInfo =
             serde_json::from_str(&reported).context("the response names a segment in an unknown form")?;
-        let mut file = Scratch::create()?;
+        let mut file = ScratchFile::create()?;
         while let Some(chunk) = response.chunk().await? {
             file.write(&chunk)?;
         }

@@ -12,13 +12,13 @@ use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// A destination that takes longer for a segment or a list has failed, although the request to a bucket is repeated for minutes.
-const SLOW_THRESHOLD: Duration = Duration::from_secs(45);
+const SLOW_DESTINATION_THRESHOLD: Duration = Duration::from_secs(45);
 
 /// The present failure of one half of the command.
 #[derive(Default)]
-pub(crate) struct Fault(RefCell<Option<String>>);
+pub(crate) struct CurrentFailure(RefCell<Option<String>>);
 
-impl Fault {
+impl CurrentFailure {
     /// Prints a failure, unless it is the same as before.
     pub(crate) fn set(&self, cause: String, output: Output) {
         if self.0.borrow().as_ref() != Some(&cause) {
@@ -34,16 +34,16 @@ impl Fault {
     /// Waits for an operation on the destination, and counts it as a failure while it is overdue.
     pub(crate) async fn set_while_overdue<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
         let mut operation = pin!(operation);
-        if let Ok(done) = timeout(SLOW_THRESHOLD, &mut operation).await {
+        if let Ok(done) = timeout(SLOW_DESTINATION_THRESHOLD, &mut operation).await {
             return done;
         }
-        self.set(format!("the backup destination has not answered for {SLOW_THRESHOLD:?}"), output);
+        self.set(format!("the backup destination has not answered for {SLOW_DESTINATION_THRESHOLD:?}"), output);
         operation.await
     }
 }
 
 /// Returns whether an error only means that the node or its leader is away. The cluster reports that itself.
-pub(crate) fn is_outage(error: &anyhow::Error) -> bool {
+pub(crate) fn is_cluster_outage(error: &anyhow::Error) -> bool {
     let is_away = |error: &ClientError| error.is_unresponsive() || error.is_leaderless() || error.status() == Some(503);
     error.chain().filter_map(|cause| cause.downcast_ref()).any(is_away)
         || error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::Leaderless)
@@ -52,8 +52,8 @@ pub(crate) fn is_outage(error: &anyhow::Error) -> bool {
 /// The failures of both halves.
 #[derive(Default)]
 pub(crate) struct LogHealth {
-    pub(crate) reading: Fault,
-    pub(crate) writing: Fault,
+    pub(crate) read_failure: CurrentFailure,
+    pub(crate) write_failure: CurrentFailure,
     /// The ids of the cluster and the node for which the settings are recorded.
     settings_reported_for: RefCell<Option<(String, u64)>>,
 }
@@ -77,7 +77,12 @@ impl LogHealth {
 
     /// Reports failures and mistakes in the settings after each pause, because a node without a leader cannot record them. Reports their
     /// absence until the node has accepted that once.
-    pub(crate) async fn report(&self, pause: Duration, check_settings: SettingsCheck, context: &Context) -> Infallible {
+    pub(crate) async fn report_periodically(
+        &self,
+        pause: Duration,
+        check_settings: SettingsCheck,
+        context: &Context,
+    ) -> Infallible {
         let mistakes = check_settings();
         for mistake in mistakes.iter().flatten() {
             context.output.error(&format!("backup.conf: {mistake}"));
@@ -85,7 +90,8 @@ impl LogHealth {
         let mut resolved = Vec::new();
         loop {
             sleep(pause).await;
-            let fault = [&self.writing, &self.reading].into_iter().find_map(|fault| fault.0.borrow().clone());
+            let fault =
+                [&self.write_failure, &self.read_failure].into_iter().find_map(|fault| fault.0.borrow().clone());
             let faults = Vec::from_iter(fault);
             for (kind, causes) in
                 [(BackupOperation::Log, Some(&faults)), (BackupOperation::Settings, mistakes.as_ref())]
@@ -95,7 +101,7 @@ impl LogHealth {
                 };
                 resolved.retain(|other| *other != kind);
                 // The journal has the failure itself, and the next round repeats the report.
-                if report::send_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
+                if report::set_failure_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
                     resolved.push(kind);
                 }
             }
@@ -109,8 +115,8 @@ mod tests {
 
     #[test]
     fn a_missing_leader_is_no_failure_of_the_archived_log_but_a_full_disk_is() {
-        assert!(is_outage(&ExitError::with_code(Exit::Leaderless, "no leader").context("save")));
-        assert!(is_outage(&ClientError::Unreachable(Vec::new()).into()));
-        assert!(!is_outage(&anyhow::anyhow!("the disk is nearly full")));
+        assert!(is_cluster_outage(&ExitError::with_code(Exit::Leaderless, "no leader").context("save")));
+        assert!(is_cluster_outage(&ClientError::Unreachable(Vec::new()).into()));
+        assert!(!is_cluster_outage(&anyhow::anyhow!("the disk is nearly full")));
     }
 }

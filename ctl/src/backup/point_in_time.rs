@@ -13,14 +13,14 @@ use super::{
         location::Location,
     },
     log::{FetchOutcome, Position},
-    predecessor::Predecessor,
+    predecessor::PredecessorCluster,
     report, time_parser,
 };
 use crate::{
     context::Context,
     duration::now_ms,
-    exit::{Exit, ExitError, unmet},
-    file::Scratch,
+    exit::{Exit, ExitError, precondition_error},
+    file::ScratchFile,
     shell,
 };
 use anyhow::Context as _;
@@ -43,7 +43,7 @@ pub(crate) struct PointInTime {
 
 /// The destinations to search for a point in time, and the means to read it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Source<'s> {
+pub(crate) struct RestoreSource<'s> {
     pub(crate) destination: &'s Location,
     pub(crate) identity: &'s Identity,
     pub(crate) konsuld: &'s Konsuld,
@@ -53,13 +53,13 @@ pub(crate) struct Source<'s> {
     /// already.
     pub(crate) is_cross_cluster: bool,
     /// The user's options that a suggested command repeats, each after a space.
-    pub(crate) options: &'s str,
+    pub(crate) options_for_hints: &'s str,
 }
 
-impl<'s> Source<'s> {
+impl<'s> RestoreSource<'s> {
     /// Returns the source for states of the answering node's cluster.
-    pub(crate) fn of(destination: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
-        Self { destination, identity, konsuld, may_query_node: true, is_cross_cluster: false, options: "" }
+    pub(crate) fn for_own_cluster(destination: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
+        Self { destination, identity, konsuld, may_query_node: true, is_cross_cluster: false, options_for_hints: "" }
     }
 }
 
@@ -67,10 +67,10 @@ impl<'s> Source<'s> {
 pub(crate) struct RestoredState {
     pub(crate) archive: ArchiveFile,
     pub(crate) replay: ReplayResponse,
-    pub(crate) base: String,
-    pub(crate) segments: usize,
+    pub(crate) base_archive: String,
+    pub(crate) segment_count: usize,
     /// `None` also if the user has chosen the cluster.
-    pub(crate) predecessor: Option<Predecessor>,
+    pub(crate) predecessor: Option<PredecessorCluster>,
     _dir: tempfile::TempDir,
 }
 
@@ -88,20 +88,24 @@ impl PointInTime {
     }
 
     /// Builds the state at the point in time. If that state is not certain, returns an error before anything is changed.
-    pub(crate) async fn build_state(&self, source: Source<'_>, context: &Context) -> anyhow::Result<RestoredState> {
+    pub(crate) async fn build_state(
+        &self,
+        source: RestoreSource<'_>,
+        context: &Context,
+    ) -> anyhow::Result<RestoredState> {
         let target = self.target();
         if let RestoreTarget::Time(ms) = target
             && ms > now_ms()
         {
-            return Err(unmet(format!("{} is in the future; use a time in the past", rfc3339(ms))));
+            return Err(precondition_error(format!("{} is in the future; use a time in the past", rfc3339(ms))));
         }
-        let present = if source.may_query_node { ClusterFacts::fetch(context).await } else { None };
+        let present = if source.may_query_node { QueriedCluster::fetch(context).await } else { None };
         // The directory does not exist on a host that was never the leader.
         let is_missing = source.destination.path().is_some_and(|dir| !dir.exists());
         let all = if is_missing {
             (Vec::new(), Vec::new())
         } else {
-            listing::all(source.destination, context.output).await?
+            listing::archives_and_segments(source.destination, context.output).await?
         };
         if all.0.is_empty() {
             let saved = present.as_ref().and_then(|present| present.last_backup.as_ref());
@@ -110,20 +114,24 @@ impl PointInTime {
             });
             let (newest, elsewhere) =
                 (newest.unwrap_or_default(), other_destinations_hint(source.destination, present.as_ref()));
-            return Err(unmet(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
+            return Err(precondition_error(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
         }
-        let cluster = self.cluster(&all.0, present.as_ref(), source.is_cross_cluster)?;
+        let cluster = self.choose_cluster_id(&all.0, present.as_ref(), source.is_cross_cluster)?;
         let is_chosen = self.of_cluster.is_some() || source.is_cross_cluster;
-        let predecessor = Predecessor::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
+        let predecessor = PredecessorCluster::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
         let mut backups = BackupIndex::for_cluster(all, &cluster, now_ms());
         if let Some(epoch) = self.of_epoch
             && !backups.keep_epoch(epoch)
         {
-            return Err(unmet(format!("there is no archive of epoch {epoch}; see `konsulctl snapshot list`")));
+            return Err(precondition_error(format!(
+                "there is no archive of epoch {epoch}; see `konsulctl snapshot list`"
+            )));
         }
-        backups.keep_one_history(target).map_err(|why| unmet(format!("{why}; choose one with --of-epoch")))?;
+        backups
+            .keep_one_history(target)
+            .map_err(|why| precondition_error(format!("{why}; choose one with --of-epoch")))?;
         let present = present.filter(|present| present.cluster_id == cluster);
-        let search = Search { source, target, backups: &backups, live_cluster: present.as_ref(), context };
+        let search = PointInTimeSearch { source, target, backups: &backups, live_cluster: present.as_ref(), context };
         let state = search.run().await?;
         let newer = present.as_ref().and_then(|present| present.last_backup.as_ref());
         if let Some(newer) = newer.filter(|it| target == RestoreTarget::Latest && it.index > state.replay.archive.index)
@@ -137,14 +145,14 @@ impl PointInTime {
         Ok(RestoredState { predecessor, ..state })
     }
 
-    fn cluster(
+    fn choose_cluster_id(
         &self,
         archives: &[StoredArchive],
-        present: Option<&ClusterFacts>,
+        present: Option<&QueriedCluster>,
         is_cross_cluster: bool,
     ) -> anyhow::Result<String> {
-        let mut clusters = backup_index::clusters(archives);
-        let unmet = |text: String| Err(unmet(text));
+        let mut clusters = backup_index::cluster_ids(archives);
+        let unmet = |text: String| Err(precondition_error(text));
         if let Some(wanted) = &self.of_cluster {
             return match clusters.contains(&wanted.as_str()) {
                 true => Ok(wanted.clone()),
@@ -173,19 +181,19 @@ impl PointInTime {
 
 /// The cluster of the node that was asked.
 #[derive(Debug)]
-pub(crate) struct ClusterFacts {
+pub(crate) struct QueriedCluster {
     pub(crate) cluster_id: String,
     /// The name of the node.
-    pub(crate) node: String,
+    pub(crate) node_name: String,
     /// The names of the other members. That of the leader says so.
     pub(crate) other_members: Vec<String>,
     /// The newest backup that was reported to the cluster.
     pub(crate) last_backup: Option<CompletedBackup>,
     /// The last log entry that the cluster has applied, or `None` if no leader confirms it.
-    pub(crate) applied: Option<u64>,
+    pub(crate) applied_index: Option<u64>,
 }
 
-impl ClusterFacts {
+impl QueriedCluster {
     /// Returns `None` if no node answers, or if the node is in no cluster.
     pub(crate) async fn fetch(context: &Context) -> Option<Self> {
         let status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
@@ -197,7 +205,7 @@ impl ClusterFacts {
         let reports = if before.leader.is_some() { report::cluster_status(context).await.ok() } else { None };
         let is_current = reports.is_some();
         let after = status().await.filter(|after| after.node.id == before.node.id);
-        let applied = after.filter(|_| is_current).map(|after| after.node.applied_index);
+        let applied_index = after.filter(|_| is_current).map(|after| after.node.applied_index);
         let leader = before.leader.map(|leader| leader.id);
         let others = before.members.into_iter().filter(|member| member.id != before.node.id);
         let named = |member: Member| {
@@ -206,39 +214,39 @@ impl ClusterFacts {
         Some(Self {
             other_members: others.map(named).collect(),
             last_backup: reports.and_then(|reports| reports.on_shelf.or(reports.saved)),
-            applied,
+            applied_index,
             cluster_id: before.cluster_id,
-            node: before.node.name,
+            node_name: before.node.name,
         })
     }
 }
 
 /// The search for one point in time.
-struct Search<'s> {
-    source: Source<'s>,
+struct PointInTimeSearch<'s> {
+    source: RestoreSource<'s>,
     target: RestoreTarget,
     backups: &'s BackupIndex,
     /// `None` if no node of this cluster answers.
-    live_cluster: Option<&'s ClusterFacts>,
+    live_cluster: Option<&'s QueriedCluster>,
     context: &'s Context,
 }
 
 fn is_damaged(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::Damaged)
+    error.downcast_ref::<ExitError>().is_some_and(|stopped| stopped.exit == Exit::DamagedArchive)
 }
 
 /// If the error says that the newest archive is damaged, adds the command that restores an older one with the log after it.
 pub(crate) async fn suggest_older_archive(
     error: anyhow::Error,
     backups: &BackupIndex,
-    source: Source<'_>,
+    source: RestoreSource<'_>,
     context: &Context,
 ) -> anyhow::Error {
     let mut bases = backups.base_archives(RestoreTarget::Latest);
     let Some(newest) = bases.next().filter(|_| is_damaged(&error)) else { return error };
-    let search = Search { source, target: RestoreTarget::Latest, backups, live_cluster: None, context };
+    let search = PointInTimeSearch { source, target: RestoreTarget::Latest, backups, live_cluster: None, context };
     for older in bases {
-        if Box::pin(search.open(older)).await.is_err() {
+        if Box::pin(search.open_unless_too_new(older)).await.is_err() {
             continue;
         }
         let log = backups.log_after(older, RestoreTarget::Index(u64::MAX));
@@ -255,18 +263,18 @@ pub(crate) async fn suggest_older_archive(
             "{error:#}. An older archive and the log have the state of {time}{loss}: run `konsulctl snapshot restore {} \
              --to-index {index}{epoch}{moved}{}`{identity}",
             shell::quoted(&source.destination.to_string()),
-            source.options
+            source.options_for_hints
         );
-        return ExitError::with_code(Exit::Damaged, text);
+        return ExitError::with_code(Exit::DamagedArchive, text);
     }
     error
 }
 
-impl Search<'_> {
+impl PointInTimeSearch<'_> {
     async fn run(&self) -> anyhow::Result<RestoredState> {
         let mut damage = None;
         for base in self.backups.base_archives(self.target) {
-            match self.open(base).await {
+            match self.open_unless_too_new(base).await {
                 Ok(Some(archive)) => {
                     return self.replay(base, &archive).await.map_err(|error| self.suggest_alternatives(error));
                 }
@@ -280,12 +288,12 @@ impl Search<'_> {
                 Err(error) => return Err(suggest_older_archive(error, self.backups, self.source, self.context).await),
             }
         }
-        let nothing = || unmet("every archive is newer than that time");
+        let nothing = || precondition_error("every archive is newer than that time");
         Err(self.suggest_alternatives(damage.unwrap_or_else(nothing)))
     }
 
     /// Returns the archive, unless its last entry is newer than the point in time.
-    async fn open(&self, base: &StoredArchive) -> anyhow::Result<Option<ArchiveFile>> {
+    async fn open_unless_too_new(&self, base: &StoredArchive) -> anyhow::Result<Option<ArchiveFile>> {
         let archive = base.location()?.fetch(self.context).await?.decrypted(self.source.identity)?;
         let facts = self.source.konsuld.inspect(&archive).map_err(|error| with_file_name(error, &base.file))?;
         let until_ms = time_parser::parse(&facts.until).unwrap_or(0);
@@ -293,12 +301,12 @@ impl Search<'_> {
         Ok(if is_late { None } else { Some(archive) })
     }
 
-    async fn replay(&self, base: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
+    async fn replay(&self, base_archive: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
         let dir = tempfile::tempdir().context("create a temporary directory")?;
-        let log = self.backups.log_after(base, self.target);
-        let unread = self.fetch(&log, dir.path()).await?;
+        let log = self.backups.log_after(base_archive, self.target);
+        let unread = self.fetch_segments(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");
-        let mut reply = self.run_replay(archive, dir.path(), &out);
+        let mut reply = self.run_konsuld_replay(archive, dir.path(), &out);
         if let Err(error) = &reply
             && is_damaged(error)
         {
@@ -309,16 +317,19 @@ impl Search<'_> {
         if let Some(last) = reply.as_ref().err().and_then(end_of_log)
             && self.target != RestoreTarget::Latest
             && self
-                .fetch_from_node(Position { index: last, epoch: base.epoch, previous_id: String::new() }, dir.path())
+                .fetch_from_node(
+                    Position { index: last, epoch: base_archive.epoch, previous_segment_id: String::new() },
+                    dir.path(),
+                )
                 .await
         {
-            reply = self.run_replay(archive, dir.path(), &out);
+            reply = self.run_konsuld_replay(archive, dir.path(), &out);
         }
         let reply = reply?;
         let index = reply.archive.index;
         if let Some((_, why)) = unread.iter().find(|(last, _)| self.target == RestoreTarget::Latest && *last > index) {
             let text = format!("the end of the log cannot be read: {why}. --to-index {index} is the state before it");
-            return Err(ExitError::with_code(Exit::Damaged, text));
+            return Err(ExitError::with_code(Exit::DamagedArchive, text));
         }
         let destination = self.source.destination;
         let name = match self.target {
@@ -327,12 +338,12 @@ impl Search<'_> {
             RestoreTarget::Latest => destination.to_string(),
         };
         let archive = ArchiveFile::open(&out)?.with_name(name);
-        let (base, segments) = (base.file.clone(), log.segments.len());
-        Ok(RestoredState { replay: reply, archive, base, segments, predecessor: None, _dir: dir })
+        let (base_archive, segment_count) = (base_archive.file.clone(), log.segments.len());
+        Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None, _dir: dir })
     }
 
     /// Lets the daemon's binary decide whether the point in time is certain, and restore it.
-    fn run_replay(&self, archive: &ArchiveFile, dir: &Path, out: &Path) -> anyhow::Result<ReplayResponse> {
+    fn run_konsuld_replay(&self, archive: &ArchiveFile, dir: &Path, out: &Path) -> anyhow::Result<ReplayResponse> {
         let mut command = self.source.konsuld.archive_command("replay", archive)?;
         command.arg("--segments").arg(dir).arg("--out").arg(out);
         let (to_time_ms, to_index) = match self.target {
@@ -340,7 +351,7 @@ impl Search<'_> {
             RestoreTarget::Index(index) => (None, Some(index)),
             RestoreTarget::Latest => (None, None),
         };
-        let present = self.live_cluster.and_then(|present| present.applied);
+        let present = self.live_cluster.and_then(|present| present.applied_index);
         for (name, value) in [("--to-time-ms", to_time_ms), ("--to-index", to_index), ("--present", present)] {
             if let Some(value) = value {
                 command.args([name, &value.to_string()]);
@@ -351,9 +362,9 @@ impl Search<'_> {
 
     /// Copies the segments of the destination under their own names. Damaged ones are omitted, because the point in time may not need them.
     /// Returns the last index and the error of each of these.
-    async fn fetch(&self, log: &SegmentChain<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
+    async fn fetch_segments(&self, log: &SegmentChain<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
         let unread = RefCell::new(Vec::new());
-        let bar = self.context.output.progress(Some(to_u64(log.segments.len())));
+        let bar = self.context.output.progress_bar(Some(to_u64(log.segments.len())));
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
         let keep = |number: usize, file: ArchiveFile| {
             let backups = if log.segments[number].is_bundle() {
@@ -380,16 +391,16 @@ impl Search<'_> {
     async fn fetch_from_node(&self, mut at: Position, dir: &Path) -> bool {
         let Some(present) = self.live_cluster else { return false };
         let from = at.index;
-        while present.applied.is_none_or(|applied| at.index < applied) {
+        while present.applied_index.is_none_or(|applied| at.index < applied) {
             let added = match at.fetch_next(0, Duration::ZERO, self.context).await {
                 Ok(FetchOutcome::Segment(facts, file)) => replace_segments(dir, from, &facts, &file).map(|()| facts),
-                Ok(FetchOutcome::UpToDate | FetchOutcome::Gone) => break,
+                Ok(FetchOutcome::UpToDate | FetchOutcome::EntriesGone) => break,
                 Err(error) => Err(error),
             };
             let facts = match added {
                 Ok(facts) => facts,
                 Err(error) => {
-                    self.context.output.note(&format!("the log of {} cannot be read: {error:#}", present.node));
+                    self.context.output.note(&format!("the log of {} cannot be read: {error:#}", present.node_name));
                     break;
                 }
             };
@@ -409,7 +420,9 @@ impl Search<'_> {
     /// Adds to an error which points in time can be restored instead, and where else to look.
     fn suggest_alternatives(&self, error: anyhow::Error) -> anyhow::Error {
         let refusal = error.downcast_ref::<ExitError>();
-        let Some(ExitError { exit: exit @ (Exit::Precondition | Exit::Damaged), text }) = refusal else { return error };
+        let Some(ExitError { exit: exit @ (Exit::UnmetPrecondition | Exit::DamagedArchive), text }) = refusal else {
+            return error;
+        };
         let wanted = match self.target {
             RestoreTarget::Latest => return error,
             RestoreTarget::Index(index) => format!("after log entry {index}"),
@@ -426,9 +439,9 @@ impl Search<'_> {
 }
 
 /// Names the other destinations that may contain the point in time.
-fn other_destinations_hint(destination: &Location, present: Option<&ClusterFacts>) -> String {
+fn other_destinations_hint(destination: &Location, present: Option<&QueriedCluster>) -> String {
     let others = present.map(|present| present.other_members.join(", ")).unwrap_or_default();
-    match (destination.is_shared(), others.is_empty()) {
+    match (destination.is_shared_by_nodes(), others.is_empty()) {
         (true, _) => String::new(),
         (false, false) => {
             format!(". Each host has the log of the time in which it led: try this on {others}, or use your bucket")
@@ -445,17 +458,17 @@ fn end_of_log(error: &anyhow::Error) -> Option<u64> {
 }
 
 /// Adds a segment of the node, and removes the unusable segments that end after `from`.
-fn replace_segments(dir: &Path, from: u64, facts: &SegmentInfo, file: &Scratch) -> anyhow::Result<()> {
-    const NODE_PREFIX: &str = "node-";
+fn replace_segments(dir: &Path, from: u64, facts: &SegmentInfo, file: &ScratchFile) -> anyhow::Result<()> {
+    const NODE_SEGMENT_PREFIX: &str = "node-";
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let last = name.split('-').nth(1).and_then(|last| last.parse::<u64>().ok());
-        if !name.starts_with(NODE_PREFIX) && last.is_some_and(|last| last > from) {
+        if !name.starts_with(NODE_SEGMENT_PREFIX) && last.is_some_and(|last| last > from) {
             fs::remove_file(&path)?;
         }
     }
-    let to = dir.join(format!("{NODE_PREFIX}{:020}-{:020}.kls", facts.first, facts.last));
+    let to = dir.join(format!("{NODE_SEGMENT_PREFIX}{:020}-{:020}.kls", facts.first, facts.last));
     fs::copy(file.path(), to).map(drop).context("write a log segment")
 }
 
@@ -478,7 +491,7 @@ impl RestoredState {
         let omitted = if *beyond == 0 { String::new() } else { format!(" {beyond} later log entries are omitted.") };
         format!(
             "The state of {time}, index {}, from {} and {} log segments.{omitted}",
-            archive.index, self.base, self.segments
+            archive.index, self.base_archive, self.segment_count
         )
     }
 

@@ -7,32 +7,32 @@ use super::{
     },
     destination::{backup_index, listing::StoredArchive, location::Location},
 };
-use crate::{context::Context, exit::unmet, shell};
+use crate::{context::Context, exit::precondition_error, shell};
 use konsul_api::kv::NOTIFICATIONS_KEY;
 use serde_json::Value;
 
 /// A cluster whose archives in a destination end before those of the chosen cluster begin.
 #[derive(Debug)]
-pub(crate) struct Predecessor {
+pub(crate) struct PredecessorCluster {
     cluster_id: String,
     destination: Location,
 }
 
-impl Predecessor {
+impl PredecessorCluster {
     /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
     pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &Location) -> Option<Self> {
         let times = |id: &str| -> Vec<u64> {
             archives.iter().filter(|archive| archive.cluster_id == id).map(StoredArchive::created_ms).collect()
         };
         let began_ms = times(chosen).into_iter().min()?;
-        let others = backup_index::clusters(archives).into_iter().filter(|id| *id != chosen);
+        let others = backup_index::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
         let ends = others.filter_map(|id| Some((times(id).into_iter().max()?, id)));
         let (_, id) = ends.filter(|(ended_ms, _)| *ended_ms <= began_ms).max()?;
         Some(Self { cluster_id: id.to_owned(), destination: destination.clone() })
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
-    pub(crate) fn check(
+    pub(crate) fn check_chosen_archive(
         &self,
         chosen: &ArchiveFile,
         options: &str,
@@ -49,7 +49,7 @@ impl Predecessor {
         if facts.keys <= 1 {
             let keys: Vec<Value> = daemon::run_json(konsuld.archive_command("keys", chosen)?.arg(""))?;
             if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS_KEY) {
-                return Err(unmet(format!(
+                return Err(precondition_error(format!(
                     "the backup of this cluster in {destination} has no keys; nothing was changed. {advice}. For the empty \
                      one, name the cluster {} instead",
                     facts.cluster_id

@@ -13,19 +13,19 @@ const CAUSE_CHARS_MAX: usize = 500;
 /// Reports a backup or a test restore that has succeeded.
 pub(crate) async fn send_success(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
     let reported = async {
-        if !(report.on_shelf && is_second_copy(context).await?) {
+        if !(report.on_shelf && host_keeps_second_copy(context).await?) {
             return send(report, context).await;
         }
         // Other hosts do not look for the newest archive here, and their failures continue.
         send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
-        resolve(report.kind, context).await
+        clear_failure(report.kind, context).await
     };
     reported.await.context("the operation succeeded, but the report to the cluster failed")
 }
 
 /// Returns whether this host keeps backups in addition to those of the leader.
-pub(crate) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
-    if !BackupConf::read().has_own_copy() {
+pub(crate) async fn host_keeps_second_copy(context: &Context) -> anyhow::Result<bool> {
+    if !BackupConf::read().keeps_own_backups() {
         return Ok(false);
     }
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
@@ -36,34 +36,43 @@ pub(crate) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
 /// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
 pub(crate) async fn send_failure(kind: BackupOperation, error: Option<&anyhow::Error>, context: &Context) {
     let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
-    if let Err(error) = fail(kind, &cause, context).await {
+    if let Err(error) = send_failure_cause(kind, &cause, context).await {
         context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
     }
 }
 
-pub(crate) async fn fail(kind: BackupOperation, cause: &str, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn send_failure_cause(kind: BackupOperation, cause: &str, context: &Context) -> anyhow::Result<()> {
     let is_of_leader =
-        matches!(kind, BackupOperation::Saved | BackupOperation::Verified) && !BackupConf::read().has_own_copy();
+        matches!(kind, BackupOperation::Saved | BackupOperation::Verified) && !BackupConf::read().keeps_own_backups();
     let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
     send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
 }
 
 /// Ends the failure of a job on the answering node.
-pub(crate) async fn resolve(kind: BackupOperation, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn clear_failure(kind: BackupOperation, context: &Context) -> anyhow::Result<()> {
     send(&BackupReport { kind, resolved: true, ..BackupReport::default() }, context).await
 }
 
 /// Reports a failure with these causes. An empty list ends the failure.
-pub(crate) async fn send_causes(kind: BackupOperation, causes: &[String], context: &Context) -> anyhow::Result<()> {
-    if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
+pub(crate) async fn set_failure_causes(
+    kind: BackupOperation,
+    causes: &[String],
+    context: &Context,
+) -> anyhow::Result<()> {
+    if causes.is_empty() {
+        clear_failure(kind, context).await
+    } else {
+        send_failure_cause(kind, &causes.join("; "), context).await
+    }
 }
 
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let mut reported: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP_PATH).json(report)?).await;
+    let mut reported: Result<BackupStatus, _> =
+        context.client.send_for_json(&ApiRequest::put(BACKUP_PATH).json(report)?).await;
     // A node that still runs an earlier version knows no cause or destination, but it counts the report.
     if reported.as_ref().is_err_and(|error| error.status() == Some(400)) {
         let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
-        reported = context.client.json(&ApiRequest::put(BACKUP_PATH).json(&plain)?).await;
+        reported = context.client.send_for_json(&ApiRequest::put(BACKUP_PATH).json(&plain)?).await;
     }
     Ok(reported.map(drop)?)
 }

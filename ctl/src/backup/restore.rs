@@ -8,7 +8,7 @@ use super::{
 use crate::{
     client::{ApiRequest, ApiResponse, ClientError},
     context::Context,
-    exit::{Exit, ExitError, unmet},
+    exit::{Exit, ExitError, precondition_error},
     path,
 };
 use anyhow::Context as _;
@@ -29,7 +29,7 @@ pub(crate) struct RestoreOptions {
 
 impl RestoreOptions {
     /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
-    pub(crate) fn repeated_options(self) -> String {
+    pub(crate) fn options_for_hints(self) -> String {
         let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
         flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect()
     }
@@ -40,7 +40,7 @@ impl RestoreOptions {
 #[serde(untagged)]
 pub(crate) enum RestoredArchive {
     Konsul(Box<RestoreResponse>),
-    Consul(consul::Archive),
+    Consul(consul::VerifiedArchive),
 }
 
 /// Replaces the state of the cluster without asking for confirmation.
@@ -90,9 +90,9 @@ pub(crate) async fn send<T: DeserializeOwned>(
     context: &Context,
 ) -> anyhow::Result<T> {
     let path = path
-        .flag("dry-run", how.dry_run)
-        .flag("allow-cluster-change", how.allow_cluster_change)
-        .flag("allow-datacenter-change", how.allow_datacenter_change);
+        .with_flag("dry-run", how.dry_run)
+        .with_flag("allow-cluster-change", how.allow_cluster_change)
+        .with_flag("allow-datacenter-change", how.allow_datacenter_change);
     let file = archive.path();
     let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
     let response = upload(path, &file, length, context).await.map_err(explain_rejection)?;
@@ -106,7 +106,7 @@ pub(crate) async fn upload<'a>(
     length: u64,
     context: &'a Context,
 ) -> Result<ApiResponse<'a>, ClientError> {
-    let bar = context.output.progress(Some(length));
+    let bar = context.output.progress_bar(Some(length));
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
     let response = context.client.send_ok(&request).await;
     bar.finish_and_clear();
@@ -115,9 +115,9 @@ pub(crate) async fn upload<'a>(
 
 fn explain_rejection(error: ClientError) -> anyhow::Error {
     match error.status() {
-        Some(400) => ExitError::with_code(Exit::Damaged, error.to_string()),
-        Some(404) => unmet(format!("{error}; the server needs version 0.5.0 or newer for --only")),
-        Some(409) => unmet(error.to_string()),
+        Some(400) => ExitError::with_code(Exit::DamagedArchive, error.to_string()),
+        Some(404) => precondition_error(format!("{error}; the server needs version 0.5.0 or newer for --only")),
+        Some(409) => precondition_error(error.to_string()),
         Some(_) | None => map_leaderless_error(error, ""),
     }
 }

@@ -9,24 +9,24 @@ use super::{
         format::Format,
     },
     destination::{
-        bucket::KeysRefused,
-        draft::Draft,
+        bucket::CredentialsRejected,
+        draft::PendingArchive,
         listing,
         location::Location,
         log_retention::{self, OldLogPolicy},
         read_back,
     },
     report,
-    scheduled_node::{self, Outcome},
+    scheduled_node::{self, JobOutcome},
     verify,
 };
 use crate::{
-    backup_conf::{BackupConf, FILE},
+    backup_conf::{BackupConf, CONF_PATH},
     checksum::Checksum,
     client::{ApiRequest, ApiResponse, ClientError},
     context::Context,
-    exit::{Exit, ExitError, usage},
-    file::Scratch,
+    exit::{Exit, ExitError, usage_error},
+    file::ScratchFile,
     path,
 };
 use anyhow::Context as _;
@@ -46,19 +46,19 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct SaveOptions {
     pub(crate) file: Option<PathBuf>,
-    pub(crate) to: Option<Location>,
+    pub(crate) destination: Option<Location>,
     pub(crate) scheduled: bool,
     pub(crate) stale: bool,
     pub(crate) verify: bool,
-    pub(crate) report: bool,
+    pub(crate) requires_report: bool,
     pub(crate) format: Format,
     pub(crate) recipients: Recipients,
     /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
-    pub(crate) old_log: Option<OldLogPolicy>,
+    pub(crate) old_log_policy: Option<OldLogPolicy>,
     /// Whether a rollback saves the state that it is about to replace.
     pub(crate) is_before_rollback: bool,
     /// The directory for the test restore, instead of that for temporary files.
-    pub(crate) scratch: Option<PathBuf>,
+    pub(crate) scratch_dir: Option<PathBuf>,
     pub(crate) konsuld: Konsuld,
 }
 
@@ -82,30 +82,35 @@ pub(crate) struct SavedArchive {
 
 impl SaveOptions {
     /// Returns whether the archive goes to the backup destination, and is neither a single file nor an extra copy.
-    fn is_backup(&self) -> bool {
-        self.to.as_ref().is_some_and(|location| !location.is_extra_copy())
+    fn is_to_backup_destination(&self) -> bool {
+        self.destination.as_ref().is_some_and(|location| !location.is_extra_copy())
     }
 
     /// Saves into a directory or bucket of archives. The archive is restored as a test first.
-    pub(crate) fn for_destination(location: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
-        Self { to: Some(location), verify: true, report, recipients, konsuld, ..Self::default() }
+    pub(crate) fn for_destination(
+        location: Location,
+        recipients: Recipients,
+        requires_report: bool,
+        konsuld: Konsuld,
+    ) -> Self {
+        Self { destination: Some(location), verify: true, requires_report, recipients, konsuld, ..Self::default() }
     }
 }
 
 /// Saves an archive. With `--report`, the node counts a failure.
-pub(crate) async fn archive(
+pub(crate) async fn save_archive(
     save: &SaveOptions,
     check_settings: SettingsCheck,
     context: &Context,
-) -> anyhow::Result<Outcome<SavedArchive>> {
-    if save.to.is_some() {
+) -> anyhow::Result<JobOutcome<SavedArchive>> {
+    if save.destination.is_some() {
         warn_about_settings(save, check_settings, context).await;
     }
-    let done = attempt(save, context).await;
+    let done = try_save(save, context).await;
     if let Err(error) = &done
-        && save.report
+        && save.requires_report
     {
-        report::send_failure(BackupOperation::Saved, save.is_backup().then_some(error), context).await;
+        report::send_failure(BackupOperation::Saved, save.is_to_backup_destination().then_some(error), context).await;
     }
     done
 }
@@ -113,62 +118,66 @@ pub(crate) async fn archive(
 /// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
 async fn warn_about_settings(save: &SaveOptions, check_settings: SettingsCheck, context: &Context) {
     if save.recipients.is_unspecified() && BackupConf::read().is_unreadable() {
-        context.output.warn(&format!("Note: this user may not read {FILE}, so the archive is not encrypted"));
+        context.output.warn(&format!("Note: this user may not read {CONF_PATH}, so the archive is not encrypted"));
     }
     let Some(mistakes) = check_settings() else { return };
-    mistakes.iter().for_each(|mistake| context.output.warn(&format!("{FILE}: {mistake}")));
+    mistakes.iter().for_each(|mistake| context.output.warn(&format!("{CONF_PATH}: {mistake}")));
     if save.scheduled
-        && let Err(error) = report::send_causes(BackupOperation::Settings, &mistakes, context).await
+        && let Err(error) = report::set_failure_causes(BackupOperation::Settings, &mistakes, context).await
         && !mistakes.is_empty()
     {
         context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
     }
 }
 
-async fn attempt(save: &SaveOptions, context: &Context) -> anyhow::Result<Outcome<SavedArchive>> {
-    let recipients = match &save.to {
+async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOutcome<SavedArchive>> {
+    let recipients = match &save.destination {
         Some(location) => location.recipients(&save.recipients, context.output)?,
         None => save.recipients.clone(),
     };
     let encrypted = !recipients.is_empty();
-    let target = save.to.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
+    let target = save.destination.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
     if save.scheduled {
         scheduled_node::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
         if let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &target, context).await? {
-            return Ok(Outcome::Skipped(why));
+            return Ok(JobOutcome::Skipped(why));
         }
     }
     // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
-    let opened = save.file.as_deref().map(|file| Draft::for_file(file, context.output)).transpose()?;
+    let opened = save.file.as_deref().map(|file| PendingArchive::for_file(file, context.output)).transpose()?;
     let began = Instant::now();
-    let (response, facts) = request(save, context).await?;
-    let old_log = save.old_log.or_else(|| save.scheduled.then(OldLogPolicy::of_services));
-    if let (Some(old_log), Some(location)) = (old_log, &save.to) {
+    let (response, facts) = request_archive(save, context).await?;
+    let old_log = save.old_log_policy.or_else(|| save.scheduled.then(OldLogPolicy::from_backup_conf));
+    if let (Some(old_log), Some(location)) = (old_log, &save.destination) {
         log_retention::ensure_space(location, facts.bytes, old_log, context.output).await?;
     }
-    let mut draft = match (opened, &save.to) {
+    let mut draft = match (opened, &save.destination) {
         (Some(draft), _) => draft,
         (None, Some(location)) => {
             let name = listing::name(&facts, encrypted)?;
             let name = if save.is_before_rollback { listing::mark_before_rollback(&name) } else { name };
-            Draft::for_destination(location, name, context.output).await?
+            PendingArchive::for_destination(location, name, context.output).await?
         }
-        (None, None) => return Err(usage("specify a FILE, or a destination with --to")),
+        (None, None) => return Err(usage_error("specify a FILE, or a destination with --to")),
     };
     // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
-    let mut plain = (encrypted && save.verify).then(Scratch::create).transpose()?;
-    receive(response, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
+    let mut plain = (encrypted && save.verify).then(ScratchFile::create).transpose()?;
+    receive_and_verify(response, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
     let mut verified = None;
     if save.verify {
         let readable = match plain {
-            Some(plain) => ArchiveFile::scratch("the new archive".to_owned(), plain),
-            None => draft.readable()?,
+            Some(plain) => ArchiveFile::from_scratch_file("the new archive".to_owned(), plain),
+            None => draft.open_for_reading()?,
         };
-        let proven = verify::test_restore(&readable, save.scratch.as_deref(), &save.konsuld);
+        let proven = verify::test_restore(&readable, save.scratch_dir.as_deref(), &save.konsuld);
         verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
     }
     let is_stdout = draft.is_stdout();
-    let file = if save.to.is_some() { Box::pin(store(draft, context)).await? } else { draft.finish().await? };
+    let file = if save.destination.is_some() {
+        Box::pin(store_and_read_back(draft, context)).await?
+    } else {
+        draft.finish().await?
+    };
     let done = |kind, took_ms| BackupReport {
         kind,
         index: facts.index,
@@ -177,18 +186,24 @@ async fn attempt(save: &SaveOptions, context: &Context) -> anyhow::Result<Outcom
         destination: Some(target.to_report(&recipients)),
         ..BackupReport::default()
     };
-    let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupOperation::Saved, millis(began.elapsed())) };
+    let saved = BackupReport {
+        on_shelf: save.is_to_backup_destination(),
+        ..done(BackupOperation::Saved, millis(began.elapsed()))
+    };
     report_backup(save, &saved, context).await?;
     if let Some(took_ms) = verified {
         report_backup(save, &done(BackupOperation::Verified, took_ms), context).await?;
     }
     let test_ms = verified.unwrap_or_default();
-    Ok(Outcome::Done(SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
+    Ok(JobOutcome::Done(SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
 }
 
 /// Requests an archive. Returns the response, and its description of the archive.
-async fn request<'c>(save: &SaveOptions, context: &'c Context) -> anyhow::Result<(ApiResponse<'c>, ArchiveInfo)> {
-    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale))
+async fn request_archive<'c>(
+    save: &SaveOptions,
+    context: &'c Context,
+) -> anyhow::Result<(ApiResponse<'c>, ArchiveInfo)> {
+    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").with_flag("stale", save.stale))
         .extend_timeout(ARCHIVE_TIMEOUT);
     let response = context.client.send_ok(&request).await;
     let remedy = match save.stale {
@@ -205,42 +220,42 @@ async fn request<'c>(save: &SaveOptions, context: &'c Context) -> anyhow::Result
 }
 
 /// Stores an archive under its generated name, and reads it back from there.
-async fn store(draft: Draft, context: &Context) -> anyhow::Result<String> {
-    let file = draft.stamped()?.finish().await?;
+async fn store_and_read_back(draft: PendingArchive, context: &Context) -> anyhow::Result<String> {
+    let file = draft.with_integrity_stamp()?.finish().await?;
     match file.parse::<Location>().map_err(anyhow::Error::msg)?.fetch(context).await {
         // Keys that may only write are a valid choice. The weekly test needs others.
-        Err(error) if error.is::<KeysRefused>() => {
+        Err(error) if error.is::<CredentialsRejected>() => {
             context.output.warn(&format!("Note: the archive was not read back: {error:#}"))
         }
-        stored => read_back::check_file(&stored?)?,
+        stored => read_back::verify_integrity_stamp(&stored?)?,
     }
     Ok(file)
 }
 
 /// A saved archive in Consul's format.
 pub(crate) struct SavedConsulArchive {
-    pub(crate) archive: consul::Archive,
+    pub(crate) archive: consul::VerifiedArchive,
     pub(crate) is_stdout: bool,
 }
 
 /// Saves the response of `/v1/snapshot` unchanged.
-pub(crate) async fn consul_archive(
+pub(crate) async fn save_consul_archive(
     save: &SaveOptions,
     file: &Path,
     context: &Context,
 ) -> anyhow::Result<SavedConsulArchive> {
-    let mut draft = Draft::for_file(file, context.output)?;
+    let mut draft = PendingArchive::for_file(file, context.output)?;
     let began = Instant::now();
     let request =
-        ApiRequest::get(path::Path::new("/v1/snapshot").flag("stale", save.stale)).extend_timeout(ARCHIVE_TIMEOUT);
+        ApiRequest::get(path::Path::new("/v1/snapshot").with_flag("stale", save.stale)).extend_timeout(ARCHIVE_TIMEOUT);
     let mut response = context.client.send_ok(&request).await?;
-    let bar = context.output.progress(response.length());
+    let bar = context.output.progress_bar(response.length());
     while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
         draft.write(&chunk)?;
     }
     bar.finish_and_clear();
-    let saved = consul::verify(&draft.readable()?).map_err(|error| {
+    let saved = consul::verify(&draft.open_for_reading()?).map_err(|error| {
         anyhow::anyhow!("the server's response is not a valid archive; nothing was saved: {error:#}")
     })?;
     let is_stdout = draft.is_stdout();
@@ -255,7 +270,7 @@ pub(crate) async fn consul_archive(
 
 /// Reports the backup to the cluster. A failed report is an error only with `--report`.
 async fn report_backup(save: &SaveOptions, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    if save.report {
+    if save.requires_report {
         return report::send_success(done, context).await;
     }
     // Without a leader, the report would only time out.
@@ -271,17 +286,18 @@ async fn report_backup(save: &SaveOptions, done: &BackupReport, context: &Contex
 }
 
 /// Receives the archive and compares its checksum with the announced one. Reads it back from disk, unless it is encrypted on the way.
-async fn receive(
+async fn receive_and_verify(
     mut response: ApiResponse<'_>,
-    draft: &mut Draft,
+    draft: &mut PendingArchive,
     recipients: &Recipients,
-    mut copy: Option<&mut Scratch>,
+    mut copy: Option<&mut ScratchFile>,
     facts: &ArchiveInfo,
     context: &Context,
 ) -> anyhow::Result<()> {
-    let bar = context.output.progress(Some(facts.bytes));
+    let bar = context.output.progress_bar(Some(facts.bytes));
     let mut came = Checksum::default();
-    let mut encrypting = if recipients.is_empty() { None } else { Some(recipients.encrypt(draft.handle()?)?) };
+    let mut encrypting =
+        if recipients.is_empty() { None } else { Some(recipients.encrypt(draft.clone_write_handle()?)?) };
     while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
         came.write_all(&chunk).context("compute the checksum")?;
@@ -297,7 +313,7 @@ async fn receive(
     match encrypting {
         Some(encrypting) => encrypting.finish()?,
         // The file is read back, so that the checksum covers the bytes on disk.
-        None => came = Checksum::of_file(&draft.readable()?.path())?,
+        None => came = Checksum::of_file(&draft.open_for_reading()?.path())?,
     }
     verify_checksum(came, facts)
 }
@@ -320,7 +336,7 @@ fn verify_checksum(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
              again",
             facts.bytes, facts.sha256
         );
-        return Err(ExitError::with_code(Exit::Damaged, text));
+        return Err(ExitError::with_code(Exit::DamagedArchive, text));
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use super::{
     destination::{
         location::Location,
         log_end,
-        read_back::{ExpectedLog, Inventory},
+        read_back::{EpochInventory, ExpectedLog},
     },
     report,
 };
@@ -21,18 +21,18 @@ use konsul_api::{
 };
 
 /// The outcome of a task that a timer may run on every node.
-pub(crate) enum Outcome<T> {
+pub(crate) enum JobOutcome<T> {
     /// Another node does it, for the given reason.
     Skipped(String),
     Done(T),
 }
 
-impl<T> Outcome<T> {
+impl<T> JobOutcome<T> {
     /// Returns the result of a task that may not be left to another node.
-    pub(crate) fn done(self) -> anyhow::Result<T> {
+    pub(crate) fn require_done(self) -> anyhow::Result<T> {
         match self {
-            Outcome::Done(done) => Ok(done),
-            Outcome::Skipped(why) => anyhow::bail!("nothing was done: {why}"),
+            JobOutcome::Done(done) => Ok(done),
+            JobOutcome::Skipped(why) => anyhow::bail!("nothing was done: {why}"),
         }
     }
 }
@@ -53,15 +53,19 @@ pub(crate) async fn report_settings(
     context: &Context,
 ) -> bool {
     let conf = BackupConf::read();
-    if !Location::of_services(&conf).is_some_and(|configured| target.is_same(&configured)) {
+    if !Location::of_backup_services(&conf).is_some_and(|configured| target.is_same(&configured)) {
         return true;
     }
     // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
-    let configured = Recipients::configured(&conf);
+    let configured = Recipients::from_conf(&conf);
     let destination = Some(target.to_report(if configured.is_empty() { recipients } else { &configured }));
     let log = destination.clone().filter(|_| job == BackupOperation::Log);
-    let settings =
-        BackupSettings { destination, own_copy: conf.has_own_copy(), log, receiver: Some(conf.receiver_hash()) };
+    let settings = BackupSettings {
+        destination,
+        own_copy: conf.keeps_own_backups(),
+        log,
+        receiver: Some(conf.notify_address_hash()),
+    };
     let report = async { anyhow::Ok(has_leader(context).await? && host_settings::report(settings, context).await?) };
     report.await.unwrap_or_else(|error| {
         // The service for the log repeats the report, and prints its own failures.
@@ -79,14 +83,14 @@ pub(crate) async fn skip_reason(
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
-    if !status.members.is_empty() && BackupConf::read().has_own_copy() {
+    if !status.members.is_empty() && BackupConf::read().keeps_own_backups() {
         return Ok(None);
     }
     let by_leadership = skip_unless_leader(&status)?;
     if status.members.is_empty() {
         return Ok(by_leadership);
     }
-    let writers = writers(job, &target.reported_name(), &status, &report::local_status(context).await?);
+    let writers = responsible_servers(job, &target.reported_name(), &status, &report::local_status(context).await?);
     Ok(match writers.first() {
         None => by_leadership,
         Some(_) if writers.iter().any(|writer| writer.id == status.node.id) => None,
@@ -101,7 +105,7 @@ fn is_alive(status: &ClusterStatus, id: u64) -> bool {
 
 /// Returns the servers that do a job in the cluster's destination: the leader if it has the settings for that, or else the oldest working
 /// server that has them. Returns none if the job is left to the leader, whatever its settings are.
-fn writers(
+fn responsible_servers(
     job: BackupOperation,
     location: &str,
     status: &ClusterStatus,
@@ -148,15 +152,16 @@ fn skip_unless_leader(status: &ClusterStatus) -> anyhow::Result<Option<String>> 
 
 /// The subject of the weekly test.
 pub(crate) struct RestoreTest {
-    pub(crate) inventory: Inventory,
-    pub(crate) expected: ExpectedLog,
+    pub(crate) inventory: EpochInventory,
+    pub(crate) expected_log: ExpectedLog,
 }
 
 impl RestoreTest {
     /// Also expects the log that any server has archived in this directory. That may be newer than the inventory, which is listed again
     /// before the test fails.
     fn with_log_end(mut self, target: &Location) -> anyhow::Result<Self> {
-        self.expected.last_index = self.expected.last_index.max(log_end::read(target, &self.inventory.newest)?);
+        self.expected_log.last_index =
+            self.expected_log.last_index.max(log_end::read(target, &self.inventory.newest_archive)?);
         Ok(self)
     }
 }
@@ -166,40 +171,43 @@ pub(crate) async fn plan_restore_test(
     target: &Location,
     has_identity: bool,
     context: &Context,
-) -> anyhow::Result<Outcome<RestoreTest>> {
+) -> anyhow::Result<JobOutcome<RestoreTest>> {
     let status = status(context).await?;
     let name = &status.node.name;
     if status.cluster_id.is_empty() {
-        return Ok(Outcome::Skipped(format!("{name} is not in a cluster yet")));
+        return Ok(JobOutcome::Skipped(format!("{name} is not in a cluster yet")));
     }
     let lost = |what: &str| {
-        ExitError::with_code(Exit::Damaged, format!("{target} {what}; save one with `sudo konsulctl snapshot backup`"))
+        ExitError::with_code(
+            Exit::DamagedArchive,
+            format!("{target} {what}; save one with `sudo konsulctl snapshot backup`"),
+        )
     };
     let empty = || lost("has no backup of this cluster");
-    let of_newest = |inventory: Inventory| RestoreTest {
-        expected: ExpectedLog { gaps_reported_until: inventory.newest.index, last_index: 0 },
+    let of_newest = |inventory: EpochInventory| RestoreTest {
+        expected_log: ExpectedLog { gaps_reported_until: inventory.newest_archive.index, last_index: 0 },
         inventory,
     };
-    let list = async || Inventory::list(target, &status.cluster_id, context).await;
-    if BackupConf::read().has_own_copy() {
-        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(Outcome::Done);
+    let list = async || EpochInventory::list(target, &status.cluster_id, context).await;
+    if BackupConf::read().keeps_own_backups() {
+        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(JobOutcome::Done);
     }
     let other = skip_reason(BackupOperation::Verified, target, context).await?;
-    if let Some(why) = other.clone().filter(|_| target.is_shared()) {
-        return Ok(Outcome::Skipped(why));
+    if let Some(why) = other.clone().filter(|_| target.is_shared_by_nodes()) {
+        return Ok(JobOutcome::Skipped(why));
     }
     // Before the list, so that the destination has everything that was reported.
     let reports = report::cluster_status(context).await?;
     let location = target.reported_name();
     let saved =
         reports.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
-    let is_only_one = target.is_shared() || status.members.len() == 1;
+    let is_only_one = target.is_shared_by_nodes() || status.members.len() == 1;
     let Some(saved) = saved.filter(|_| !target.is_extra_copy()) else {
         let is_of_cluster = reports.destination.as_ref().is_some_and(|at| at.location == location);
         return match list().await? {
-            Some(inventory) => Ok(Outcome::Done(of_newest(inventory))),
+            Some(inventory) => Ok(JobOutcome::Done(of_newest(inventory))),
             None if is_only_one || (is_of_cluster && other.is_none()) => Err(empty()),
-            None => Ok(Outcome::Skipped(format!("no backup in {target} was reported"))),
+            None => Ok(JobOutcome::Skipped(format!("no backup in {target} was reported"))),
         };
     };
     let saver = status.members.iter().find(|member| saved.node.as_ref() == Some(&member.name));
@@ -207,17 +215,17 @@ pub(crate) async fn plan_restore_test(
         is_only_one || saver.map_or_else(|| saved.node.is_some() && other.is_none(), |saver| saver.name == *name);
     let elsewhere = || {
         let host = saved.node.as_deref().unwrap_or("another node");
-        Ok(Outcome::Skipped(format!("{host} has saved the backup of {}, index {}", saved.time, saved.index)))
+        Ok(JobOutcome::Skipped(format!("{host} has saved the backup of {}, index {}", saved.time, saved.index)))
     };
     // Only one host may have the identity.
     if !is_responsible && !has_identity && saver.is_some_and(|saver| is_alive(&status, saver.id)) {
         return elsewhere();
     }
     match list().await? {
-        Some(inventory) if inventory.newest.index >= saved.index => {
-            RestoreTest { inventory, expected: expected_log(&reports, name, &location) }
+        Some(inventory) if inventory.newest_archive.index >= saved.index => {
+            RestoreTest { inventory, expected_log: expected_log(&reports, name, &location) }
                 .with_log_end(target)
-                .map(Outcome::Done)
+                .map(JobOutcome::Done)
         }
         Some(_) if is_responsible => Err(lost(&format!("lacks the newest backup, of {}", saved.time))),
         None if is_responsible => Err(empty()),
@@ -283,9 +291,9 @@ mod tests {
             let mut status = status(&[1, 2, 3], Some(3));
             status.members[0].state = is_first_down.then_some(MemberState::Down);
             let found: Vec<u64> =
-                writers(BackupOperation::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
+                responsible_servers(BackupOperation::Log, "s3://b", &status, &reports).iter().map(|it| it.id).collect();
             assert_eq!(found, expected, "{reports:?}");
-            assert_eq!(writers(BackupOperation::Log, "/copy", &status, &reports), []);
+            assert_eq!(responsible_servers(BackupOperation::Log, "/copy", &status, &reports), []);
         }
     }
 

@@ -10,12 +10,13 @@ const LOCAL_FORMATS: [&str; 2] = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
 const TIME_ONLY_FORMATS: [&str; 2] = ["%H:%M:%S", "%H:%M"];
 
 /// Examples of valid times, for error messages.
-const EXAMPLES: &str = "write it like \"2026-12-20 14:02\", \"2026-12-20T14:02:30+01:00\", \"14:02\" or \"10m ago\"";
+const TIME_FORMAT_HINT: &str =
+    "write it like \"2026-12-20 14:02\", \"2026-12-20T14:02:30+01:00\", \"14:02\" or \"10m ago\"";
 
 /// Returns the time in milliseconds since 1970. Without a time zone, the zone of this host is used.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    let unknown = || format!("{text:?} is not a time; {EXAMPLES}");
+    let unknown = || format!("{text:?} is not a time; {TIME_FORMAT_HINT}");
     if let Some(ago) = text.strip_suffix(" ago") {
         let ago = duration::parse(ago.trim()).map_err(|_| unknown())?;
         return Ok(now_ms().saturating_sub(millis(ago)));

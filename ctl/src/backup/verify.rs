@@ -9,7 +9,7 @@ use super::{
     destination::location::Location,
     report,
 };
-use crate::{context::Context, exit::unmet};
+use crate::{context::Context, exit::precondition_error};
 use anyhow::Context as _;
 use konsul_api::archive::{ArchiveInfo, BackupDestination, BackupOperation, BackupReport, VerifyResponse};
 use std::path::{Path, PathBuf};
@@ -18,28 +18,28 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Default)]
 pub(crate) struct VerifyOptions {
     pub(crate) file: Option<Location>,
-    pub(crate) newest: Option<Location>,
-    pub(crate) scratch: Option<PathBuf>,
-    pub(crate) report: bool,
+    pub(crate) newest_in_destination: Option<Location>,
+    pub(crate) scratch_dir: Option<PathBuf>,
+    pub(crate) reports_to_cluster: bool,
     pub(crate) identity: Identity,
     pub(crate) konsuld: Konsuld,
 }
 
 /// Restores the archive as a test. With `--report`, the node counts a failure.
-pub(crate) async fn archive(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
-    let done = attempt(verify, context).await;
-    if done.is_err() && verify.report {
+pub(crate) async fn verify_archive(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
+    let done = try_verify(verify, context).await;
+    if done.is_err() && verify.reports_to_cluster {
         report::send_failure(BackupOperation::Verified, None, context).await;
     }
     done
 }
 
-async fn attempt(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
+async fn try_verify(verify: &VerifyOptions, context: &Context) -> anyhow::Result<VerifyResponse> {
     let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
     let stored = file.fetch(context).await?;
     let is_encrypted = stored.format().is_err();
-    let verified = test_restore(&stored.decrypted(&verify.identity)?, verify.scratch.as_deref(), &verify.konsuld)?;
-    if verify.report {
+    let verified = test_restore(&stored.decrypted(&verify.identity)?, verify.scratch_dir.as_deref(), &verify.konsuld)?;
+    if verify.reports_to_cluster {
         report::send_success(&success_report(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
     }
     Ok(verified)
@@ -72,7 +72,7 @@ pub(crate) fn test_restore(
 ) -> anyhow::Result<VerifyResponse> {
     if archive.format()? == Format::Consul {
         let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";
-        return Err(unmet(text));
+        return Err(precondition_error(text));
     }
     let mut command = konsuld.archive_command("verify", archive)?;
     if let Some(scratch) = scratch {

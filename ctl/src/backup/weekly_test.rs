@@ -5,11 +5,11 @@
 use super::{
     SettingsCheck,
     archive::age::{self, Recipients},
-    destination::{listing, location::Location, read_back::Inventory},
-    point_in_time::{PointInTime, Source},
+    destination::{listing, location::Location, read_back::EpochInventory},
+    point_in_time::{PointInTime, RestoreSource},
     report,
     save::{self, SaveOptions, SavedArchive},
-    scheduled_node::{self, Outcome, RestoreTest},
+    scheduled_node::{self, JobOutcome, RestoreTest},
     verify::{self, VerifyOptions},
 };
 use crate::{backup_conf::BackupConf, context::Context};
@@ -43,27 +43,27 @@ pub(crate) async fn attempt(
     destination: &Location,
     check_settings: SettingsCheck,
     context: &Context,
-) -> anyhow::Result<Outcome<TestResult>> {
-    let RestoreTest { inventory, expected } =
+) -> anyhow::Result<JobOutcome<TestResult>> {
+    let RestoreTest { inventory, expected_log } =
         match Box::pin(scheduled_node::plan_restore_test(destination, verify.identity.is_given(), context)).await? {
-            Outcome::Done(rehearsal) => rehearsal,
-            Outcome::Skipped(why) => return Ok(Outcome::Skipped(why)),
+            JobOutcome::Done(rehearsal) => rehearsal,
+            JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
         };
     // First, because its errors name the state that can still be restored.
     let newest = Box::pin(restore_newest(verify, destination, &inventory, context)).await?;
-    let restorable = Box::pin(inventory.read_back(expected, context)).await?;
-    let is_encrypted = newest.is_none() || inventory.newest.name.ends_with(age::SUFFIX);
+    let restorable = Box::pin(inventory.read_back(expected_log, context)).await?;
+    let is_encrypted = newest.is_none() || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
     let trial = match newest {
         Some(verified) => TestedArchive::Newest(verified),
         None => {
             let mut save =
                 SaveOptions::for_destination(destination.clone(), Recipients::default(), false, verify.konsuld.clone());
-            save.scratch.clone_from(&verify.scratch);
-            let saved = Box::new(Box::pin(save::archive(&save, check_settings, context)).await?.done()?);
+            save.scratch_dir.clone_from(&verify.scratch_dir);
+            let saved = Box::new(Box::pin(save::save_archive(&save, check_settings, context)).await?.require_done()?);
             TestedArchive::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved }
         }
     };
-    if verify.report {
+    if verify.reports_to_cluster {
         let (TestedArchive::Newest(VerifyResponse { archive, took_ms, .. })
         | TestedArchive::New { archive, took_ms, .. }) = &trial;
         let done = BackupReport {
@@ -73,31 +73,34 @@ pub(crate) async fn attempt(
         };
         report::send_success(&done, context).await?;
     }
-    Ok(Outcome::Done(TestResult { trial, restorable }))
+    Ok(JobOutcome::Done(TestResult { trial, restorable }))
 }
 
 /// Restores the newest archive, and the log after it. Returns `None` if this host encrypts them for a key that it does not have.
 async fn restore_newest(
     verify: &VerifyOptions,
     destination: &Location,
-    inventory: &Inventory,
+    inventory: &EpochInventory,
     context: &Context,
 ) -> anyhow::Result<Option<VerifyResponse>> {
-    let is_keyless = !verify.identity.is_given() && !Recipients::configured(&BackupConf::read()).is_empty();
+    let is_keyless = !verify.identity.is_given() && !Recipients::from_conf(&BackupConf::read()).is_empty();
     if is_keyless && !destination.is_extra_copy() {
         return Ok(None);
     }
-    let archive = match inventory.newest.location()?.fetch(context).await?.decrypted(&verify.identity) {
+    let archive = match inventory.newest_archive.location()?.fetch(context).await?.decrypted(&verify.identity) {
         Err(_) if is_keyless => return Ok(None),
         archive => archive?,
     };
-    let verified = verify::test_restore(&archive, verify.scratch.as_deref(), &verify.konsuld);
-    let verified = verified.with_context(|| format!("test {}", inventory.newest.file))?;
+    let verified = verify::test_restore(&archive, verify.scratch_dir.as_deref(), &verify.konsuld);
+    let verified = verified.with_context(|| format!("test {}", inventory.newest_archive.file))?;
     let ArchiveInfo { cluster_id, epoch, .. } = &verified.archive;
     if listing::segments(destination, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
         let newest =
             PointInTime { of_cluster: Some(cluster_id.clone()), of_epoch: Some(*epoch), ..PointInTime::default() };
-        let source = Source { may_query_node: false, ..Source::of(destination, &verify.identity, &verify.konsuld) };
+        let source = RestoreSource {
+            may_query_node: false,
+            ..RestoreSource::for_own_cluster(destination, &verify.identity, &verify.konsuld)
+        };
         let then = newest.build_state(source, context).await.context("the log beside the archive cannot be used")?;
         context.output.note(&then.describe());
     }

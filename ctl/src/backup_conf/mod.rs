@@ -9,26 +9,26 @@ use crate::checksum::short_hash;
 use konsul_api::text;
 use object_store::aws::AmazonS3ConfigKey;
 use std::{collections::BTreeMap, env, fs, io, path::PathBuf};
-use syntax::Line;
+use syntax::LogicalLine;
 
-pub(crate) const FILE: &str = "/etc/konsul/backup.conf";
+pub(crate) const CONF_PATH: &str = "/etc/konsul/backup.conf";
 
-pub(crate) const BACKUP_TO: &str = "KONSUL_BACKUP_TO";
-pub(crate) const BACKUP_OPTIONS: &str = "KONSUL_BACKUP_OPTIONS";
-pub(crate) const BACKUP_KEEP: &str = "KONSUL_BACKUP_KEEP";
-pub(crate) const BACKUP_OWN_COPY: &str = "KONSUL_BACKUP_OWN_COPY";
-pub(crate) const ARCHIVE_KEEP: &str = "KONSUL_ARCHIVE_KEEP";
-pub(crate) const ARCHIVE_OPTIONS: &str = "KONSUL_ARCHIVE_OPTIONS";
-pub(crate) const VERIFY_OPTIONS: &str = "KONSUL_VERIFY_OPTIONS";
-pub(crate) const NOTIFY_TO: &str = "KONSUL_NOTIFY_TO";
-pub(crate) const NOTIFY_FORMAT: &str = "KONSUL_NOTIFY_FORMAT";
-pub(crate) const NOTIFY_AFTER: &str = "KONSUL_NOTIFY_AFTER";
+pub(crate) const ENV_BACKUP_TO: &str = "KONSUL_BACKUP_TO";
+pub(crate) const ENV_BACKUP_OPTIONS: &str = "KONSUL_BACKUP_OPTIONS";
+pub(crate) const ENV_BACKUP_KEEP: &str = "KONSUL_BACKUP_KEEP";
+pub(crate) const ENV_BACKUP_OWN_COPY: &str = "KONSUL_BACKUP_OWN_COPY";
+pub(crate) const ENV_ARCHIVE_KEEP: &str = "KONSUL_ARCHIVE_KEEP";
+pub(crate) const ENV_ARCHIVE_OPTIONS: &str = "KONSUL_ARCHIVE_OPTIONS";
+pub(crate) const ENV_VERIFY_OPTIONS: &str = "KONSUL_VERIFY_OPTIONS";
+pub(crate) const ENV_NOTIFY_TO: &str = "KONSUL_NOTIFY_TO";
+pub(crate) const ENV_NOTIFY_FORMAT: &str = "KONSUL_NOTIFY_FORMAT";
+pub(crate) const ENV_NOTIFY_AFTER: &str = "KONSUL_NOTIFY_AFTER";
 
 /// The variables that have an effect on the services, besides those of the S3 library.
 #[rustfmt::skip]
 const KNOWN_VARIABLES: &[&str] = &[
-    BACKUP_TO, BACKUP_OPTIONS, BACKUP_KEEP, BACKUP_OWN_COPY, ARCHIVE_KEEP, ARCHIVE_OPTIONS, VERIFY_OPTIONS,
-    NOTIFY_TO, NOTIFY_FORMAT, NOTIFY_AFTER,
+    ENV_BACKUP_TO, ENV_BACKUP_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OWN_COPY, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_VERIFY_OPTIONS,
+    ENV_NOTIFY_TO, ENV_NOTIFY_FORMAT, ENV_NOTIFY_AFTER,
     "KONSUL_HTTP_ADDR", "KONSUL_HTTP_TOKEN", "KONSUL_HTTP_TOKEN_FILE", "KONSUL_CACERT", "KONSUL_CLIENT_CERT", "KONSUL_CLIENT_KEY",
     "CONSUL_HTTP_ADDR", "CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_CACERT", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY",
     "CONSUL_CAPATH", "CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY", "CONSUL_TLS_SERVER_NAME",
@@ -37,23 +37,23 @@ const KNOWN_VARIABLES: &[&str] = &[
     "HOME", "PATH", "TMPDIR", "TZ", "SSL_CERT_FILE", "SSL_CERT_DIR",
 ];
 /// A known name is suggested for an unknown one that is at least this similar.
-const SIMILARITY_MIN: f64 = 0.5;
+const SUGGESTION_SIMILARITY_MIN: f64 = 0.5;
 
 /// Whether the file could be read.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum FileAccess {
     /// This host does not have the package.
     #[default]
     Missing,
     /// Usually only root may read it.
     Denied,
-    Read,
+    Readable,
 }
 
 /// The settings.
 #[derive(Default)]
 pub(crate) struct BackupConf {
-    pub(crate) access: Access,
+    pub(crate) file_access: FileAccess,
     values: BTreeMap<String, String>,
     /// The lines that have no effect, or another one than they seem to have. Each is described in one sentence.
     pub(crate) mistakes: Vec<String>,
@@ -62,24 +62,24 @@ pub(crate) struct BackupConf {
 impl BackupConf {
     /// Returns the settings for a command: its environment, and the file for variables that are not set there.
     pub(crate) fn read() -> Self {
-        let mut conf = Self::of_file();
+        let mut conf = Self::read_file_only();
         conf.values
             .extend(env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
         conf
     }
 
     /// Returns the settings of the file alone. A service has no permission to read it, and gets a copy as a credential.
-    pub(crate) fn of_file() -> Self {
+    pub(crate) fn read_file_only() -> Self {
         let copy = env::var_os("CREDENTIALS_DIRECTORY").map(|dir| PathBuf::from(dir).join("backup.conf"));
-        match fs::read(copy.filter(|copy| copy.exists()).unwrap_or_else(|| FILE.into())) {
+        match fs::read(copy.filter(|copy| copy.exists()).unwrap_or_else(|| CONF_PATH.into())) {
             Ok(bytes) => Self::parse(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
-            Err(_) => Self { access: Access::Denied, ..Self::default() },
+            Err(_) => Self { file_access: FileAccess::Denied, ..Self::default() },
         }
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Self {
-        let mut conf = Self { access: Access::Read, ..Self::default() };
+        let mut conf = Self { file_access: FileAccess::Readable, ..Self::default() };
         let is_marked = text::to_utf8(bytes).is_ok_and(|read| read != bytes);
         if is_marked || bytes.contains(&0) {
             let text = "it begins with a byte order mark, or is in UTF-16, so systemd ignores settings; save it as plain UTF-8";
@@ -89,7 +89,7 @@ impl BackupConf {
             return conf;
         }
         let mut numbers = BTreeMap::new();
-        for Line { number, name, value, warning } in syntax::lines(bytes) {
+        for LogicalLine { number, name, value, warning } in syntax::parse_lines(bytes) {
             conf.mistakes.extend(warning.map(|warning| format!("line {number}: {warning}")));
             let Some(value) = value else {
                 let is_ignored = warning.is_none() && !(is_marked && number == 1);
@@ -123,28 +123,28 @@ impl BackupConf {
 
     /// Returns the options in a variable.
     pub(crate) fn options(&self, name: &str) -> Vec<String> {
-        syntax::words(self.value(name).unwrap_or_default())
+        syntax::split_arguments(self.value(name).unwrap_or_default())
     }
 
     /// Returns whether this host keeps backups of its own, also while another one leads.
-    pub(crate) fn has_own_copy(&self) -> bool {
-        self.value(BACKUP_OWN_COPY) == Some("yes")
+    pub(crate) fn keeps_own_backups(&self) -> bool {
+        self.value(ENV_BACKUP_OWN_COPY) == Some("yes")
     }
 
     /// Returns a hash by which servers compare their addresses of notifications, or an empty text without one. It is too short to confirm
     /// a guess of that secret.
-    pub(crate) fn receiver_hash(&self) -> String {
-        self.value(NOTIFY_TO).filter(|to| !to.is_empty()).map(|to| short_hash(to, 3)).unwrap_or_default()
+    pub(crate) fn notify_address_hash(&self) -> String {
+        self.value(ENV_NOTIFY_TO).filter(|to| !to.is_empty()).map(|to| short_hash(to, 3)).unwrap_or_default()
     }
 
     /// Returns whether this user cannot know the settings of backups. The environment of a service always names their destination.
     pub(crate) fn is_unreadable(&self) -> bool {
-        self.access == Access::Denied && self.value(BACKUP_TO).is_none()
+        self.file_access == FileAccess::Denied && self.value(ENV_BACKUP_TO).is_none()
     }
 }
 
 /// Returns the setting of the S3 library that a variable stands for.
-pub(crate) fn s3_key(name: &str) -> Option<AmazonS3ConfigKey> {
+pub(crate) fn s3_config_key(name: &str) -> Option<AmazonS3ConfigKey> {
     name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
 }
 
@@ -157,13 +157,14 @@ fn why_ignored(name: &str) -> Option<String> {
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Some("it does not begin with NAME=".to_owned());
     }
-    if KNOWN_VARIABLES.contains(&name) || s3_key(name).is_some() {
+    if KNOWN_VARIABLES.contains(&name) || s3_config_key(name).is_some() {
         return None;
     }
     let similarity = |known: &&&str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
     let closest = KNOWN_VARIABLES.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-    let hint =
-        closest.filter(|known| similarity(known) >= SIMILARITY_MIN).map(|known| format!("; did you mean {known}?"));
+    let hint = closest
+        .filter(|known| similarity(known) >= SUGGESTION_SIMILARITY_MIN)
+        .map(|known| format!("; did you mean {known}?"));
     Some(format!("{name} is not a setting{}", hint.unwrap_or_default()))
 }
 
@@ -202,10 +203,10 @@ mod tests {
             let conf = BackupConf::parse(file);
             let [mistake] = conf.mistakes.as_slice() else { panic!("{expected}: {:?}", conf.mistakes) };
             assert!(mistake.contains(expected) && !mistake.contains("secret"), "{mistake}");
-            assert_eq!(conf.value(BACKUP_TO), destination, "{mistake}");
+            assert_eq!(conf.value(ENV_BACKUP_TO), destination, "{mistake}");
         }
         let marked = BackupConf::parse(b"\xef\xbb\xbfKONSUL_BACKUP_TO=/b\n");
-        assert!(marked.mistakes[0].contains("byte order mark") && marked.value(BACKUP_TO).is_none());
+        assert!(marked.mistakes[0].contains("byte order mark") && marked.value(ENV_BACKUP_TO).is_none());
         assert_eq!(BackupConf::parse(b"# f\xfcr\nKONSUL_BACKUP_TO=/b\r\nKONSUL_BACKUP_TO='/b'\n").mistakes, [""; 0]);
     }
 

@@ -4,7 +4,7 @@ use std::{iter::Peekable, slice::Iter};
 
 /// A line of the file, together with the lines that continue it.
 #[derive(Default)]
-pub(super) struct Line {
+pub(super) struct LogicalLine {
     /// The number of its first line, from 1.
     pub(super) number: usize,
     pub(super) name: Vec<u8>,
@@ -14,9 +14,9 @@ pub(super) struct Line {
     pub(super) warning: Option<&'static str>,
 }
 
-struct Reader<'b> {
+struct EnvFileReader<'b> {
     bytes: Peekable<Iter<'b, u8>>,
-    line: usize,
+    line_number: usize,
 }
 
 fn is_line_break(byte: u8) -> bool {
@@ -28,22 +28,22 @@ fn is_blank(byte: u8) -> bool {
 }
 
 /// Returns all lines except for empty ones and plain comments.
-pub(super) fn lines(bytes: &[u8]) -> Vec<Line> {
-    let mut reader = Reader { bytes: bytes.iter().peekable(), line: 1 };
+pub(super) fn parse_lines(bytes: &[u8]) -> Vec<LogicalLine> {
+    let mut reader = EnvFileReader { bytes: bytes.iter().peekable(), line_number: 1 };
     let mut found = Vec::new();
     loop {
         reader.take_while(|byte| is_blank(byte) || is_line_break(byte));
-        let mut line = Line { number: reader.line, ..Line::default() };
+        let mut line = LogicalLine { number: reader.line_number, ..LogicalLine::default() };
         match reader.bytes.peek() {
             None => return found,
             Some(b'#' | b';') => {
-                line.warning = reader.comment();
+                line.warning = reader.skip_comment();
                 found.extend(line.warning.is_some().then_some(line));
             }
             Some(_) => {
                 line.name = reader.take_while(|byte| byte != b'=' && !is_line_break(byte)).trim_ascii_end().to_vec();
                 if reader.next_if(|byte| byte == b'=').is_some() {
-                    line.value = Some(reader.value(&mut line.warning));
+                    line.value = Some(reader.read_value(&mut line.warning));
                 }
                 found.push(line);
             }
@@ -51,10 +51,10 @@ pub(super) fn lines(bytes: &[u8]) -> Vec<Line> {
     }
 }
 
-impl Reader<'_> {
+impl EnvFileReader<'_> {
     fn next_if(&mut self, is_wanted: impl Fn(u8) -> bool) -> Option<u8> {
         let byte = *self.bytes.next_if(|byte| is_wanted(**byte))?;
-        self.line += usize::from(byte == b'\n');
+        self.line_number += usize::from(byte == b'\n');
         Some(byte)
     }
 
@@ -67,7 +67,7 @@ impl Reader<'_> {
     }
 
     /// Skips a comment. Returns a warning if a backslash at its end hides a setting, as it does before systemd 254.
-    fn comment(&mut self) -> Option<&'static str> {
+    fn skip_comment(&mut self) -> Option<&'static str> {
         let text = self.take_while(|byte| !is_line_break(byte));
         let is_continued = text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
         let is_setting = |byte: &&u8| byte.is_ascii_alphabetic();
@@ -77,13 +77,13 @@ impl Reader<'_> {
     }
 
     /// Reads a value: any number of quoted parts, and then the rest of the line, in which quotes have no meaning.
-    fn value(&mut self, warning: &mut Option<&'static str>) -> Vec<u8> {
+    fn read_value(&mut self, warning: &mut Option<&'static str>) -> Vec<u8> {
         const TRAILING_COMMENT_WARNING: &str =
             "a comment behind a value becomes a part of it; move the comment to a line of its own";
         let mut value = Vec::new();
         let mut follows_blank = !self.take_while(is_blank).is_empty();
         while let Some(quote) = self.next_if(|byte| matches!(byte, b'\'' | b'"')) {
-            if !self.quoted(quote, &mut value) {
+            if !self.read_quoted(quote, &mut value) {
                 *warning = Some("a quote is not closed, so the rest of the file becomes a part of the value");
             }
             follows_blank = !self.take_while(is_blank).is_empty();
@@ -108,7 +108,7 @@ impl Reader<'_> {
     }
 
     /// Appends the text up to the closing quote. Returns whether there is one.
-    fn quoted(&mut self, quote: u8, value: &mut Vec<u8>) -> bool {
+    fn read_quoted(&mut self, quote: u8, value: &mut Vec<u8>) -> bool {
         while let Some(byte) = self.next_byte() {
             match byte {
                 _ if byte == quote => return true,
@@ -125,7 +125,7 @@ impl Reader<'_> {
 }
 
 /// Splits a value into the arguments that `$NAME` becomes in the command line of a unit.
-pub(super) fn words(value: &str) -> Vec<String> {
+pub(super) fn split_arguments(value: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
@@ -167,14 +167,14 @@ mod tests {
             (b"A=\"x\nB=y\n", "x\nB=y\n"),
         ];
         for (file, expected) in table {
-            let found: Vec<_> = lines(file).into_iter().map(|line| (line.name, line.value)).collect();
+            let found: Vec<_> = parse_lines(file).into_iter().map(|line| (line.name, line.value)).collect();
             assert_eq!(found, [(b"A".to_vec(), Some(expected.into()))], "{}", file.escape_ascii());
         }
     }
 
     #[test]
     fn options_are_split_at_blanks_outside_of_quotes() {
-        let found = words(r#" --recipient "ssh-ed25519 AAAA"  --a='b c' d\ e '' "#);
+        let found = split_arguments(r#" --recipient "ssh-ed25519 AAAA"  --a='b c' d\ e '' "#);
         assert_eq!(found, ["--recipient", "ssh-ed25519 AAAA", "--a=b c", "d e", ""]);
     }
 }

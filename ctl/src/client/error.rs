@@ -1,6 +1,6 @@
 //! Errors of requests: no response, or a response that the caller cannot use.
 
-use crate::server::{Server, Source};
+use crate::server::{AddressOrigin, Server};
 use hyper::{Method, StatusCode};
 use std::{fmt, io, path::PathBuf, time::Duration};
 
@@ -14,13 +14,13 @@ const NO_LEADER_MESSAGES: [&str; 4] = [
 
 /// A request to a server, as errors name it.
 #[derive(Debug, Clone)]
-pub(crate) struct Call {
+pub(crate) struct CallInfo {
     pub(crate) server: Server,
     pub(crate) method: Method,
     pub(crate) path: String,
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for CallInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.path)
     }
@@ -30,11 +30,11 @@ impl fmt::Display for Call {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     /// No server accepted a connection.
-    #[error("cannot reach {}; {}", reasons(.0), remedy(.0))]
+    #[error("cannot reach {}; {}", format_connect_failures(.0), unreachable_remedy(.0))]
     Unreachable(Vec<(Server, String)>),
     /// The request's body could not be read.
     #[error("read {path}")]
-    Payload {
+    PayloadUnreadable {
         /// The path of the file.
         path: PathBuf,
         #[source]
@@ -43,23 +43,23 @@ pub(crate) enum ClientError {
     /// The request could not be built.
     #[error("build the request {call}")]
     InvalidRequest {
-        call: Call,
+        call: CallInfo,
         #[source]
         source: hyper::http::Error,
     },
     /// The server did not answer in time.
-    #[error("{} did not answer {call} within {after:?}{}", .call.server, outcome_suffix(.call))]
-    Timeout { call: Call, after: Duration },
+    #[error("{} did not answer {call} within {waited:?}{}", .call.server, unknown_outcome_suffix(.call))]
+    Timeout { call: CallInfo, waited: Duration },
     /// The connection broke.
-    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, outcome_suffix(.call), hint(.call, .reason))]
-    ConnectionLost { call: Call, reason: String },
+    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, unknown_outcome_suffix(.call), connection_hint_suffix(.call, .reason))]
+    ConnectionLost { call: CallInfo, reason: String },
     /// The server refused the request, or failed.
-    #[error("{} answered {status} to {call}{}", .call.server, detail(.text))]
-    Status { call: Call, status: StatusCode, text: String },
+    #[error("{} answered {status} to {call}{}", .call.server, detail_suffix(.text))]
+    ErrorStatus { call: CallInfo, status: StatusCode, text: String },
     /// The response does not have the form that the API specifies.
     #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
     Decode {
-        call: Call,
+        call: CallInfo,
         #[source]
         source: serde_json::Error,
     },
@@ -69,21 +69,21 @@ pub(crate) enum ClientError {
          to a token with more permissions",
         .0.server, .0.path
     )]
-    AclFiltered(Call),
+    AclFiltered(CallInfo),
     /// The server is a Consul agent and does not support Konsul's own API.
-    #[error("{server} is a Consul agent, not Konsul ({address_source}){}", refusal_suffix(*.is_refused))]
-    Consul {
+    #[error("{server} is a Consul agent, not Konsul ({address_source}){}", refusal_suffix(*.is_write_withheld))]
+    ServerIsConsul {
         server: Server,
-        address_source: Source,
+        address_source: AddressOrigin,
         /// Whether a write was refused and therefore not sent.
-        is_refused: bool,
+        is_write_withheld: bool,
     },
 }
 
 impl ClientError {
     /// Returns the status of the response, if there was one.
     pub(crate) fn status(&self) -> Option<u16> {
-        self.response().map(|(status, _)| status.as_u16())
+        self.status_and_text().map(|(status, _)| status.as_u16())
     }
 
     /// Returns whether no server answered, so that another request would only wait again.
@@ -99,18 +99,19 @@ impl ClientError {
     /// Returns whether the cluster had no leader.
     pub(crate) fn is_leaderless(&self) -> bool {
         let is_refusal = |status: StatusCode| status.is_server_error() || status == StatusCode::CONFLICT;
-        self.response().is_some_and(|(status, text)| is_refusal(status) && says_leaderless(text))
+        self.status_and_text().is_some_and(|(status, text)| is_refusal(status) && is_no_leader_message(text))
     }
 
-    fn response(&self) -> Option<(StatusCode, &str)> {
-        let Self::Status { status, text, .. } = self else { return None };
+    fn status_and_text(&self) -> Option<(StatusCode, &str)> {
+        let Self::ErrorStatus { status, text, .. } = self else { return None };
         Some((*status, text))
     }
 
     /// Returns whether a missing leader may be the reason although no response says so. The client may time out before the server answers,
     /// and a server may only report that it could not reach the former leader.
     pub(crate) fn may_be_leaderless(&self) -> bool {
-        matches!(self, Self::Timeout { .. }) || self.response().is_some_and(|(status, _)| status.is_server_error())
+        matches!(self, Self::Timeout { .. })
+            || self.status_and_text().is_some_and(|(status, _)| status.is_server_error())
     }
 }
 
@@ -119,25 +120,28 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
 }
 
 /// Returns whether this message of a server reports that its cluster has no leader.
-pub(crate) fn says_leaderless(text: &str) -> bool {
+pub(crate) fn is_no_leader_message(text: &str) -> bool {
     let text = text.to_lowercase();
     NO_LEADER_MESSAGES.iter().any(|words| text.contains(words))
 }
 
-fn reasons(attempts: &[(Server, String)]) -> String {
+fn format_connect_failures(attempts: &[(Server, String)]) -> String {
     attempts.iter().map(|(server, reason)| format!("{server}: {reason}")).collect::<Vec<_>>().join(", ")
 }
 
-fn remedy(attempts: &[(Server, String)]) -> String {
+fn unreachable_remedy(attempts: &[(Server, String)]) -> String {
     let usual = || "is konsuld running there? try `konsulctl --server URL …`".to_owned();
-    attempts.iter().find_map(|(server, _)| server.hint()).unwrap_or_else(usual)
+    attempts.iter().find_map(|(server, _)| server.correction_hint()).unwrap_or_else(usual)
 }
 
-fn hint(call: &Call, reason: &str) -> String {
+fn connection_hint_suffix(call: &CallInfo, reason: &str) -> String {
     // A port for TLS responds to plain HTTP with an alert.
     let may_be_tls = matches!(call.server, Server::Tcp { tls: false, .. }) && reason.contains("invalid HTTP version");
     let of_tls = || format!("if this port uses TLS, set KONSUL_HTTP_ADDR=https://{}", call.server.authority());
-    call.server.hint().or_else(|| may_be_tls.then(of_tls)).map_or_else(String::new, |hint| format!("; {hint}"))
+    call.server
+        .correction_hint()
+        .or_else(|| may_be_tls.then(of_tls))
+        .map_or_else(String::new, |hint| format!("; {hint}"))
 }
 
 fn refusal_suffix(is_refused: bool) -> &'static str {
@@ -148,7 +152,7 @@ fn refusal_suffix(is_refused: bool) -> &'static str {
     }
 }
 
-fn outcome_suffix(call: &Call) -> &'static str {
+fn unknown_outcome_suffix(call: &CallInfo) -> &'static str {
     if call.method == Method::GET {
         ""
     } else {
@@ -156,7 +160,7 @@ fn outcome_suffix(call: &Call) -> &'static str {
     }
 }
 
-fn detail(text: &str) -> String {
+fn detail_suffix(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!(": {text}") }
 }
 

@@ -14,7 +14,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
     let report = BackupReport { kind: BackupOperation::Settings, settings: Some(settings), ..BackupReport::default() };
     let response: Result<BackupStatus, ClientError> =
-        context.client.json(&ApiRequest::put(BACKUP_PATH).json(&report)?).await;
+        context.client.send_for_json(&ApiRequest::put(BACKUP_PATH).json(&report)?).await;
     match response {
         Ok(_) => Ok(true),
         Err(error) if error.status() == Some(400) => Ok(false),
@@ -23,7 +23,7 @@ pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyho
 }
 
 /// Reports the hash of the address of notifications as soon as the node is in a cluster with a leader.
-pub(crate) async fn report_receiver(hash: String, context: &Context) -> Infallible {
+pub(crate) async fn report_notify_address_hash(hash: String, context: &Context) -> Infallible {
     let settings = BackupSettings { receiver: Some(hash), ..BackupSettings::default() };
     loop {
         // Also before the first request, which would start a node again that is being stopped.

@@ -24,7 +24,7 @@ pub(crate) async fn fetch_status(client: &Client) -> Option<ClusterStatus> {
 }
 
 /// Describes in one sentence which nodes answer, and how many are needed.
-pub(crate) fn diagnosis(status: &ClusterStatus) -> String {
+pub(crate) fn describe_missing_quorum(status: &ClusterStatus) -> String {
     let voters: Vec<&Member> = status.members.iter().filter(|member| member.voter).collect();
     let needed = majority(voters.len());
     let answering = voters.iter().filter(|member| is_reachable(member)).count();
@@ -69,7 +69,7 @@ fn describe_member(member: &Member) -> String {
 /// Ends a command that found no leader: prints which nodes answer, and returns the exit code.
 pub(crate) async fn report_failure(context: &Context) -> Exit {
     if let Some(status) = fetch_status(&context.client).await {
-        context.output.note(&diagnosis(&status));
+        context.output.note(&describe_missing_quorum(&status));
     }
     context.has_printed_reachability.set(true);
     Exit::Leaderless
@@ -102,12 +102,12 @@ mod tests {
     fn the_message_counts_the_nodes_that_answer_and_those_needed() {
         let (up, down) = (Some("alive"), Some("down"));
         assert_eq!(
-            diagnosis(&status_with(&[up, down, down])),
+            describe_missing_quorum(&status_with(&[up, down, down])),
             "no leader: 1 of 3 nodes reachable (n1 yes, n2 no: connection refused, n3 no: connection refused); a leader \
              needs 2 of 3 voters: start the others, or see `konsulctl cluster status`"
         );
-        assert!(diagnosis(&status_with(&[up, up, down])).contains("2 of 3 nodes reachable"));
-        assert!(diagnosis(&status_with(&[up, up, down])).contains("these can elect a leader"));
+        assert!(describe_missing_quorum(&status_with(&[up, up, down])).contains("2 of 3 nodes reachable"));
+        assert!(describe_missing_quorum(&status_with(&[up, up, down])).contains("these can elect a leader"));
         let unsure = describe_reachability(&status_with(&[up, None, None]));
         assert_eq!(unsure, "at least 1 of 3 nodes reachable (n1 yes, n2 unknown, n3 unknown)");
     }

@@ -9,6 +9,6 @@ use hyper::StatusCode;
 use konsul_api::health;
 
 /// Returns the health. Status 503 is a valid response here, not an error.
-pub(crate) async fn health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
-    Ok(client.send_accepting(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
+pub(crate) async fn fetch_health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
+    Ok(client.send_allowing_status(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
 }

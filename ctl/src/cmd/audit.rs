@@ -35,16 +35,16 @@ pub(crate) struct Audit {
 pub(crate) async fn run(args: &Audit, context: &Context) -> anyhow::Result<Exit> {
     if !args.follow {
         let rows = fetch_rows(args.limit, None, context).await?;
-        return context.output.list(&rows, "the audit is empty", || {
+        return context.output.print_list(&rows, "the audit is empty", || {
             let columns = ["TIME", "EVENT", "WHO", "FROM", "WHAT", "OUTCOME", "NODE"];
-            output::table(&columns, rows.iter().map(|row| cells(row).map(Cell::new).into()))
+            output::table(&columns, rows.iter().map(|row| row_cells(row).map(Cell::new).into()))
         });
     }
     interrupt::succeed_on_ctrl_c(Box::pin(follow(args.limit, context))).await
 }
 
 async fn fetch_rows(limit: u32, after: Option<&str>, context: &Context) -> anyhow::Result<Vec<AuditRow>> {
-    let path = Path::new("/v1/cluster/audit").with("limit", &limit).with_some("after", after);
+    let path = Path::new("/v1/cluster/audit").with_param("limit", &limit).with_optional_param("after", after);
     Ok(context.client.get(path).await?)
 }
 
@@ -58,7 +58,7 @@ async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
             if context.output.is_json() {
                 context.output.json_line(row)?;
             } else {
-                context.output.line(cells(row).join("  "))?;
+                context.output.print_line(row_cells(row).join("  "))?;
             }
             last.clone_from(&row.id);
         }
@@ -77,7 +77,7 @@ async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Returns the cells of a row. Empty ones become a dash, and control characters are replaced, because clients chose the text.
-fn cells(row: &AuditRow) -> [String; 7] {
+fn row_cells(row: &AuditRow) -> [String; 7] {
     [&row.time, &row.event, &row.who, &row.from, &row.what, &row.outcome, &row.node].map(|text| {
         let shown: String = text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
         if shown.is_empty() { "-".to_owned() } else { shown }

@@ -13,7 +13,7 @@ use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotSta
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
+const CONFIGURATION_PATH: &str = "/v1/operator/autopilot/configuration";
 /// Attempts to change the configuration while other clients change it too.
 const CAS_ATTEMPTS: usize = 5;
 
@@ -60,16 +60,18 @@ pub(crate) struct Set {
 
 pub(crate) async fn run(autopilot: Autopilot, context: &Context) -> anyhow::Result<Exit> {
     match autopilot {
-        Autopilot::Get => context.show(&ApiRequest::get(CONFIGURATION), fields).await,
-        Autopilot::Set(set) => change(&set, context).await,
+        Autopilot::Get => context.send_and_print(&ApiRequest::get(CONFIGURATION_PATH), describe_configuration).await,
+        Autopilot::Set(set) => update_configuration(&set, context).await,
         Autopilot::Health => show_health(context).await,
-        Autopilot::State => context.show(&ApiRequest::get("/v1/operator/autopilot/state"), state).await,
+        Autopilot::State => {
+            context.send_and_print(&ApiRequest::get("/v1/operator/autopilot/state"), describe_state).await
+        }
     }
 }
 
-fn fields(c: &AutopilotConfiguration) -> String {
+fn describe_configuration(c: &AutopilotConfiguration) -> String {
     let min_quorum = if c.min_quorum == 0 { "automatic".to_owned() } else { c.min_quorum.to_string() };
-    output::fields(&[
+    output::format_fields(&[
         ("Clean up dead servers", yes_no(c.cleanup_dead_servers).to_owned()),
         ("Dead after", c.dead_server_threshold.clone().unwrap_or_else(|| "45s".to_owned())),
         ("Min quorum", min_quorum),
@@ -80,40 +82,40 @@ fn fields(c: &AutopilotConfiguration) -> String {
     ])
 }
 
-async fn change(set: &Set, context: &Context) -> anyhow::Result<Exit> {
+async fn update_configuration(set: &Set, context: &Context) -> anyhow::Result<Exit> {
     let mut changes: Map<String, Value> = serde_json::from_value(serde_json::to_value(set)?)?;
     changes.retain(|_, value| !value.is_null());
     for _ in 0..CAS_ATTEMPTS {
-        let mut wanted: Map<String, Value> = context.client.get(CONFIGURATION).await?;
+        let mut wanted: Map<String, Value> = context.client.get(CONFIGURATION_PATH).await?;
         wanted.extend(changes.clone());
         // Zero means "only if it was never written", which is also the index that was read in that case.
-        let path = Path::new(CONFIGURATION).with("cas", &wanted["ModifyIndex"]);
-        if context.client.json(&ApiRequest::put(path).json(&wanted)?).await? {
-            return context.show(&ApiRequest::get(CONFIGURATION), fields).await;
+        let path = Path::new(CONFIGURATION_PATH).with_param("cas", &wanted["ModifyIndex"]);
+        if context.client.send_for_json(&ApiRequest::put(path).json(&wanted)?).await? {
+            return context.send_and_print(&ApiRequest::get(CONFIGURATION_PATH), describe_configuration).await;
         }
     }
     anyhow::bail!("other clients changed the configuration of autopilot at the same time; try again")
 }
 
 /// Reads the health that the leader reports. Every server forwards this request.
-pub(super) async fn health(client: &Client) -> Result<AutopilotHealth, ClientError> {
+pub(super) async fn fetch_health(client: &Client) -> Result<AutopilotHealth, ClientError> {
     let request = ApiRequest::get("/v1/operator/autopilot/health");
     // Status 429 means that a server is unhealthy, and that an operator must act.
-    client.send_accepting(&request, StatusCode::TOO_MANY_REQUESTS).await?.json().await
+    client.send_allowing_status(&request, StatusCode::TOO_MANY_REQUESTS).await?.json().await
 }
 
 async fn show_health(context: &Context) -> anyhow::Result<Exit> {
-    let health = health(&context.client).await?;
-    context.output.result(&health, || {
+    let health = fetch_health(&context.client).await?;
+    context.output.print_result(&health, || {
         let servers = health.servers.as_deref().unwrap_or_default();
-        format!("{}\n\n{}", verdict(health.healthy, health.failure_tolerance), health_table(servers))
+        format!("{}\n\n{}", health_summary(health.healthy, health.failure_tolerance), health_table(servers))
     })?;
     Ok(if health.healthy { Exit::Done } else { Exit::Failed })
 }
 
-fn verdict(healthy: bool, tolerance: u64) -> String {
+fn health_summary(healthy: bool, tolerance: u64) -> String {
     let pairs = [("Healthy", yes_no(healthy).to_owned()), ("Failure tolerance", tolerance.to_string())];
-    output::fields(&pairs)
+    output::format_fields(&pairs)
 }
 
 fn health_table(servers: &[ServerHealth]) -> String {
@@ -126,7 +128,7 @@ fn health_table(servers: &[ServerHealth]) -> String {
     output::table(&header, servers.iter().map(row))
 }
 
-fn state(state: &AutopilotState) -> String {
+fn describe_state(state: &AutopilotState) -> String {
     let mut servers: Vec<&ServerState> = state.servers.values().collect();
     servers.sort_by(|a, b| a.name.cmp(&b.name));
     let row = |server: &ServerState| {
@@ -137,5 +139,5 @@ fn state(state: &AutopilotState) -> String {
     let header = ["NODE", "ADDRESS", "STATUS", "ROLE", "HEALTHY", "STAYS LEARNER", "LAST CONTACT", "STABLE SINCE"];
     let table = output::table(&header, servers.into_iter().map(row));
     let notes: String = state.notes.iter().map(|note| format!("\n  {note}")).collect();
-    format!("{}\n\n{table}{notes}", verdict(state.healthy, state.failure_tolerance))
+    format!("{}\n\n{table}{notes}", health_summary(state.healthy, state.failure_tolerance))
 }

@@ -44,14 +44,16 @@ pub(crate) enum Ca {
 
 pub(crate) async fn run(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     match ca {
-        Ca::Status => context.show(&ApiRequest::get("/v1/cluster/ca"), describe).await,
+        Ca::Status => context.send_and_print(&ApiRequest::get("/v1/cluster/ca"), describe).await,
         Ca::Export => export(context).await,
         Ca::Rotate { compromised: true } => replace_compromised(context).await,
         Ca::Rotate { compromised: false } => {
             let begun = |begun: &CaRotation| {
                 format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };
-            context.show(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT), begun).await
+            context
+                .send_and_print(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT), begun)
+                .await
         }
     }
 }
@@ -70,17 +72,17 @@ async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
     // The stolen server may have the keys of a rotation that is under way.
     let before = wait_for_single_ca(0, context).await?;
     let begun: CaRotation =
-        context.client.json(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT)).await?;
+        context.client.send_for_json(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT)).await?;
     let after = wait_for_single_ca(begun.number, context).await?;
     revoked_join_tokens.extend(revoke_join_tokens(context).await?);
     if after.sealing_key == before.sealing_key {
         let text = "the stolen sealing key also decrypts the new CA; add a new key to the file of \
                     cluster.sealing_key_file on every server, restart them, and repeat this command";
-        return Err(ExitError::with_code(Exit::Partial, text));
+        return Err(ExitError::with_code(Exit::PartlyDone, text));
     }
-    let count = output::counted(to_u64(revoked_join_tokens.len()), "join token");
+    let count = output::count_with_noun(to_u64(revoked_join_tokens.len()), "join token");
     let text = || format!("Revoked {count}. Only CA {} is trusted now.", after.number);
-    context.output.result(&RotationResult { number: after.number, revoked_join_tokens }, text)?;
+    context.output.print_result(&RotationResult { number: after.number, revoked_join_tokens }, text)?;
     context.output.note("Access tokens and signing keys are still valid; runbooks/stolen-host.md has the next steps.");
     Ok(Exit::Done)
 }
@@ -91,7 +93,7 @@ async fn revoke_join_tokens(context: &Context) -> anyhow::Result<Vec<String>> {
     let mut ids = Vec::new();
     for token in tokens.iter().filter(|token| token.revoked_at.is_none()) {
         let request = ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id));
-        ids.push(context.client.json::<JoinTokenRevoked>(&request).await?.id);
+        ids.push(context.client.send_for_json::<JoinTokenRevoked>(&request).await?.id);
     }
     Ok(ids)
 }
@@ -108,10 +110,10 @@ async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Resul
             return Ok(only.clone());
         }
         if Instant::now() >= end {
-            let why = progress(&status).unwrap_or_else(|| "The replacement was cancelled.".to_owned());
+            let why = describe_rotation(&status).unwrap_or_else(|| "The replacement was cancelled.".to_owned());
             let text =
                 format!("the old CA is still trusted; start or remove silent servers, and repeat this command\n{why}");
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -123,7 +125,7 @@ fn describe(status: &CaStatus) -> String {
     };
     let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
     let authorities = output::table(&columns, status.authorities.iter().map(row));
-    match progress(status) {
+    match describe_rotation(status) {
         Some(progress) => format!("{authorities}\n\n{progress}"),
         None => authorities,
     }
@@ -138,10 +140,10 @@ async fn export(context: &Context) -> anyhow::Result<Exit> {
              use another one"
         );
     }
-    context.output.result(&certificates, || certificates.join("\n"))
+    context.output.print_result(&certificates, || certificates.join("\n"))
 }
 
-fn progress(status: &CaStatus) -> Option<String> {
+fn describe_rotation(status: &CaStatus) -> Option<String> {
     if !status.rotating {
         return None;
     }

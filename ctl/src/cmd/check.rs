@@ -2,9 +2,9 @@
 
 use crate::{
     client::{ApiRequest, Client},
-    cluster::{health, leaderless},
+    cluster::{fetch_health, leaderless},
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     path::Path,
     server::{Server, host_name},
 };
@@ -29,8 +29,8 @@ const CLOCK_SKEW_S_MAX: f64 = 2.0;
 /// A node renews its certificate before its remaining lifetime is this short.
 const CERTIFICATE_HOURS_MIN: f64 = 8.0;
 const HOUR_S: f64 = 3600.0;
-const FORBIDDEN: u16 = 403;
-const NO_LEADER: &str = "no leader: see runbooks/no-leader.md";
+const STATUS_FORBIDDEN: u16 = 403;
+const NO_LEADER_MESSAGE: &str = "no leader: see runbooks/no-leader.md";
 
 /// `konsulctl cluster check`.
 #[derive(Debug, clap::Args)]
@@ -60,23 +60,23 @@ struct ServerFindings {
     findings: Vec<Finding>,
 }
 
-fn ok(found: String) -> Finding {
+fn ok_finding(found: String) -> Finding {
     Finding { ok: true, found }
 }
 
-fn bad(found: String) -> Finding {
+fn bad_finding(found: String) -> Finding {
     Finding { ok: false, found }
 }
 
 fn ok_or_bad(is_ok: bool, ok_text: String, wrong: String) -> Finding {
-    if is_ok { ok(ok_text) } else { bad(wrong) }
+    if is_ok { ok_finding(ok_text) } else { bad_finding(wrong) }
 }
 
 pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.servers();
     if check.dry_run {
-        let plan = plan(servers, check.write);
-        return context.output.result(&plan, || plan.join("\n"));
+        let plan = planned_checks(servers, check.write);
+        return context.output.print_result(&plan, || plan.join("\n"));
     }
     let requested = servers.iter().map(|server| check_server(server, context));
     let checked = future::join_all(requested).await;
@@ -85,26 +85,26 @@ pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit
     let mut is_leaderless = false;
     if is_reached {
         let client = context.client.with_servers(servers.to_vec(), REQUEST_TIMEOUT);
-        let leader = leader(&client).await;
+        let leader = check_leader(&client).await;
         is_leaderless = !leader.ok;
         findings.push(leader);
         if !is_leaderless {
-            match voters(&client).await {
+            match check_voters(&client).await {
                 Some(voters) => findings.push(voters),
                 None => context.output.note("unknown: whether all servers are healthy; to see it, run this with sudo"),
             }
-            findings.push(read(&client).await);
+            findings.push(check_linearizable_read(&client).await);
         }
         if !is_leaderless && check.write {
-            findings.extend(write(&client, context).await?);
+            findings.extend(check_write_round_trip(&client, context).await?);
         }
     }
-    context.output.result(&findings, || {
+    context.output.print_result(&findings, || {
         let line = |finding: &Finding| format!("{}  {}", if finding.ok { "ok " } else { "BAD" }, finding.found);
         findings.iter().map(line).collect::<Vec<_>>().join("\n")
     })?;
     if !is_reached {
-        return Err(unmet("no server answers; name others with --server, or start konsuld"));
+        return Err(precondition_error("no server answers; name others with --server, or start konsuld"));
     }
     Ok(match (is_leaderless, findings.iter().all(|finding| finding.ok)) {
         (true, _) => leaderless::report_failure(context).await,
@@ -113,7 +113,7 @@ pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit
     })
 }
 
-fn plan(servers: &[Server], write: bool) -> Vec<String> {
+fn planned_checks(servers: &[Server], write: bool) -> Vec<String> {
     let mut plan: Vec<String> =
         servers.iter().map(|server| format!("would ask {server} for health and metrics")).collect();
     plan.push("would ask for the leader, the servers' health, and one linearizable read".to_owned());
@@ -124,25 +124,25 @@ fn plan(servers: &[Server], write: bool) -> Vec<String> {
 async fn check_server(server: &Server, context: &Context) -> ServerFindings {
     let client = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
     let checked = |cluster_id, findings| ServerFindings { server: server.clone(), cluster_id, findings };
-    if let Err(error) = health(&client, "/health/live").await {
+    if let Err(error) = fetch_health(&client, "/health/live").await {
         let text = format!("{server} does not answer ({error:#}): is konsuld running there? journalctl -u konsul");
-        return checked(None, vec![bad(text)]);
+        return checked(None, vec![bad_finding(text)]);
     }
-    let mut findings = vec![match health(&client, "/health/ready").await {
+    let mut findings = vec![match fetch_health(&client, "/health/ready").await {
         Ok(health) => ok_or_bad(
             health.ok,
             format!("{server} is ready"),
             format!("{server} is not ready: {}", health.reasons.join("; ")),
         ),
-        Err(error) => bad(format!("{server} is not ready: {error:#}")),
+        Err(error) => bad_finding(format!("{server} is not ready: {error:#}")),
     }];
     let status = client.get::<ClusterStatus>("/v1/cluster/status").await;
     let cluster_id = status.map_or_else(|_| String::new(), |status| status.cluster_id);
     // The time is taken before the request, so that a slow response does not look like a slow clock.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    match metrics(&client).await {
+    match fetch_metrics(&client).await {
         Ok(metrics) => findings.extend(check_metrics(server, &metrics, now)),
-        Err(error) => findings.push(bad(format!("{server} returns no metrics: {error:#}"))),
+        Err(error) => findings.push(bad_finding(format!("{server} returns no metrics: {error:#}"))),
     }
     checked(Some(cluster_id), findings)
 }
@@ -157,7 +157,7 @@ fn merge_findings(checked: Vec<ServerFindings>) -> Vec<Finding> {
         match &first {
             None => first = Some((server, cluster_id)),
             Some((_, known)) if *known == cluster_id => {}
-            Some((other, known)) => findings.push(bad(format!(
+            Some((other, known)) => findings.push(bad_finding(format!(
                 "{server} belongs to cluster {}, but {other} to {known}: specify servers of one cluster with --server",
                 if cluster_id.is_empty() { "-" } else { &cluster_id }
             ))),
@@ -166,7 +166,7 @@ fn merge_findings(checked: Vec<ServerFindings>) -> Vec<Finding> {
     findings
 }
 
-async fn metrics(client: &Client) -> anyhow::Result<String> {
+async fn fetch_metrics(client: &Client) -> anyhow::Result<String> {
     let body = client.send_ok(&ApiRequest::get("/metrics")).await?.bytes().await?;
     String::from_utf8(body).context("they are not text")
 }
@@ -207,24 +207,24 @@ fn check_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
     findings
 }
 
-async fn leader(client: &Client) -> Finding {
+async fn check_leader(client: &Client) -> Finding {
     match client.get::<Option<Leader>>("/v1/cluster/leader").await {
-        Ok(Some(leader)) => return ok(format!("leader: {}", leader.name)),
-        Err(error) if error.status() == Some(FORBIDDEN) => {}
-        Ok(None) | Err(_) => return bad(NO_LEADER.to_owned()),
+        Ok(Some(leader)) => return ok_finding(format!("leader: {}", leader.name)),
+        Err(error) if error.status() == Some(STATUS_FORBIDDEN) => {}
+        Ok(None) | Err(_) => return bad_finding(NO_LEADER_MESSAGE.to_owned()),
     }
     // Every client may read its address.
     match client.get::<String>("/v1/status/leader").await {
-        Ok(address) if !address.is_empty() => ok(format!("leader: {address}")),
-        Ok(_) | Err(_) => bad(NO_LEADER.to_owned()),
+        Ok(address) if !address.is_empty() => ok_finding(format!("leader: {address}")),
+        Ok(_) | Err(_) => bad_finding(NO_LEADER_MESSAGE.to_owned()),
     }
 }
 
 /// Returns `None` if the client may not know it.
-async fn voters(client: &Client) -> Option<Finding> {
+async fn check_voters(client: &Client) -> Option<Finding> {
     match client.send_ok(&ApiRequest::get("/v1/operator/autopilot/health")).await {
-        Ok(_) => return Some(ok("all servers are healthy".to_owned())),
-        Err(error) if error.status() == Some(FORBIDDEN) => return None,
+        Ok(_) => return Some(ok_finding("all servers are healthy".to_owned())),
+        Err(error) if error.status() == Some(STATUS_FORBIDDEN) => return None,
         Err(_) => {}
     }
     let found = client.get::<Problems>("/v1/cluster/problems").await.map(|found| found.problems).unwrap_or_default();
@@ -233,31 +233,31 @@ async fn voters(client: &Client) -> Option<Finding> {
     let runbook = of_servers.as_ref().and_then(|found| found.reason).unwrap_or(Reason::MemberUnhealthy).runbook();
     let what = of_servers
         .map_or_else(|| "a server is not healthy".to_owned(), |found| escape_name(found.explanation.title.as_bytes()));
-    Some(bad(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
+    Some(bad_finding(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
 }
 
 /// Performs a linearizable read. The key does not matter: a majority has to confirm the leader.
-async fn read(client: &Client) -> Finding {
-    let request = ApiRequest::get(Path::kv("smoke").flag("consistent", true));
+async fn check_linearizable_read(client: &Client) -> Finding {
+    let request = ApiRequest::get(Path::kv("smoke").with_flag("consistent", true));
     match client.send_ok(&request).await {
         Err(error) if error.status() != Some(StatusCode::NOT_FOUND.as_u16()) => {
-            bad(format!("a linearizable read failed: {error:#}"))
+            bad_finding(format!("a linearizable read failed: {error:#}"))
         }
-        Ok(_) | Err(_) => ok("a linearizable read succeeded".to_owned()),
+        Ok(_) | Err(_) => ok_finding("a linearizable read succeeded".to_owned()),
     }
 }
 
 /// Writes one key, reads it from each server, and deletes it.
-async fn write(client: &Client, context: &Context) -> anyhow::Result<Vec<Finding>> {
+async fn check_write_round_trip(client: &Client, context: &Context) -> anyhow::Result<Vec<Finding>> {
     let key = format!("smoke/{}-{}", host_name(), process::id());
     let request = ApiRequest::put(Path::kv(&key)).bytes(key.clone());
     if let Err(error) = client.send_ok(&request).await {
-        return Ok(vec![bad(format!("could not write {key}: {error:#}"))]);
+        return Ok(vec![bad_finding(format!("could not write {key}: {error:#}"))]);
     }
     let mut findings = Vec::new();
     for server in context.client.servers() {
         let one = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
-        let request = ApiRequest::get(Path::kv(&key).flag("consistent", true).flag("raw", true));
+        let request = ApiRequest::get(Path::kv(&key).with_flag("consistent", true).with_flag("raw", true));
         let read: anyhow::Result<Vec<u8>> = async { Ok(one.send_ok(&request).await?.bytes().await?) }.await;
         let is_same = read.as_ref().is_ok_and(|value| *value == key.as_bytes());
         let wrong =
@@ -275,7 +275,7 @@ async fn write(client: &Client, context: &Context) -> anyhow::Result<Vec<Finding
 mod tests {
     use super::*;
 
-    const HEALTHY: &str = "# HELP konsul_store_read_only …\nkonsul_store_read_only{node=\"n1\"} 0\n\
+    const HEALTHY_METRICS: &str = "# HELP konsul_store_read_only …\nkonsul_store_read_only{node=\"n1\"} 0\n\
         konsul_node_time_seconds{node=\"n1\"} 1000000.5\n\
         konsul_tls_cert_not_after_timestamp_seconds{cert=\"ca\",node=\"n1\"} 1\n\
         konsul_tls_cert_not_after_timestamp_seconds{cert=\"node\",node=\"n1\"} 1259200\n";
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn disk_clock_and_certificate_are_judged_by_the_metrics() {
-        let all_ok = findings_for(HEALTHY);
+        let all_ok = findings_for(HEALTHY_METRICS);
         assert!(all_ok.len() == 3 && all_ok.iter().all(|finding| finding.ok), "{all_ok:?}");
         assert_eq!(all_ok[2].found, "the certificate of http://n1:8500 is valid for 72 more hours");
         for (from, to, runbook) in [
@@ -294,11 +294,11 @@ mod tests {
             ("1000000.5", "1000002.5", "clock-skew"),
             ("1259200", "1028799", "certificates"),
         ] {
-            let findings = findings_for(&HEALTHY.replace(from, to));
+            let findings = findings_for(&HEALTHY_METRICS.replace(from, to));
             let wrong: Vec<&Finding> = findings.iter().filter(|finding| !finding.ok).collect();
             assert!(wrong.len() == 1 && wrong[0].found.contains(runbook), "{findings:?}");
         }
-        let without_certificate: String = HEALTHY.lines().take(3).map(|line| format!("{line}\n")).collect();
+        let without_certificate: String = HEALTHY_METRICS.lines().take(3).map(|line| format!("{line}\n")).collect();
         assert_eq!(findings_for(&without_certificate).len(), 2);
     }
 

@@ -13,7 +13,7 @@ use crate::{
     cluster::{self, leaderless},
     context::Context,
     duration::now_ms,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     output::{self, ApiName, Cell, problem_cell, with_age, yes_no},
     path::Path,
     prompt::read_token,
@@ -198,18 +198,25 @@ pub(crate) enum SnapshotAction {
 pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
         Cluster::Init => init(context).await,
-        Cluster::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage(JOIN_USAGE_HINT)),
+        Cluster::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage_error(JOIN_USAGE_HINT)),
         Cluster::Join { token, token_file, via, .. } => {
             join(&read_token(token, token_file, context)?, via, context).await
         }
-        Cluster::Status => status(context).await,
+        Cluster::Status => show_status(context).await,
         Cluster::Check(args) => check::run(&args, context).await,
-        Cluster::Leader => leader(context).await,
+        Cluster::Leader => show_leader(context).await,
         Cluster::Peers => {
-            context.show(&ApiRequest::get("/v1/cluster/peers"), |peers: &Vec<Member>| members(peers)).await
+            context
+                .send_and_print(&ApiRequest::get("/v1/cluster/peers"), |peers: &Vec<Member>| members_table(peers))
+                .await
         }
         Cluster::Snapshot { what: None } => {
-            context.show(&ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT), snapshot).await
+            context
+                .send_and_print(
+                    &ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT),
+                    describe_snapshot,
+                )
+                .await
         }
         Cluster::Snapshot { what: Some(SnapshotAction::Save { file, konsuld }) } => {
             cmd_snapshot::run(Snapshot::Save(SaveArgs::to_file(file, konsuld)), context).await
@@ -217,7 +224,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
         Cluster::Snapshot { what: Some(SnapshotAction::Restore { file, how }) } => {
             cmd_snapshot::run(Snapshot::Restore(Restore::from_file(file, how)), context).await
         }
-        Cluster::TransferLeadership { node, to } => transfer(node.or(to), context).await,
+        Cluster::TransferLeadership { node, to } => transfer_leadership(node.or(to), context).await,
         Cluster::CanRestart(args) => restart::run(&args, context).await,
         Cluster::Leave { node_id, force } => membership::run(Change::Leave, node_id, force.force, context).await,
         Cluster::Remove { node, force } => membership::run(Change::Remove, Some(node), force.force, context).await,
@@ -225,9 +232,9 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
         Cluster::Demote { node, force } => membership::run(Change::Demote, Some(node), force.force, context).await,
         Cluster::Move(args) => membership::move_votes(&args, context).await,
         Cluster::Digest { index } => {
-            let path = Path::new("/v1/cluster/digest").with_some("index", index);
+            let path = Path::new("/v1/cluster/digest").with_optional_param("index", index);
             let text = |response: &DigestResponse| format!("{} at index {}", response.digest, response.index);
-            context.show(&ApiRequest::get(path), text).await
+            context.send_and_print(&ApiRequest::get(path), text).await
         }
         Cluster::Compare => compare::run(context).await,
         Cluster::GenerateToken(args) => token::generate(&args, context).await,
@@ -239,14 +246,14 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
 async fn init(context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::post("/v1/cluster/init").extend_timeout(JOIN_TIMEOUT);
     let text = |entered: &JoinedResponse| {
-        let sudo = server::sudo();
+        let sudo = server::sudo_prefix();
         format!(
             "Cluster {} is formed; {} is its first member.\n\nTo add a node, here:       {sudo}konsulctl cluster generate-token\n\
              then on the new node:    {sudo}konsulctl cluster join -    # and paste the token",
             entered.cluster_id, entered.name
         )
     };
-    context.show(&request, text).await
+    context.send_and_print(&request, text).await
 }
 
 async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Result<Exit> {
@@ -271,15 +278,15 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
             entered.name, entered.node_id, entered.cluster_id
         )
     };
-    context.show(&request, text).await
+    context.send_and_print(&request, text).await
 }
 
-async fn status(context: &Context) -> anyhow::Result<Exit> {
+async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     let agent = if status.agents.is_some() { describe_agent(context).await } else { None };
-    context.output.result(&status, || match status.members.as_slice() {
-        [] => summary(&status, agent),
-        them => format!("{}\n\n{}", summary(&status, agent), members(them)),
+    context.output.print_result(&status, || match status.members.as_slice() {
+        [] => status_summary(&status, agent),
+        them => format!("{}\n\n{}", status_summary(&status, agent), members_table(them)),
     })?;
     context.has_printed_reachability.set(true);
     Ok(Exit::Done)
@@ -287,14 +294,14 @@ async fn status(context: &Context) -> anyhow::Result<Exit> {
 
 /// Describes the answering host if it is an agent, which has forwarded the request for the status.
 async fn describe_agent(context: &Context) -> Option<String> {
-    let health = cluster::health(&context.client, "/health/ready").await.ok()?;
+    let health = cluster::fetch_health(&context.client, "/health/ready").await.ok()?;
     let server = format!("an agent that uses the server {}", health.server?);
     // They name the changes that wait for a server.
     Some(std::iter::once(server).chain(health.warnings).collect::<Vec<_>>().join("; "))
 }
 
 /// `agent`: the description of the answering host if it is an agent.
-fn summary(status: &ClusterStatus, agent: Option<String>) -> String {
+fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
     let node = &status.node;
     if let Some(waiting) = &node.waiting {
         let mut pairs = vec![("Cluster", "none yet".to_owned()), ("Node", node.name.clone())];
@@ -302,16 +309,19 @@ fn summary(status: &ClusterStatus, agent: Option<String>) -> String {
         if !node.contacts.is_empty() {
             pairs.push(("Contacts", node.contacts.join(", ")));
         }
-        return output::fields(&pairs);
+        return output::format_fields(&pairs);
     }
     let mut pairs = vec![
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),
         ("Term", Cell::new(node.term)),
-        ("Quorum", quorum(status)),
-        ("Failure tolerance", tolerance(status)),
-        ("Healthy", healthy(status)),
-        ("Answered by", Cell::new(format!("{} ({}, version {})", node.name, own_role(status), node.version))),
+        ("Quorum", quorum_cell(status)),
+        ("Failure tolerance", failure_tolerance_cell(status)),
+        ("Healthy", health_cell(status)),
+        (
+            "Answered by",
+            Cell::new(format!("{} ({}, version {})", node.name, answering_node_role(status), node.version)),
+        ),
         ("Index", Cell::new(index(node))),
     ];
     // Everything before it is here, also if no leader answers.
@@ -327,7 +337,7 @@ fn summary(status: &ClusterStatus, agent: Option<String>) -> String {
     pairs.extend(node.warnings.iter().map(|warning| ("Warning", problem_cell(warning))));
     pairs.extend(node.read_only.iter().map(|reason| ("Read only", problem_cell(reason))));
     pairs.extend(node.fenced.iter().map(|reason| ("Fenced", problem_cell(reason))));
-    output::fields(&pairs)
+    output::format_fields(&pairs)
 }
 
 fn leader_cell(status: &ClusterStatus) -> Cell {
@@ -338,7 +348,7 @@ fn leader_cell(status: &ClusterStatus) -> Cell {
 }
 
 /// Describes the role of the node that answers. A leader that is cut off does not know yet whether another node leads.
-fn own_role(status: &ClusterStatus) -> String {
+fn answering_node_role(status: &ClusterStatus) -> String {
     match (status.node.role, &status.leader) {
         (Role::Leader, None) => "leader without a majority".to_owned(),
         (own, _) => ApiName(own).to_string(),
@@ -346,13 +356,13 @@ fn own_role(status: &ClusterStatus) -> String {
 }
 
 /// Describes how many voters have to agree.
-fn quorum(status: &ClusterStatus) -> Cell {
+fn quorum_cell(status: &ClusterStatus) -> Cell {
     let voters = status.members.iter().filter(|member| member.voter).count();
     let needed = format!("{} of {voters} voters", majority(voters));
     if status.has_quorum { Cell::new(needed) } else { problem_cell(needed + ", lost") }
 }
 
-fn tolerance(status: &ClusterStatus) -> Cell {
+fn failure_tolerance_cell(status: &ClusterStatus) -> Cell {
     let is_small = status.members.iter().filter(|member| member.voter).count() < 3;
     match (status.leader.is_some(), status.healthy, status.failure_tolerance) {
         (false, ..) => problem_cell("0"),
@@ -362,7 +372,7 @@ fn tolerance(status: &ClusterStatus) -> Cell {
     }
 }
 
-fn healthy(status: &ClusterStatus) -> Cell {
+fn health_cell(status: &ClusterStatus) -> Cell {
     match (status.healthy, status.leader.is_some()) {
         (Some(true), _) => Cell::new("yes"),
         (Some(false), _) | (None, false) => problem_cell("no"),
@@ -376,37 +386,47 @@ fn index(node: &NodeStatus) -> String {
     format!("last {last_log_index}, committed {commit_index}, applied {applied_index}, snapshot {snapshot_index}")
 }
 
-fn members(members: &[Member]) -> String {
+fn members_table(members: &[Member]) -> String {
     let has_problems = members.iter().any(|member| member.problem.is_some());
     let row = |m: &Member| {
         let (role, voter) = (ApiName(m.role), yes_no(m.voter));
-        let contact = m.last_contact_ms.map_or_else(unknown, format_last_contact);
-        let encryption = m.encryption.clone().unwrap_or_else(unknown);
-        let state = state(m.state);
-        let mut cells =
-            output::row(&[&m.name, &m.id, &role, &voter, &m.rpc, &m.http, &lag(m), &contact, &encryption, &state]);
+        let contact = m.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
+        let encryption = m.encryption.clone().unwrap_or_else(unknown_placeholder);
+        let state = member_state_cell(m.state);
+        let mut cells = output::row(&[
+            &m.name,
+            &m.id,
+            &role,
+            &voter,
+            &m.rpc,
+            &m.http,
+            &format_lag(m),
+            &contact,
+            &encryption,
+            &state,
+        ]);
         cells.extend(has_problems.then(|| Cell::new(m.problem.as_deref().unwrap_or_default())));
         cells
     };
     let mut columns = vec!["NODE", "ID", "ROLE", "VOTER", "RPC", "HTTP", "LAG", "LAST CONTACT", "ENCRYPTION", "STATE"];
     columns.extend(has_problems.then_some("PROBLEM"));
     let dispensable = ["HTTP", "ENCRYPTION", "ID", "RPC", "LAST CONTACT", "LAG"];
-    output::fitted_table(&columns, &dispensable, members.iter().map(row))
+    output::table_with_optional_columns(&columns, &dispensable, members.iter().map(row))
 }
 
-fn state(state: Option<MemberState>) -> Cell {
+fn member_state_cell(state: Option<MemberState>) -> Cell {
     match state {
         Some(MemberState::Alive) => Cell::new("alive"),
         Some(MemberState::Unhealthy) => problem_cell("unhealthy"),
         Some(MemberState::Down) => problem_cell("down"),
-        None => Cell::new(unknown()),
+        None => Cell::new(unknown_placeholder()),
     }
 }
 
 /// Returns the number of entries that the member lacks, and how long it has lacked the first one.
-fn lag(member: &Member) -> String {
+fn format_lag(member: &Member) -> String {
     match (member.lag, member.behind_ms) {
-        (None, _) => unknown(),
+        (None, _) => unknown_placeholder(),
         (Some(lag), None | Some(0)) => lag.to_string(),
         (Some(lag), Some(behind_ms)) => format!("{lag} ({})", format_last_contact(behind_ms)),
     }
@@ -416,22 +436,22 @@ fn format_last_contact(ms: u64) -> String {
     if ms < 10_000 { format!("{ms} ms") } else { format!("{} s", ms / 1_000) }
 }
 
-fn unknown() -> String {
+fn unknown_placeholder() -> String {
     "-".to_owned()
 }
 
-async fn leader(context: &Context) -> anyhow::Result<Exit> {
+async fn show_leader(context: &Context) -> anyhow::Result<Exit> {
     let leader: Option<Leader> = match context.client.get("/v1/cluster/leader").await {
         Ok(leader) => leader,
         Err(error) if error.is_leaderless() => None,
         Err(error) => return Err(error.into()),
     };
     let Some(found) = &leader else {
-        context.output.result(&leader, || "no leader".to_owned())?;
+        context.output.print_result(&leader, || "no leader".to_owned())?;
         return Ok(leaderless::report_failure(context).await);
     };
-    context.output.result(&leader, || {
-        output::fields(&[
+    context.output.print_result(&leader, || {
+        output::format_fields(&[
             ("Node", found.name.clone()),
             ("Id", found.id.to_string()),
             ("RPC", found.rpc.clone()),
@@ -440,8 +460,8 @@ async fn leader(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn snapshot(response: &SnapshotResponse) -> String {
-    output::fields(&[
+fn describe_snapshot(response: &SnapshotResponse) -> String {
+    output::format_fields(&[
         ("Index", response.index.to_string()),
         ("Term", response.term.to_string()),
         ("Bytes", response.bytes.to_string()),
@@ -449,11 +469,11 @@ fn snapshot(response: &SnapshotResponse) -> String {
     ])
 }
 
-async fn transfer(to: Option<String>, context: &Context) -> anyhow::Result<Exit> {
+async fn transfer_leadership(to: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
     let request = if to.is_some() { request.json(&LeaderTransferRequest { to })? } else { request };
     let text = |response: &LeaderTransferResponse| {
         format!("{} leads instead of {}, after {} ms", response.to.name, response.from.name, response.took_ms)
     };
-    context.show(&request, text).await
+    context.send_and_print(&request, text).await
 }

@@ -14,13 +14,13 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let response = compare_states(context).await?;
-    context.output.result(&response, || describe(&response))?;
+    context.output.print_result(&response, || describe(&response))?;
     Ok(if all_states_match(&response) { Exit::Done } else { Exit::Failed })
 }
 
 pub(crate) async fn compare_states(context: &Context) -> anyhow::Result<StateComparisonResponse> {
     let request = ApiRequest::post("/v1/cluster/compare").extend_timeout(COMPARE_TIMEOUT);
-    Ok(context.client.json(&request).await?)
+    Ok(context.client.send_for_json(&request).await?)
 }
 
 /// Returns whether all members are known to hold the same state.
@@ -29,10 +29,10 @@ pub(crate) fn all_states_match(response: &StateComparisonResponse) -> bool {
 }
 
 pub(crate) fn describe(response: &StateComparisonResponse) -> String {
-    format!("{}\n\n{}", verdict(response), members(response))
+    format!("{}\n\n{}", comparison_summary(response), members_table(response))
 }
 
-fn verdict(response: &StateComparisonResponse) -> String {
+fn comparison_summary(response: &StateComparisonResponse) -> String {
     let known = response.members.iter().filter(|member| member.digest.is_some()).count();
     let (index, all) = (response.index, response.members.len());
     match (response.same, &response.agreed) {
@@ -50,16 +50,16 @@ fn verdict(response: &StateComparisonResponse) -> String {
     }
 }
 
-fn members(response: &StateComparisonResponse) -> String {
+fn members_table(response: &StateComparisonResponse) -> String {
     let row = |member: &ComparedMember| {
         let [voter, fenced] = [member.voter, member.fenced].map(yes_no);
         let digest = member.digest.as_ref().or(member.why.as_ref()).map_or("", String::as_str);
-        output::row(&[&member.name, &member.id, &voter, &state(response, member), &fenced, &digest])
+        output::row(&[&member.name, &member.id, &voter, &member_state_label(response, member), &fenced, &digest])
     };
     output::table(&["NODE", "ID", "VOTER", "STATE", "FENCED", "DIGEST"], response.members.iter().map(row))
 }
 
-fn state(response: &StateComparisonResponse, member: &ComparedMember) -> &'static str {
+fn member_state_label(response: &StateComparisonResponse, member: &ComparedMember) -> &'static str {
     match (&member.digest, &response.agreed) {
         (None, _) => "unknown",
         (Some(_), _) if response.same => "same",
@@ -104,10 +104,11 @@ mod tests {
             ),
         ];
         for (response, text, states) in table {
-            assert!(verdict(&response).contains(text), "{}", verdict(&response));
-            let found: Vec<&str> = response.members.iter().map(|member| state(&response, member)).collect();
+            assert!(comparison_summary(&response).contains(text), "{}", comparison_summary(&response));
+            let found: Vec<&str> =
+                response.members.iter().map(|member| member_state_label(&response, member)).collect();
             assert_eq!(found, states);
-            assert!(members(&response).contains("n3"));
+            assert!(members_table(&response).contains("n3"));
         }
     }
 }

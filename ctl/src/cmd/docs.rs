@@ -29,7 +29,7 @@ pub(crate) struct Man {
 }
 
 pub(crate) fn run_completion(completion: &Completion, context: &Context) -> anyhow::Result<Exit> {
-    context.output.raw(&complete::script(completion.shell).context("generate the script")?)?;
+    context.output.print_raw(&complete::shell_script(completion.shell).context("generate the script")?)?;
     Ok(Exit::Done)
 }
 
@@ -47,7 +47,7 @@ fn write_pages(command: clap::Command, dir: &Path) -> anyhow::Result<()> {
         write_pages(below.clone(), dir)?;
     }
     let path = dir.join(clap_mangen::Man::new(command.clone()).get_filename());
-    let page = manual::page(command).with_context(|| format!("make {}", path.display()))?;
+    let page = manual::render_page(command).with_context(|| format!("make {}", path.display()))?;
     #[expect(clippy::disallowed_methods, reason = "the same command makes it again")]
     fs::write(&path, page).with_context(|| format!("write {}", path.display()))
 }

@@ -3,8 +3,8 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, ExitError, unmet},
-    output::{ApiName, counted},
+    exit::{Exit, ExitError, precondition_error},
+    output::{ApiName, count_with_noun},
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -67,7 +67,7 @@ impl Change {
 pub(crate) async fn run(change: Change, node: Option<String>, force: bool, context: &Context) -> anyhow::Result<Exit> {
     let request =
         ApiRequest::post(change.path()).json(&MembershipRequest { node, force })?.extend_timeout(CHANGE_TIMEOUT);
-    context.show(&request, |response: &MembershipResponse| describe(change, response)).await
+    context.send_and_print(&request, |response: &MembershipResponse| describe(change, response)).await
 }
 
 /// `konsulctl cluster move`.
@@ -85,24 +85,24 @@ pub(crate) struct Move {
 
 /// A step of a move. Each names the wanted state, so an interrupted move can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum MoveStep {
     Promote(u64),
-    Lead(u64),
+    TransferLeadership(u64),
     Demote(u64),
 }
 
 /// Returns the steps. Votes are added before others are taken, so that no step leaves fewer voters than the result has.
-fn steps(status: &ClusterStatus, wanted: &[&Member]) -> Vec<Step> {
+fn plan_move(status: &ClusterStatus, wanted: &[&Member]) -> Vec<MoveStep> {
     let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
     let leader = status.leader.as_ref().map(|leader| leader.id);
-    let new = wanted.iter().filter(|member| !member.voter).map(|member| Step::Promote(member.id));
+    let new = wanted.iter().filter(|member| !member.voter).map(|member| MoveStep::Promote(member.id));
     let leads = leader.is_some_and(|leader| wanted.iter().any(|member| member.id == leader));
-    let lead = wanted.first().filter(|_| !leads).map(|first| Step::Lead(first.id));
+    let lead = wanted.first().filter(|_| !leads).map(|first| MoveStep::TransferLeadership(first.id));
     // A member that does not vote yet may be about to.
     let mut others: Vec<&Member> = status.members.iter().filter(|member| !is_wanted(member)).collect();
     // Members that are down come first, so that no step leaves a cluster that survives no failure.
     others.sort_by_key(|member| member.state != Some(MemberState::Down));
-    new.chain(lead).chain(others.into_iter().map(|member| Step::Demote(member.id))).collect()
+    new.chain(lead).chain(others.into_iter().map(|member| MoveStep::Demote(member.id))).collect()
 }
 
 /// Gives the votes to these members, and takes those of the others.
@@ -111,53 +111,53 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
     check_majority(&status)?;
     let member = |name: &String| {
         let found = status.members.iter().find(|member| member.name == *name || member.id.to_string() == *name);
-        found.ok_or_else(|| unmet(format!("{name} is not a member of this cluster; nothing was changed")))
+        found.ok_or_else(|| precondition_error(format!("{name} is not a member of this cluster; nothing was changed")))
     };
     let mut wanted = args.voters.iter().map(member).collect::<anyhow::Result<Vec<_>>>()?;
     wanted.sort_by_key(|member| member.id);
     wanted.dedup_by_key(|member| member.id);
     if let Some(problem) = wanted.iter().find_map(|member| member.problem.as_ref().map(|why| (&member.name, why))) {
-        return Err(unmet(format!("{} cannot vote now: {}; nothing was changed", problem.0, problem.1)));
+        return Err(precondition_error(format!("{} cannot vote now: {}; nothing was changed", problem.0, problem.1)));
     }
     let before = status.members.iter().filter(|member| member.voter).count();
     // Fewer voters may be the end of an interrupted move. A cluster that survives no failure at all is a mistake.
     if wanted.len() < 3 && before >= 3 && !args.force.force {
         let text = format!(
             "with {} the cluster would survive no failure; --force continues",
-            counted(to_u64(wanted.len()), "voter")
+            count_with_noun(to_u64(wanted.len()), "voter")
         );
-        return Err(unmet(text));
+        return Err(precondition_error(text));
     }
     let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
     let is_forced = wanted.len() < 3 || args.force.force || is_below_min_quorum(wanted.len(), context).await?;
     let mut is_changed = false;
-    for step in steps(&status, &wanted) {
+    for step in plan_move(&status, &wanted) {
         match step {
-            Step::Promote(id) => promote(id, args.wait, context).await?,
-            Step::Lead(id) => {
+            MoveStep::Promote(id) => promote(id, args.wait, context).await?,
+            MoveStep::TransferLeadership(id) => {
                 let request = LeaderTransferRequest { to: Some(id.to_string()) };
                 let request =
                     ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
                 // Each request names the wanted state, so it may be sent twice.
                 let response: LeaderTransferResponse =
                     context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
-                context.output.step("lead", &response, || format!("{} leads", response.to.name))?;
+                context.output.print_step("lead", &response, || format!("{} leads", response.to.name))?;
             }
-            Step::Demote(id) => {
+            MoveStep::Demote(id) => {
                 verify_voters(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
                 let response = request_change(Change::Demote, id, is_forced, context).await?;
                 if response.already {
                     continue;
                 }
-                context.output.step("demote", &response, || describe(Change::Demote, &response))?;
+                context.output.print_step("demote", &response, || describe(Change::Demote, &response))?;
             }
         }
         is_changed = true;
     }
     verify_voters(|member| member.voter == is_wanted(member), context).await?;
     if !is_changed {
-        context.output.step("done", &args.voters, || "these members vote already".to_owned())?;
+        context.output.print_step("done", &args.voters, || "these members vote already".to_owned())?;
     }
     Ok(Exit::Done)
 }
@@ -203,7 +203,7 @@ async fn verify_voters(is_expected: impl Fn(&Member) -> bool, context: &Context)
                 "{} has {change} its vote meanwhile, perhaps by another move; when that has ended, repeat this command",
                 other.name
             );
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -215,10 +215,13 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
     loop {
         let response = request_change(Change::Promote, id, true, context).await?;
         if response.done {
-            return context.output.step("promote", &response, || describe(Change::Promote, &response));
+            return context.output.print_step("promote", &response, || describe(Change::Promote, &response));
         }
         if Instant::now() >= end {
-            return Err(unmet(format!("{}; repeat this command to continue", describe(Change::Promote, &response))));
+            return Err(precondition_error(format!(
+                "{}; repeat this command to continue",
+                describe(Change::Promote, &response)
+            )));
         }
         sleep(RETRY_DELAY).await;
     }
@@ -238,7 +241,7 @@ fn describe(change: Change, response: &MembershipResponse) -> String {
     if let Some(pending) = pending {
         return format!("not yet: {pending}");
     }
-    let (before, voters) = (if *already { " (as before)" } else { "" }, counted(*voters, "voter"));
+    let (before, voters) = (if *already { " (as before)" } else { "" }, count_with_noun(*voters, "voter"));
     format!("{name} (node {id}) {}{before}; {voters}, of which {failure_tolerance} may fail", change.describe_result())
 }
 
@@ -260,20 +263,27 @@ mod tests {
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
         let to = |ids: &[u64]| {
             let wanted: Vec<&Member> = status.members.iter().filter(|member| ids.contains(&member.id)).collect();
-            steps(&status, &wanted)
+            plan_move(&status, &wanted)
         };
         let away = [
-            Step::Promote(4),
-            Step::Promote(5),
-            Step::Promote(6),
-            Step::Lead(4),
-            Step::Demote(1),
-            Step::Demote(2),
-            Step::Demote(3),
+            MoveStep::Promote(4),
+            MoveStep::Promote(5),
+            MoveStep::Promote(6),
+            MoveStep::TransferLeadership(4),
+            MoveStep::Demote(1),
+            MoveStep::Demote(2),
+            MoveStep::Demote(3),
         ];
         assert_eq!(to(&[4, 5, 6]), away);
-        assert_eq!(to(&[2, 3, 4]), [Step::Promote(4), Step::Demote(1), Step::Demote(5), Step::Demote(6)]);
-        assert_eq!(to(&[1, 2, 3]), [Step::Demote(4), Step::Demote(5), Step::Demote(6)], "they may be about to vote");
+        assert_eq!(
+            to(&[2, 3, 4]),
+            [MoveStep::Promote(4), MoveStep::Demote(1), MoveStep::Demote(5), MoveStep::Demote(6)]
+        );
+        assert_eq!(
+            to(&[1, 2, 3]),
+            [MoveStep::Demote(4), MoveStep::Demote(5), MoveStep::Demote(6)],
+            "they may be about to vote"
+        );
     }
 
     #[test]

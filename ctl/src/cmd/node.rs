@@ -1,8 +1,8 @@
 //! Information about one server: health, metrics, agent, status, OpenAPI.
 
 use crate::{
-    client::{ApiRequest, says_leaderless},
-    cluster::{health, leaderless},
+    client::{ApiRequest, is_no_leader_message},
+    cluster::{fetch_health, leaderless},
     context::Context,
     exit::Exit,
     output,
@@ -60,10 +60,10 @@ struct HealthResult {
 
 pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Result<Exit> {
     let result = HealthResult {
-        live: if args.ready { None } else { Some(health(&context.client, "/health/live").await?) },
-        ready: if args.live { None } else { Some(health(&context.client, "/health/ready").await?) },
+        live: if args.ready { None } else { Some(fetch_health(&context.client, "/health/live").await?) },
+        ready: if args.live { None } else { Some(fetch_health(&context.client, "/health/ready").await?) },
     };
-    context.output.result(&result, || {
+    context.output.print_result(&result, || {
         let reported = [("live", &result.live), ("ready", &result.ready)];
         let lines: Vec<String> =
             reported.iter().filter_map(|(what, health)| health.as_ref().map(|h| describe(what, h))).collect();
@@ -73,7 +73,7 @@ pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Resu
     if unwell.is_empty() {
         return Ok(Exit::Done);
     }
-    let is_leaderless = unwell.iter().flat_map(|health| &health.reasons).any(|reason| says_leaderless(reason));
+    let is_leaderless = unwell.iter().flat_map(|health| &health.reasons).any(|reason| is_no_leader_message(reason));
     Ok(if is_leaderless { leaderless::report_failure(context).await } else { Exit::Failed })
 }
 
@@ -87,40 +87,40 @@ fn describe(what: &str, health: &health::Health) -> String {
 }
 
 /// Prints a response as it is.
-pub(crate) async fn print(path: &str, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn print_raw_response(path: &str, context: &Context) -> anyhow::Result<Exit> {
     let mut body = context.client.send_ok(&ApiRequest::get(path)).await?.bytes().await?;
     if !body.ends_with(b"\n") {
         body.push(b'\n');
     }
-    context.output.raw(&body)?;
+    context.output.print_raw(&body)?;
     Ok(Exit::Done)
 }
 
 pub(crate) async fn run_agent(agent: &Agent, context: &Context) -> anyhow::Result<Exit> {
     let Agent::This = agent;
     let text = |AgentSelf { config, .. }: &AgentSelf| {
-        output::fields(&[
+        output::format_fields(&[
             ("Node", config.node_name.clone()),
             ("Node id", config.node_id.clone()),
             ("Datacenter", config.datacenter.clone()),
             ("Contract", format!("Consul {}", config.version)),
         ])
     };
-    context.show(&ApiRequest::get("/v1/agent/self"), text).await
+    context.send_and_print(&ApiRequest::get("/v1/agent/self"), text).await
 }
 
-pub(crate) async fn run_address(address: &Address, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn show_raft_addresses(address: &Address, context: &Context) -> anyhow::Result<Exit> {
     match address {
         Address::Leader => {
             let leader: String = context.client.get("/v1/status/leader").await?;
             context
                 .output
-                .result(&leader, || if leader.is_empty() { "no leader".to_owned() } else { leader.clone() })?;
+                .print_result(&leader, || if leader.is_empty() { "no leader".to_owned() } else { leader.clone() })?;
             Ok(if leader.is_empty() { leaderless::report_failure(context).await } else { Exit::Done })
         }
         Address::Peers => {
             let peers: Vec<String> = context.client.get("/v1/status/peers").await?;
-            context.output.result(&peers, || peers.join("\n"))?;
+            context.output.print_result(&peers, || peers.join("\n"))?;
             let leader: String = context.client.get("/v1/status/leader").await?;
             Ok(if leader.is_empty() { leaderless::report_failure(context).await } else { Exit::Done })
         }

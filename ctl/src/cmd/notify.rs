@@ -1,9 +1,9 @@
 //! `konsulctl notify`.
 
 use crate::{
-    backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
+    backup_conf::{BackupConf, CONF_PATH, ENV_NOTIFY_TO, FileAccess},
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     journal,
     notification::{self, settings::Settings},
 };
@@ -31,20 +31,20 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
     journal::connect("notify");
     let conf = BackupConf::read();
     let Some(settings) = Settings::from_conf(&conf)? else {
-        let why = format!("{NOTIFY_TO} is not set in {FILE}");
+        let why = format!("{ENV_NOTIFY_TO} is not set in {CONF_PATH}");
         if !args.test {
             context.output.note(&format!("Nothing to do: {why}"));
             return Ok(Exit::Done);
         }
-        return Err(unmet(match (conf.access, conf.mistakes.first()) {
-            (Access::Denied, _) => format!("only root may read {FILE}; run this with sudo"),
-            (Access::Missing | Access::Read, Some(mistake)) => format!("{why}; {mistake}"),
-            (Access::Missing | Access::Read, None) => why,
+        return Err(precondition_error(match (conf.file_access, conf.mistakes.first()) {
+            (FileAccess::Denied, _) => format!("only root may read {CONF_PATH}; run this with sudo"),
+            (FileAccess::Missing | FileAccess::Readable, Some(mistake)) => format!("{why}; {mistake}"),
+            (FileAccess::Missing | FileAccess::Readable, None) => why,
         }));
     };
     if args.test {
-        let response = notification::test(&settings, context).await?;
-        context.output.line(escape_text(response.as_bytes()))?;
+        let response = notification::send_test_message(&settings, context).await?;
+        context.output.print_line(escape_text(response.as_bytes()))?;
         return Ok(Exit::Done);
     }
     match notification::serve(&settings, &conf, context).await? {}

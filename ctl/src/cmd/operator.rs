@@ -38,14 +38,14 @@ pub(crate) enum Raft {
 pub(crate) async fn run(operator: Operator, context: &Context) -> anyhow::Result<Exit> {
     match operator {
         Operator::Raft(Raft::ListPeers) => {
-            context.show(&ApiRequest::get("/v1/operator/raft/configuration"), table).await
+            context.send_and_print(&ApiRequest::get("/v1/operator/raft/configuration"), peers_table).await
         }
-        Operator::Raft(Raft::RemovePeer { id, address }) => remove(id, address, context).await,
-        Operator::Raft(Raft::TransferLeader { id }) => transfer(id, context).await,
+        Operator::Raft(Raft::RemovePeer { id, address }) => remove_peer(id, address, context).await,
+        Operator::Raft(Raft::TransferLeader { id }) => transfer_leadership(id, context).await,
     }
 }
 
-fn table(configuration: &RaftConfiguration) -> String {
+fn peers_table(configuration: &RaftConfiguration) -> String {
     let row = |s: &RaftServer| {
         let state = if s.leader { "leader" } else { "follower" };
         output::row(&[&s.node, &s.id, &s.address, &state, &s.voter, &s.protocol_version])
@@ -53,15 +53,16 @@ fn table(configuration: &RaftConfiguration) -> String {
     output::table(&["NODE", "ID", "ADDRESS", "STATE", "VOTER", "RAFT PROTOCOL"], configuration.servers.iter().map(row))
 }
 
-async fn remove(id: Option<String>, address: Option<String>, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::new("/v1/operator/raft/peer").with_some("id", id).with_some("address", address);
+async fn remove_peer(id: Option<String>, address: Option<String>, context: &Context) -> anyhow::Result<Exit> {
+    let path =
+        Path::new("/v1/operator/raft/peer").with_optional_param("id", id).with_optional_param("address", address);
     context.client.send_ok(&ApiRequest::delete(path).extend_timeout(CHANGE_TIMEOUT)).await?.bytes().await?;
-    context.output.result(&json!({ "removed": true }), || "removed".to_owned())
+    context.output.print_result(&json!({ "removed": true }), || "removed".to_owned())
 }
 
-async fn transfer(id: Option<String>, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::new("/v1/operator/raft/transfer-leader").with_some("id", id);
-    let response: TransferLeaderResult = context.client.json(&ApiRequest::post(path)).await?;
-    context.output.result(&response, || "another node leads; see `konsulctl cluster leader`".to_owned())?;
+async fn transfer_leadership(id: Option<String>, context: &Context) -> anyhow::Result<Exit> {
+    let path = Path::new("/v1/operator/raft/transfer-leader").with_optional_param("id", id);
+    let response: TransferLeaderResult = context.client.send_for_json(&ApiRequest::post(path)).await?;
+    context.output.print_result(&response, || "another node leads; see `konsulctl cluster leader`".to_owned())?;
     Ok(if response.success { Exit::Done } else { Exit::Failed })
 }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 /// Interval between checks: a node needs about a second after a restart until it is healthy again.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum age of the leader's report. The leader updates it ten times per second.
-const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
+const HEALTH_REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// A voter that is silent for this time counts as unhealthy, whatever the configuration says.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,11 +45,11 @@ pub(crate) struct CanRestart {
 
 /// The decision, with its certainty.
 #[derive(Debug, PartialEq, Eq)]
-enum Judgement {
-    Certain(Verdict),
+enum MajorityCheck {
+    Certain(RestartDecision),
     /// The restart would be possible if nodes that were healthy lately still are. The verdict is used if the leader does not hear from
     /// them.
-    AwaitingContact(Verdict),
+    AwaitingContact(RestartDecision),
 }
 
 /// The progress that another voter must have shown since the check began.
@@ -63,7 +63,7 @@ struct RequiredProgress {
 
 /// The verdict and its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-struct Verdict {
+struct RestartDecision {
     can_restart: bool,
     reason: String,
     /// Whether the node that was asked leads other nodes.
@@ -80,13 +80,15 @@ pub(crate) async fn run(args: &CanRestart, context: &Context) -> anyhow::Result<
     let end = Instant::now() + args.wait;
     let mut verdict = decide_and_prepare(args, context).await?;
     if !verdict.can_restart && !args.wait.is_zero() {
-        context.output.waiting(&format!("waiting for up to {:?} until it can restart: {}", args.wait, verdict.reason));
+        context
+            .output
+            .print_wait_notice(&format!("waiting for up to {:?} until it can restart: {}", args.wait, verdict.reason));
     }
     while !verdict.can_restart && Instant::now() < end {
         tokio::time::sleep(POLL_INTERVAL).await;
         verdict = decide_and_prepare(args, context).await?;
     }
-    context.output.result(&verdict, || format!("{}: {}", yes_no(verdict.can_restart), verdict.reason))?;
+    context.output.print_result(&verdict, || format!("{}: {}", yes_no(verdict.can_restart), verdict.reason))?;
     Ok(match (verdict.can_restart, verdict.is_leaderless) {
         (true, _) => Exit::Done,
         (false, true) => leaderless::report_failure(context).await,
@@ -95,92 +97,107 @@ pub(crate) async fn run(args: &CanRestart, context: &Context) -> anyhow::Result<
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
-async fn decide_and_prepare(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
+async fn decide_and_prepare(args: &CanRestart, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide(args, context).await?;
     if verdict.can_restart && verdict.leads_others && args.hand_over {
-        return hand_over(verdict, context).await;
+        return hand_over_leadership(verdict, context).await;
     }
     Ok(verdict)
 }
 
-async fn decide(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict> {
-    if let Some(verdict) = agent_verdict(context).await {
+async fn decide(args: &CanRestart, context: &Context) -> anyhow::Result<RestartDecision> {
+    if let Some(verdict) = decision_if_agent(context).await {
         return Ok(verdict);
     }
     let verdict = check_majority(context).await?;
     if !(verdict.can_restart && verdict.others_may_restart && args.hand_over) {
         return Ok(verdict);
     }
-    match context.client.json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
+    match context.client.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
         // The node that restarted before this one may have stopped since the first check.
         Ok(_turn) => check_majority(context).await,
         // An older daemon does not support restart turns, and this restart is meant to replace it.
-        Err(ClientError::Status { status: StatusCode::NOT_FOUND, .. }) => Ok(verdict),
-        Err(ClientError::Status { text, .. }) => Ok(Verdict { can_restart: false, reason: text, ..verdict }),
+        Err(ClientError::ErrorStatus { status: StatusCode::NOT_FOUND, .. }) => Ok(verdict),
+        Err(ClientError::ErrorStatus { text, .. }) => {
+            Ok(RestartDecision { can_restart: false, reason: text, ..verdict })
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the verdict of an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
 /// the others to its server, which then acts for itself.
-async fn agent_verdict(context: &Context) -> Option<Verdict> {
-    cluster::health(&context.client, "/health/ready").await.ok()?.server?;
+async fn decision_if_agent(context: &Context) -> Option<RestartDecision> {
+    cluster::fetch_health(&context.client, "/health/ready").await.ok()?.server?;
     let reason = "this host is an agent, and the cluster continues without it".to_owned();
-    Some(Verdict { can_restart: true, reason, ..Verdict::default() })
+    Some(RestartDecision { can_restart: true, reason, ..RestartDecision::default() })
 }
 
 /// Checks the remaining majority. The leader must have heard from its nodes after the check began, because it does not know yet of a node
 /// that died a moment ago. They must also have stored the entries of that time: in an idle cluster, only the entry of the restart lock shows
 /// that their disks work.
-async fn check_majority(context: &Context) -> anyhow::Result<Verdict> {
+async fn check_majority(context: &Context) -> anyhow::Result<RestartDecision> {
     let began = Instant::now();
     let mut first_index = None;
     loop {
         let contact_within = began.elapsed();
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let index = *first_index.get_or_insert(status.node.last_log_index);
-        match check_once(context, &status, RequiredProgress { contact_within, index }).await? {
-            Judgement::AwaitingContact(_) if contact_within < CONTACT_TIMEOUT => {
-                tokio::time::sleep(REPORT_AGE_MAX / 2).await
+        match check_majority_once(context, &status, RequiredProgress { contact_within, index }).await? {
+            MajorityCheck::AwaitingContact(_) if contact_within < CONTACT_TIMEOUT => {
+                tokio::time::sleep(HEALTH_REPORT_AGE_MAX / 2).await
             }
-            Judgement::Certain(verdict) | Judgement::AwaitingContact(verdict) => return Ok(verdict),
+            MajorityCheck::Certain(verdict) | MajorityCheck::AwaitingContact(verdict) => return Ok(verdict),
         }
     }
 }
 
-async fn check_once(context: &Context, status: &ClusterStatus, needed: RequiredProgress) -> anyhow::Result<Judgement> {
+async fn check_majority_once(
+    context: &Context,
+    status: &ClusterStatus,
+    needed: RequiredProgress,
+) -> anyhow::Result<MajorityCheck> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
-        return Ok(judge(status, None, needed));
+        return Ok(evaluate_majority(status, None, needed));
     }
-    match autopilot::health(&context.client).await {
-        Ok(health) => Ok(judge(status, health.servers.as_deref(), needed)),
+    match autopilot::fetch_health(&context.client).await {
+        Ok(health) => Ok(evaluate_majority(status, health.servers.as_deref(), needed)),
         Err(error) => {
             let is_leaderless = error.is_leaderless();
             let reason = match error {
-                ClientError::Status { text, .. } => format!("the health of the other nodes is unknown: {text}"),
+                ClientError::ErrorStatus { text, .. } => format!("the health of the other nodes is unknown: {text}"),
                 other => return Err(other.into()),
             };
-            Ok(Judgement::Certain(Verdict { reason, others_may_restart: true, is_leaderless, ..Verdict::default() }))
+            Ok(MajorityCheck::Certain(RestartDecision {
+                reason,
+                others_may_restart: true,
+                is_leaderless,
+                ..RestartDecision::default()
+            }))
         }
     }
 }
 
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
 /// count without the `needed` evidence.
-fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: RequiredProgress) -> Judgement {
+fn evaluate_majority(
+    status: &ClusterStatus,
+    servers: Option<&[ServerHealth]>,
+    needed: RequiredProgress,
+) -> MajorityCheck {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
     let is_leader = status.leader.as_ref().is_some_and(|leader| leader.id == status.node.id);
     let is_one_of_many = voters > 1 && status.members.iter().any(|member| member.id == status.node.id && member.voter);
-    let verdict = |can_restart, reason| Verdict {
+    let verdict = |can_restart, reason| RestartDecision {
         can_restart,
         reason,
         leads_others: is_leader && voters > 1,
         others_may_restart: is_one_of_many,
         is_leaderless: false,
     };
-    let sure = |can_restart, reason| Judgement::Certain(verdict(can_restart, reason));
+    let sure = |can_restart, reason| MajorityCheck::Certain(verdict(can_restart, reason));
     let Some(myself) = status.members.iter().find(|member| member.id == status.node.id) else {
         return sure(true, format!("{name} is not in a cluster yet"));
     };
@@ -206,13 +223,13 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Requi
         return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.len()));
     }
     if well.len() >= majority {
-        let named = names(&unheard);
-        return Judgement::AwaitingContact(verdict(
+        let named = server_names(&unheard);
+        return MajorityCheck::AwaitingContact(verdict(
             false,
             format!("the leader has not heard from {named} recently; try again"),
         ));
     }
-    let unwell = if unwell.is_empty() { String::new() } else { format!("; not healthy: {}", names(&unwell)) };
+    let unwell = if unwell.is_empty() { String::new() } else { format!("; not healthy: {}", server_names(&unwell)) };
     let well = well.len();
     sure(
         false,
@@ -222,28 +239,30 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Requi
 
 /// Returns whether the leader has heard from the server within the time `waited`.
 fn has_recent_contact(server: &ServerHealth, waited: Duration) -> bool {
-    crate::duration::parse_go(&server.last_contact).is_some_and(|silent| silent + REPORT_AGE_MAX <= waited)
+    crate::duration::parse_go(&server.last_contact).is_some_and(|silent| silent + HEALTH_REPORT_AGE_MAX <= waited)
 }
 
-fn names(servers: &[&ServerHealth]) -> String {
+fn server_names(servers: &[&ServerHealth]) -> String {
     servers.iter().map(|server| server.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// Hands over leadership before the restart, so that clients continue at the new leader at once. Otherwise the node would do it only while
 /// it stops.
-async fn hand_over(verdict: Verdict, context: &Context) -> anyhow::Result<Verdict> {
+async fn hand_over_leadership(verdict: RestartDecision, context: &Context) -> anyhow::Result<RestartDecision> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
-    let error = match context.client.json::<LeaderTransferResponse>(&request).await {
+    let error = match context.client.send_for_json::<LeaderTransferResponse>(&request).await {
         Ok(moved) => {
             let reason = format!("{}; {} leads now", verdict.reason, moved.to.name);
-            return Ok(Verdict { reason, leads_others: false, ..verdict });
+            return Ok(RestartDecision { reason, leads_others: false, ..verdict });
         }
         Err(error) => error,
     };
     let is_leaderless = error.is_leaderless();
     match error {
         // Perhaps no other node is up to date at the moment.
-        ClientError::Status { text, .. } => Ok(Verdict { can_restart: false, reason: text, is_leaderless, ..verdict }),
+        ClientError::ErrorStatus { text, .. } => {
+            Ok(RestartDecision { can_restart: false, reason: text, is_leaderless, ..verdict })
+        }
         other => Err(other.into()),
     }
 }
@@ -255,15 +274,15 @@ mod tests {
 
     /// Returns the verdict for nodes that are (voter, healthy). The first one is asked and leads, and the leader has heard from all of
     /// them.
-    fn verdict(nodes: &[(bool, bool)]) -> Verdict {
+    fn decision_for(nodes: &[(bool, bool)]) -> RestartDecision {
         match decide(nodes, Duration::from_secs(1)) {
-            Judgement::Certain(verdict) => verdict,
-            Judgement::AwaitingContact(verdict) => panic!("{verdict:?}"),
+            MajorityCheck::Certain(verdict) => verdict,
+            MajorityCheck::AwaitingContact(verdict) => panic!("{verdict:?}"),
         }
     }
 
     /// Returns the decision at this time after the first request. The leader heard from all others 40 ms before its report.
-    fn decide(nodes: &[(bool, bool)], contact_within: Duration) -> Judgement {
+    fn decide(nodes: &[(bool, bool)], contact_within: Duration) -> MajorityCheck {
         let name = |at: usize| format!("n{}", at + 1);
         let member = |(at, (voter, _)): (usize, &(bool, bool))| {
             json!({ "id": at + 1, "name": name(at), "rpc": "", "http": "", "role": "follower", "voter": voter,
@@ -284,7 +303,7 @@ mod tests {
         };
         let servers: Vec<_> = nodes.iter().enumerate().map(server).collect();
         let servers: Vec<ServerHealth> = serde_json::from_value(json!(servers)).expect("servers");
-        judge(
+        evaluate_majority(
             &serde_json::from_value(status).expect("status"),
             Some(&servers),
             RequiredProgress { contact_within, index: 0 },
@@ -293,32 +312,36 @@ mod tests {
 
     #[test]
     fn a_node_can_restart_if_a_majority_is_healthy_without_it() {
-        const HEALTHY: (bool, bool) = (true, true);
-        const UNHEALTHY: (bool, bool) = (true, false);
+        const HEALTHY_VOTER: (bool, bool) = (true, true);
+        const UNHEALTHY_VOTER: (bool, bool) = (true, false);
         const LEARNER: (bool, bool) = (false, true);
         let table: [(&[_], bool, &str); 9] = [
             (&[], true, "n1 is not in a cluster yet"),
-            (&[HEALTHY], true, "n1 is the only voter: requests wait until it is back"),
-            (&[LEARNER, HEALTHY], true, "n1 is a learner: the others do not need its vote"),
-            (&[HEALTHY, HEALTHY], false, "without n1, 1 of 2 voters would be healthy, but 2 are needed"),
-            (&[HEALTHY, HEALTHY, HEALTHY], true, "2 of 3 voters are healthy without n1"),
+            (&[HEALTHY_VOTER], true, "n1 is the only voter: requests wait until it is back"),
+            (&[LEARNER, HEALTHY_VOTER], true, "n1 is a learner: the others do not need its vote"),
+            (&[HEALTHY_VOTER, HEALTHY_VOTER], false, "without n1, 1 of 2 voters would be healthy, but 2 are needed"),
+            (&[HEALTHY_VOTER, HEALTHY_VOTER, HEALTHY_VOTER], true, "2 of 3 voters are healthy without n1"),
             (
-                &[HEALTHY, HEALTHY, UNHEALTHY],
+                &[HEALTHY_VOTER, HEALTHY_VOTER, UNHEALTHY_VOTER],
                 false,
                 "without n1, 1 of 3 voters would be healthy, but 2 are needed; not healthy: n3",
             ),
             // The unhealthy node is the one that restarts, which may repair it. The others are a majority.
-            (&[UNHEALTHY, HEALTHY, HEALTHY], true, "2 of 3 voters are healthy without n1"),
+            (&[UNHEALTHY_VOTER, HEALTHY_VOTER, HEALTHY_VOTER], true, "2 of 3 voters are healthy without n1"),
             // A learner does not vote.
             (
-                &[HEALTHY, HEALTHY, UNHEALTHY, LEARNER],
+                &[HEALTHY_VOTER, HEALTHY_VOTER, UNHEALTHY_VOTER, LEARNER],
                 false,
                 "without n1, 1 of 3 voters would be healthy, but 2 are needed; not healthy: n3",
             ),
-            (&[HEALTHY, HEALTHY, HEALTHY, HEALTHY, UNHEALTHY], true, "3 of 5 voters are healthy without n1"),
+            (
+                &[HEALTHY_VOTER, HEALTHY_VOTER, HEALTHY_VOTER, HEALTHY_VOTER, UNHEALTHY_VOTER],
+                true,
+                "3 of 5 voters are healthy without n1",
+            ),
         ];
         for (nodes, can_restart, reason) in table {
-            let verdict = verdict(nodes);
+            let verdict = decision_for(nodes);
             assert_eq!((verdict.can_restart, verdict.reason.as_str()), (can_restart, reason), "{nodes:?}");
         }
     }
@@ -328,20 +351,23 @@ mod tests {
         const ALL_HEALTHY: [(bool, bool); 3] = [(true, true); 3];
         let after = |ms| decide(&ALL_HEALTHY, Duration::from_millis(ms));
         for ms in [0, 40, 239] {
-            let Judgement::AwaitingContact(verdict) = after(ms) else { panic!("it is sure after {ms} ms") };
+            let MajorityCheck::AwaitingContact(verdict) = after(ms) else { panic!("it is sure after {ms} ms") };
             assert!(!verdict.can_restart);
         }
-        let Judgement::AwaitingContact(verdict) = after(239) else { panic!("it is sure") };
+        let MajorityCheck::AwaitingContact(verdict) = after(239) else { panic!("it is sure") };
         assert_eq!(verdict.reason, "the leader has not heard from n2, n3 recently; try again");
-        assert!(matches!(after(240), Judgement::Certain(verdict) if verdict.can_restart));
+        assert!(matches!(after(240), MajorityCheck::Certain(verdict) if verdict.can_restart));
         // The check does not wait for an unhealthy node.
-        assert!(matches!(decide(&[(true, true), (true, true), (true, false)], Duration::ZERO), Judgement::Certain(_)));
+        assert!(matches!(
+            decide(&[(true, true), (true, true), (true, false)], Duration::ZERO),
+            MajorityCheck::Certain(_)
+        ));
     }
 
     #[test]
     fn only_a_leader_of_other_nodes_hands_over() {
-        assert!(!verdict(&[(true, true)]).leads_others);
-        assert!(verdict(&[(true, true), (true, true), (true, true)]).leads_others);
+        assert!(!decision_for(&[(true, true)]).leads_others);
+        assert!(decision_for(&[(true, true), (true, true), (true, true)]).leads_others);
     }
 
     #[test]
@@ -358,8 +384,8 @@ mod tests {
                                  "voter": true, "lag": null, "last_contact_ms": null });
             status.members.push(serde_json::from_value(member).expect("member"));
         }
-        let Judgement::Certain(verdict) =
-            judge(&status, None, RequiredProgress { contact_within: Duration::from_secs(1), index: 0 })
+        let MajorityCheck::Certain(verdict) =
+            evaluate_majority(&status, None, RequiredProgress { contact_within: Duration::from_secs(1), index: 0 })
         else {
             panic!("there is nothing to wait for")
         };

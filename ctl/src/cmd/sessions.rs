@@ -15,7 +15,7 @@ use konsul_api::{
 use std::time::Duration;
 
 /// The maximum number of locks that the server lists per session.
-const LOCKS_SHOWN: usize = 100;
+const LISTED_LOCKS_MAX: usize = 100;
 
 /// `konsulctl sessions …`.
 #[derive(Debug, clap::Subcommand)]
@@ -54,8 +54,8 @@ pub(crate) struct Id {
 pub(crate) async fn run(sessions: Sessions, context: &Context) -> anyhow::Result<Exit> {
     match sessions {
         Sessions::List { node } => list(node.as_deref(), context).await,
-        Sessions::Info(Id { id }) => info(&find_session(&id, context).await?, context),
-        Sessions::End(Id { id }) => end(&find_session(&id, context).await?, context).await,
+        Sessions::Info(Id { id }) => show_session(&find_session(&id, context).await?, context),
+        Sessions::End(Id { id }) => end_session(&find_session(&id, context).await?, context).await,
     }
 }
 
@@ -63,33 +63,33 @@ async fn list(node: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
     let mut all: Vec<SessionStatus> = Vec::new();
     loop {
         let path = Path::new("/v1/cluster/sessions")
-            .with_some("node", node)
-            .with_some("after", all.last().map(|last| &last.id));
+            .with_optional_param("node", node)
+            .with_optional_param("after", all.last().map(|last| &last.id));
         let page: SessionPage = context.client.get(path).await?;
         all.extend(page.sessions);
         if !page.more {
             break;
         }
     }
-    context.output.list(&all, "no sessions", || {
-        output::table(&["ID", "NAME", "NODE", "TTL", "ENDS IN", "HOLDS"], all.iter().map(row))
+    context.output.print_list(&all, "no sessions", || {
+        output::table(&["ID", "NAME", "NODE", "TTL", "ENDS IN", "HOLDS"], all.iter().map(session_row))
     })
 }
 
-fn row(session: &SessionStatus) -> Vec<Cell> {
+fn session_row(session: &SessionStatus) -> Vec<Cell> {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let keys: Vec<&str> = session.locks.iter().map(|lock| lock.key.as_str()).collect();
     let [name, ttl, holds] = [&session.name, &session.ttl, &keys.join(", ")].map(|text| or_dash(text));
-    let ends_in = or_dash(&session.expires_in_ms.map(seconds).unwrap_or_default());
+    let ends_in = or_dash(&session.expires_in_ms.map(format_seconds).unwrap_or_default());
     output::row(&[&session.id, &name, &session.node, &ttl, &ends_in, &holds])
 }
 
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{:?}", Duration::from_secs(ms / 1000))
 }
 
 async fn find_session(id: &str, context: &Context) -> anyhow::Result<SessionStatus> {
-    let path = Path::new("/v1/cluster/sessions").with("id", id);
+    let path = Path::new("/v1/cluster/sessions").with_param("id", id);
     let page: SessionPage = context.client.get(path).await?;
     let Some(session) = page.sessions.into_iter().next() else {
         bail!("no such session: {id}; see `konsulctl sessions list`");
@@ -97,16 +97,16 @@ async fn find_session(id: &str, context: &Context) -> anyhow::Result<SessionStat
     Ok(session)
 }
 
-fn info(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit> {
+fn show_session(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit> {
     let lock = |lock: &HeldLock| format!("{} (lock index {})", lock.key, lock.lock_index);
     let locks: Vec<String> = session.locks.iter().map(lock).collect();
     let ends = match (&session.expires_at, session.expires_in_ms) {
-        (Some(at), Some(ms)) => format!("{at}, in {}, if it is not renewed", seconds(ms)),
+        (Some(at), Some(ms)) => format!("{at}, in {}, if it is not renewed", format_seconds(ms)),
         _ if session.ttl.is_empty() => "when its client, its host or a check ends it".to_owned(),
         _ => "unknown: the cluster has no leader".to_owned(),
     };
-    context.output.result(session, || {
-        output::fields(&[
+    context.output.print_result(session, || {
+        output::format_fields(&[
             ("Id", session.id.clone()),
             ("Name", session.name.clone()),
             ("Node", session.node.clone()),
@@ -120,13 +120,13 @@ fn info(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-async fn end(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit> {
+async fn end_session(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put(format!("/v1/session/destroy/{}", session.id));
-    let _done: bool = context.client.json(&request).await?;
-    context.output.result(session, || match session.locks.len() {
+    let _done: bool = context.client.send_for_json(&request).await?;
+    context.output.print_result(session, || match session.locks.len() {
         0 => format!("ended: {}", session.id),
         1 => format!("ended: {}; it held {}", session.id, escape_name(session.locks[0].key.as_bytes())),
-        keys if keys < LOCKS_SHOWN => format!("ended: {}; it held {keys} keys", session.id),
+        keys if keys < LISTED_LOCKS_MAX => format!("ended: {}; it held {keys} keys", session.id),
         keys => format!("ended: {}; it held {keys} keys or more", session.id),
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! The URI `konsul://node/NAME` in its certificate identifies a node.  Keys are never printed and never overwritten.
 
-use crate::{context::Context, exit::Exit, file::text_file};
+use crate::{context::Context, exit::Exit, file::read_any_encoding};
 use anyhow::Context as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -19,8 +19,8 @@ use std::{
 
 /// A certificate is valid from up to this long before its creation, but at most for as long as it is valid afterwards. The clocks of hosts
 /// differ, and one may have been ahead when the certificate was made.
-const BACKDATE_PERIOD_MAX: Duration = Duration::from_secs(30 * DAY);
-const DAY: u64 = 24 * 3600;
+const BACKDATE_PERIOD_MAX: Duration = Duration::from_secs(30 * DAY_S);
+const DAY_S: u64 = 24 * 3600;
 const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
 
@@ -55,7 +55,7 @@ pub(crate) struct Ca {
 #[command(after_help = "Examples:\n  konsulctl tls node --name n1 --dir pki --san n1.example.org --san 10.0.0.1")]
 pub(crate) struct Node {
     /// Name of the node, as in its configuration
-    #[arg(long, value_parser = node_name)]
+    #[arg(long, value_parser = parse_node_name)]
     name: String,
     /// Directory for the files; it is created if it does not exist
     #[arg(long, default_value = ".", value_name = "D")]
@@ -75,7 +75,7 @@ pub(crate) struct Node {
 }
 
 /// Accepts a name that is valid in a file name, a DNS name and a URI.
-fn node_name(text: &str) -> Result<String, String> {
+fn parse_node_name(text: &str) -> Result<String, String> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
     if starts && text.len() <= 63 && text.chars().all(ok) {
@@ -92,33 +92,33 @@ pub(crate) fn run(tls: &Tls, context: &Context) -> anyhow::Result<Exit> {
 }
 
 fn run_ca(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
-    let mut params = params(&ca.name, ca.days)?;
+    let mut params = certificate_params(&ca.name, ca.days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("create the CA key")?;
     let certificate = params.self_signed(&key).context("sign the CA certificate")?;
-    let files = Files::in_dir(&ca.dir, "ca")?;
+    let files = CertificateFiles::in_dir(&ca.dir, "ca")?;
     files.write(&certificate.pem(), &key)?;
-    context
-        .output
-        .result(&files.summary(None), || format!("created {} and {}", files.certificate.display(), files.key.display()))
+    context.output.print_result(&files.summary(None), || {
+        format!("created {} and {}", files.certificate.display(), files.key.display())
+    })
 }
 
 fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
     let ca_path = node.ca.clone().unwrap_or_else(|| node.dir.join("ca.pem"));
     let key_path = node.ca_key.clone().unwrap_or_else(|| ca_path.with_file_name("ca-key.pem"));
-    let issuer = issuer(&ca_path, &key_path)?;
-    let mut params = params(&node.name, node.days)?;
-    params.subject_alt_names = names(node)?;
+    let issuer = load_issuer(&ca_path, &key_path)?;
+    let mut params = certificate_params(&node.name, node.days)?;
+    params.subject_alt_names = subject_alt_names(node)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("make the node's key")?;
     let certificate = params.signed_by(&key, &issuer).context("sign the node's certificate")?;
-    let files = Files::in_dir(&node.dir, &node.name)?;
+    let files = CertificateFiles::in_dir(&node.dir, &node.name)?;
     files.write(&certificate.pem(), &key)?;
-    context.output.result(&files.summary(Some(&ca_path)), || {
+    context.output.print_result(&files.summary(Some(&ca_path)), || {
         format!(
             "created {cert} and {key}; for the configuration of {name}:\n\n\
              [tls]\nca_file = {ca:?}\ncert_file = {cert:?}\nkey_file = {key:?}",
@@ -130,40 +130,40 @@ fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn issuer(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
+fn load_issuer(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let hint = "create a CA with `konsulctl tls ca`, or specify one with --ca and --ca-key";
-    let read = |path: &Path| text_file(path).with_context(|| format!("read {}; {hint}", path.display()));
+    let read = |path: &Path| read_any_encoding(path).with_context(|| format!("read {}; {hint}", path.display()));
     let (ca_pem, key_pem) = (read(ca)?, read(key)?);
     let key_pair = KeyPair::from_pem(&key_pem).with_context(|| format!("{} is not a key", key.display()))?;
     Issuer::from_ca_cert_pem(&ca_pem, key_pair).with_context(|| format!("{} is not a certificate", ca.display()))
 }
 
-fn params(name: &str, days: u32) -> anyhow::Result<CertificateParams> {
+fn certificate_params(name: &str, days: u32) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, name);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock of this host is before 1970")?;
     // Certificates have a resolution of one second.
     let now = Duration::from_secs(now.as_secs());
-    let life = Duration::from_secs(u64::from(days) * DAY);
+    let life = Duration::from_secs(u64::from(days) * DAY_S);
     params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(BACKDATE_PERIOD_MAX.min(life));
     params.not_after = date_time_ymd(1970, 1, 1) + now + life;
     Ok(params)
 }
 
-fn names(node: &Node) -> anyhow::Result<Vec<SanType>> {
+fn subject_alt_names(node: &Node) -> anyhow::Result<Vec<SanType>> {
     let uri = format!("konsul://node/{}", node.name);
     let mut names = vec![
-        dns(&node.name)?,
+        dns_alt_name(&node.name)?,
         SanType::URI(uri.as_str().try_into().context("form the node's URI")?),
         SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         SanType::IpAddress(IpAddr::V6(Ipv6Addr::LOCALHOST)),
-        dns("localhost")?,
+        dns_alt_name("localhost")?,
     ];
     for san in &node.san {
         let name = match san.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => dns(san)?,
+            Err(_) => dns_alt_name(san)?,
         };
         if !names.contains(&name) {
             names.push(name);
@@ -172,12 +172,12 @@ fn names(node: &Node) -> anyhow::Result<Vec<SanType>> {
     Ok(names)
 }
 
-fn dns(name: &str) -> anyhow::Result<SanType> {
+fn dns_alt_name(name: &str) -> anyhow::Result<SanType> {
     Ok(SanType::DnsName(name.try_into().with_context(|| format!("'{name}' is not a DNS name"))?))
 }
 
 /// A certificate and its key.
-struct Files {
+struct CertificateFiles {
     certificate: PathBuf,
     key: PathBuf,
 }
@@ -190,7 +190,7 @@ struct WrittenFiles {
     ca_file: Option<PathBuf>,
 }
 
-impl Files {
+impl CertificateFiles {
     fn in_dir(dir: &Path, name: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
         Ok(Self { certificate: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) })

@@ -4,7 +4,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     duration,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     output::{self, ApiName},
 };
 use anyhow::anyhow;
@@ -19,7 +19,7 @@ use serde::Serialize;
 use std::net::SocketAddr;
 
 /// Number of nodes that the list of tokens names for each token.
-const NAMES_MAX: usize = 10;
+const LISTED_NODES_MAX: usize = 10;
 
 /// `konsulctl cluster generate-token`.
 #[derive(Debug, clap::Args)]
@@ -68,7 +68,7 @@ fn node_count_parser() -> impl clap::builder::TypedValueParser<Value = u32> {
 
 /// The output of `--json` for a bootstrap token.
 #[derive(Debug, Serialize)]
-struct Bootstrap {
+struct BootstrapTokenOutput {
     token: String,
     id: String,
     nodes: u32,
@@ -76,10 +76,10 @@ struct Bootstrap {
 
 pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Result<Exit> {
     if let Some(nodes) = args.nodes {
-        return bootstrap(nodes, context);
+        return create_bootstrap_token(nodes, context);
     }
     if args.autoscale && !matches!(args.role, Some(Role::Agent)) {
-        return Err(usage("--autoscale is only for agents: add --role agent"));
+        return Err(usage_error("--autoscale is only for agents: add --role agent"));
     }
     let request = JoinTokenRequest {
         ttl: args.ttl.clone(),
@@ -92,9 +92,9 @@ pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Resu
         autoscale: args.autoscale.then_some(true),
     };
     let request = ApiRequest::post("/v1/cluster/join-token").json(&request)?;
-    let response: JoinTokenResponse = context.client.json(&request).await?;
-    context.output.result(&response, || response.token.clone())?;
-    let (who, id) = (nodes_text(response.uses, &ApiName(response.role).to_string()), &response.id);
+    let response: JoinTokenResponse = context.client.send_for_json(&request).await?;
+    context.output.print_result(&response, || response.token.clone())?;
+    let (who, id) = (format_node_count(response.uses, &ApiName(response.role).to_string()), &response.id);
     let until = response.expires_at.as_deref().unwrap_or("it is revoked");
     context.output.note(&format!(
         "For {who}, until {until}. On the new host: konsulctl cluster join -    # and paste it\n\
@@ -121,20 +121,20 @@ fn loopback_only_address(token: &str) -> Option<String> {
 }
 
 /// Creates a bootstrap token locally, because there is no cluster yet.
-fn bootstrap(node_count: u32, context: &Context) -> anyhow::Result<Exit> {
+fn create_bootstrap_token(node_count: u32, context: &Context) -> anyhow::Result<Exit> {
     let mut random = [0; RANDOM_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the operating system gives no random numbers"))?;
     let token = Token::from_random(Purpose::Bootstrap { node_count }, Vec::new(), &random);
-    let made = Bootstrap { token: token.render(), id: token.id().to_string(), nodes: node_count };
-    context.output.result(&made, || made.token.clone())?;
+    let made = BootstrapTokenOutput { token: token.render(), id: token.id().to_string(), nodes: node_count };
+    context.output.print_result(&made, || made.token.clone())?;
     context.output.note(&format!(
         "Give it to {} before their first start. It becomes invalid when they have formed their cluster.",
-        nodes_text(Some(node_count), "new node")
+        format_node_count(Some(node_count), "new node")
     ));
     Ok(Exit::Done)
 }
 
-fn nodes_text(count: Option<u32>, what: &str) -> String {
+fn format_node_count(count: Option<u32>, what: &str) -> String {
     match count {
         None => "any number of hosts".to_owned(),
         Some(1) => format!("one {what}"),
@@ -142,7 +142,7 @@ fn nodes_text(count: Option<u32>, what: &str) -> String {
     }
 }
 
-fn state(state: JoinTokenState) -> &'static str {
+fn state_label(state: JoinTokenState) -> &'static str {
     match state {
         JoinTokenState::Valid => "valid",
         JoinTokenState::Expired => "expired",
@@ -157,16 +157,24 @@ pub(super) async fn list(context: &Context) -> anyhow::Result<Exit> {
         let uses = t.uses.map_or_else(|| "any number".to_owned(), |uses| uses.to_string());
         let used = format!("{} of {uses}", t.used_by.len());
         let expires = t.expires_at.as_deref().unwrap_or("until revoked");
-        output::row(&[&t.id, &state(t.state), &ApiName(t.role), &used, &expires, &t.created_from, &names(&t.used_by)])
+        output::row(&[
+            &t.id,
+            &state_label(t.state),
+            &ApiName(t.role),
+            &used,
+            &expires,
+            &t.created_from,
+            &joined_node_names(&t.used_by),
+        ])
     };
-    context.output.list(&tokens, "no tokens; create one with `konsulctl cluster generate-token`", || {
+    context.output.print_list(&tokens, "no tokens; create one with `konsulctl cluster generate-token`", || {
         output::table(&["ID", "STATE", "ROLE", "USED", "EXPIRES", "MADE FROM", "USED BY"], tokens.iter().map(row))
     })
 }
 
 /// Returns the names of the first nodes that joined with a token, because there may be thousands.
-fn names(used_by: &[JoinTokenUse]) -> String {
-    let first: Vec<&str> = used_by.iter().take(NAMES_MAX).map(|used| used.name.as_str()).collect();
+fn joined_node_names(used_by: &[JoinTokenUse]) -> String {
+    let first: Vec<&str> = used_by.iter().take(LISTED_NODES_MAX).map(|used| used.name.as_str()).collect();
     match used_by.len() {
         0 => "-".to_owned(),
         all if all > first.len() => format!("{} and {} more", first.join(", "), all - first.len()),
@@ -178,8 +186,8 @@ pub(super) async fn revoke(given: &str, context: &Context) -> anyhow::Result<Exi
     // Accepts the id or the whole token, because a user may not know which part is the id. The secret part is never sent.
     let id = TokenId::parse(given).or_else(|| Token::parse(given).ok().map(|token| token.id()));
     let wrong = "this is not a token id, which has eight characters of a-z and 2-7; see `konsulctl cluster tokens`";
-    let id = id.ok_or_else(|| usage(wrong))?;
+    let id = id.ok_or_else(|| usage_error(wrong))?;
     let request = ApiRequest::delete(format!("/v1/cluster/join-token/{id}"));
     let text = |revoked: &JoinTokenRevoked| format!("the token {} is revoked: no node can join with it", revoked.id);
-    context.show(&request, text).await
+    context.send_and_print(&request, text).await
 }

@@ -40,35 +40,40 @@ pub(crate) struct Batch {
 }
 
 pub(crate) async fn run(txn: &Txn, context: &Context) -> anyhow::Result<Exit> {
-    let response: TxnResponse = put(context, "/v1/txn", &txn.file).await?.json().await?;
-    context.output.result(&response, || match &response.errors {
-        None => results(response.results.as_deref().unwrap_or_default()),
-        Some(errors) => failures(errors),
+    let response: TxnResponse = send_operations(context, "/v1/txn", &txn.file).await?.json().await?;
+    context.output.print_result(&response, || match &response.errors {
+        None => format_results(response.results.as_deref().unwrap_or_default()),
+        Some(errors) => format_failures(errors),
     })?;
     let Some(errors) = response.errors else { return Ok(Exit::Done) };
     bail!("{} of the operations failed, so none was applied", errors.len())
 }
 
-fn results(results: &[TxnResult]) -> String {
+fn format_results(results: &[TxnResult]) -> String {
     if results.is_empty() {
         return "done".to_owned();
     }
     let row = |TxnResult { kv }: &TxnResult| {
-        output::row(&[&text::escape_name(kv.name()), &kv.modify_index, &kv.flags, &display::table_value(&kv.value)])
+        output::row(&[
+            &text::escape_name(kv.name()),
+            &kv.modify_index,
+            &kv.flags,
+            &display::value_as_table_cell(&kv.value),
+        ])
     };
     output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(row))
 }
 
-fn failures(errors: &[TxnError]) -> String {
+fn format_failures(errors: &[TxnError]) -> String {
     let row = |e: &TxnError| output::row(&[&e.op_index, &text::escape_name(e.what.as_bytes())]);
     output::table(&["OPERATION", "FAILURE"], errors.iter().map(row))
 }
 
 pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Result<Exit> {
-    let response: BatchResponse = put(context, "/v1/batch", &batch.file).await?.json().await?;
+    let response: BatchResponse = send_operations(context, "/v1/batch", &batch.file).await?.json().await?;
     let refused: Vec<String> =
         response.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();
-    context.output.result(&response, || {
+    context.output.print_result(&response, || {
         let applied = response.results.len() - refused.len();
         let done = if response.applied { applied } else { 0 };
         format!("{done} of {} operations applied, index {}", response.results.len(), response.index)
@@ -81,7 +86,7 @@ pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Resul
 }
 
 /// Sends the request. Status 409 is a valid response here: it lists the operations that failed.
-async fn put<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<ApiResponse<'a>> {
+async fn send_operations<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<ApiResponse<'a>> {
     let request = ApiRequest::put(path).bytes(file::read_text(file)?);
-    Ok(context.client.send_accepting(&request, StatusCode::CONFLICT).await?)
+    Ok(context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?)
 }

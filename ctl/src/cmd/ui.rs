@@ -4,7 +4,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::Exit,
-    server::{self, PORT, Server},
+    server::{self, DEFAULT_HTTP_PORT, Server},
 };
 use konsul_api::acl::{Mode, ModeResponse};
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
     // Watch mode refuses nothing.
     let is_open = access.map_or(true, |access| access.mode != Mode::On);
-    context.output.result(&ways, || describe(&ways, is_open, server::sudo()))
+    context.output.print_result(&ways, || describe(&ways, is_open, server::sudo_prefix()))
 }
 
 /// `this_host`: the name of the host that runs this command, for servers that are named by an address on loopback or a socket.
@@ -37,9 +37,9 @@ fn access_methods(server: &Server, this_host: &str) -> AccessMethods {
     let (host, port) = match server {
         Server::Tcp { host, port, tls } => {
             let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-            (if is_here { this_host } else { host.as_str() }, if *tls { PORT } else { *port })
+            (if is_here { this_host } else { host.as_str() }, if *tls { DEFAULT_HTTP_PORT } else { *port })
         }
-        Server::Unix(_) => (this_host, PORT),
+        Server::Unix(_) => (this_host, DEFAULT_HTTP_PORT),
     };
     AccessMethods {
         ssh: format!("ssh -L {port}:127.0.0.1:{port} {host}"),

@@ -3,8 +3,8 @@
 mod output;
 mod scratch;
 
-pub(crate) use output::{AtomicFile, Destination, Stream, parent};
-pub(crate) use scratch::Scratch;
+pub(crate) use output::{AtomicFile, Destination, Stream, parent_dir};
+pub(crate) use scratch::ScratchFile;
 
 use anyhow::Context as _;
 use konsul_api::text;
@@ -33,21 +33,21 @@ pub(crate) fn read(path: impl AsRef<Path>) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Returns the text of a file that users edit, in any encoding that editors write.
-pub(crate) fn text_file(path: &Path) -> io::Result<String> {
+pub(crate) fn read_any_encoding(path: &Path) -> io::Result<String> {
     decode_text(&fs::read(path)?)
 }
 
 /// Returns the bytes of a small regular file. Another user may have put a pipe or a device in its place.
 pub(crate) fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
-    const BYTES_MAX: u64 = 16 << 20;
+    const REGULAR_FILE_BYTES_MAX: u64 = 16 << 20;
     let file =
         fs::File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
     let about = file.metadata()?;
-    if !about.is_file() || about.len() > BYTES_MAX {
+    if !about.is_file() || about.len() > REGULAR_FILE_BYTES_MAX {
         return Err(io::Error::other("it is not a regular file of at most 16 MiB"));
     }
     let mut bytes = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut bytes)?;
+    file.take(REGULAR_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn read_text(path: &str) -> anyhow::Result<String> {
 }
 
 /// Removes a file, if it exists.
-pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn remove_if_exists(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("remove {}", path.display()))

@@ -10,9 +10,9 @@ use std::{
 };
 
 /// Only the owner may read backups and exports, because they contain every secret of the cluster.
-const MODE: u32 = 0o600;
+const OWNER_ONLY_MODE: u32 = 0o600;
 /// Equal to the limit of the kernel.
-const LINKS_MAX: usize = 40;
+const SYMLINK_DEPTH_MAX: usize = 40;
 /// Paths that mean standard output. Opening such a path would create a second file position, and the output would overwrite what other
 /// programs write to standard output.
 const STDOUT_PATHS: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
@@ -31,7 +31,7 @@ pub(crate) enum Destination {
 pub(crate) enum Stream {
     Stdout(Output),
     /// A pipe, a device, or a file that another program has open.
-    Open {
+    SpecialFile {
         file: fs::File,
         path: PathBuf,
     },
@@ -58,15 +58,15 @@ impl Destination {
         // Output is appended to a file that another program has open. A block device does not support appending.
         let is_file = is_there == Some(true);
         let file = OpenOptions::new().write(true).append(is_file).open(path).with_context(open)?;
-        Ok(Self::Stream(Stream::Open { file, path: path.to_owned() }))
+        Ok(Self::Stream(Stream::SpecialFile { file, path: path.to_owned() }))
     }
 }
 
 /// Returns the path behind all symbolic links, which need not exist, or `None` for a file descriptor of a process.
 fn resolve_symlinks(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
-    for _ in 0..LINKS_MAX {
-        let dir = parent(&path).to_owned();
+    for _ in 0..SYMLINK_DEPTH_MAX {
+        let dir = parent_dir(&path).to_owned();
         if fs::canonicalize(&dir).is_ok_and(|dir| dir.starts_with("/proc") && dir.ends_with("fd")) {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ fn resolve_symlinks(path: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Returns the directory that contains the file.
-pub(crate) fn parent(path: &Path) -> &Path {
+pub(crate) fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         Some(_) | None => Path::new("."),
@@ -95,14 +95,14 @@ impl Stream {
     pub(crate) fn name(&self) -> String {
         match self {
             Self::Stdout(_) => "standard output".to_owned(),
-            Self::Open { path, .. } => path.display().to_string(),
+            Self::SpecialFile { path, .. } => path.display().to_string(),
         }
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         match self {
-            Self::Stdout(output) => output.raw(bytes),
-            Self::Open { file, path } => match file.write_all(bytes) {
+            Self::Stdout(output) => output.print_raw(bytes),
+            Self::SpecialFile { file, path } => match file.write_all(bytes) {
                 Ok(()) => Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(StdoutClosed.into()),
                 Err(error) => Err(error).with_context(|| format!("write to {}", path.display())),
@@ -134,12 +134,12 @@ impl AtomicFile {
         name.push(".partial");
         let temp_path = path.with_file_name(name);
         let file = create_new(&temp_path).with_context(|| format!("create {}", temp_path.display()))?;
-        let mode = fs::metadata(&path).map_or(MODE, |old| old.permissions().mode() & MODE);
+        let mode = fs::metadata(&path).map_or(OWNER_ONLY_MODE, |old| old.permissions().mode() & OWNER_ONLY_MODE);
         Ok(Self { file: io::BufWriter::new(file), temp_path, path, mode })
     }
 
     /// Returns another handle for writing.
-    pub(crate) fn handle(&self) -> anyhow::Result<fs::File> {
+    pub(crate) fn clone_handle(&self) -> anyhow::Result<fs::File> {
         self.file.get_ref().try_clone().with_context(|| format!("write {}", self.temp_path.display()))
     }
 
@@ -148,7 +148,7 @@ impl AtomicFile {
     }
 
     /// Flushes all bytes written so far, and returns the temporary path of the file.
-    pub(crate) fn flushed(&mut self) -> anyhow::Result<&Path> {
+    pub(crate) fn flush_to_temp_path(&mut self) -> anyhow::Result<&Path> {
         self.file.flush().with_context(|| format!("write {}", self.temp_path.display()))?;
         Ok(&self.temp_path)
     }
@@ -160,18 +160,18 @@ impl AtomicFile {
 
     /// Syncs the file and gives it its name.
     pub(crate) fn finish(mut self) -> anyhow::Result<()> {
-        let partial = self.flushed()?.to_owned();
+        let partial = self.flush_to_temp_path()?.to_owned();
         let file = self.file.get_ref();
         if !is_same_file(file, &partial) {
             bail!("another process writes {} at the same time; this one saved nothing", self.path.display());
         }
-        if self.mode != MODE {
+        if self.mode != OWNER_ONLY_MODE {
             let mode = fs::Permissions::from_mode(self.mode);
             file.set_permissions(mode).with_context(|| format!("restrict {}", partial.display()))?;
         }
         file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
         fs::rename(&partial, &self.path).with_context(|| format!("rename {}", partial.display()))?;
-        let dir = parent(&self.path);
+        let dir = parent_dir(&self.path);
         let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
         synced.with_context(|| format!("sync {}", dir.display()))
     }
@@ -189,7 +189,7 @@ impl Drop for AtomicFile {
 
 /// Creates a new file, and replaces one that an interrupted run left behind.
 fn create_new(path: &Path) -> io::Result<fs::File> {
-    let create = || OpenOptions::new().write(true).create_new(true).mode(MODE).open(path);
+    let create = || OpenOptions::new().write(true).create_new(true).mode(OWNER_ONLY_MODE).open(path);
     match create() {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(path)?;
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    fn names(dir: &Path) -> Vec<String> {
+    fn file_names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).expect("list");
         let mut names: Vec<String> =
             entries.map(|entry| entry.expect("entry").file_name().to_string_lossy().into_owned()).collect();
@@ -218,7 +218,7 @@ mod tests {
         names
     }
 
-    fn replace(path: &Path, bytes: &[u8]) {
+    fn replace_file(path: &Path, bytes: &[u8]) {
         let Destination::File(path) = Destination::open(path, Output::new(false)).expect("a destination") else {
             panic!("{} is no file", path.display());
         };
@@ -227,7 +227,7 @@ mod tests {
         file.finish().expect("finish");
     }
 
-    fn mode(path: &Path) -> u32 {
+    fn file_mode(path: &Path) -> u32 {
         fs::metadata(path).expect("metadata").permissions().mode() & 0o777
     }
 
@@ -240,12 +240,12 @@ mod tests {
         symlink("link", in_dir("link to the link")).expect("link");
         // In the first round, the link refers to a missing file.
         for text in ["first", "second"] {
-            replace(&in_dir("link to the link"), text.as_bytes());
+            replace_file(&in_dir("link to the link"), text.as_bytes());
             assert_eq!(fs::read_to_string(in_dir("kept/there")).expect("read"), text);
         }
         assert_eq!(fs::read_link(in_dir("link")).expect("still a link"), Path::new("kept/there"));
         assert_eq!(
-            (names(dir.path()), names(&in_dir("kept"))),
+            (file_names(dir.path()), file_names(&in_dir("kept"))),
             (vec!["kept".into(), "link".into(), "link to the link".into()], vec!["there".into()])
         );
         symlink("circle", in_dir("circle")).expect("link");
@@ -256,12 +256,12 @@ mod tests {
     fn only_the_owner_reads_the_file_and_a_stricter_mode_is_kept() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("backup");
-        replace(&path, b"new");
-        assert_eq!(mode(&path), 0o600);
+        replace_file(&path, b"new");
+        assert_eq!(file_mode(&path), 0o600);
         for (before, after) in [(0o644, 0o600), (0o400, 0o400), (0o440, 0o400)] {
             fs::set_permissions(&path, fs::Permissions::from_mode(before)).expect("mode");
-            replace(&path, b"again");
-            assert_eq!(mode(&path), after, "{before:o}");
+            replace_file(&path, b"again");
+            assert_eq!(file_mode(&path), after, "{before:o}");
         }
     }
 
@@ -272,9 +272,9 @@ mod tests {
         // A link that another program created is neither followed nor written to.
         fs::write(dir.path().join("victim"), "untouched").expect("write");
         symlink("victim", &partial).expect("link");
-        replace(&path, b"whole");
+        replace_file(&path, b"whole");
         assert_eq!(fs::read_to_string(dir.path().join("victim")).expect("read"), "untouched");
-        assert_eq!(names(dir.path()), ["backup", "victim"]);
+        assert_eq!(file_names(dir.path()), ["backup", "victim"]);
 
         let mut first = AtomicFile::create(path.clone()).expect("create");
         first.write(b"first").expect("write");

@@ -10,20 +10,20 @@ use std::{
 };
 
 /// The free space that temporary files leave on the disk, because a node there must be able to continue.
-const RESERVE_BYTES: u64 = 512 << 20;
+const FREE_RESERVE_BYTES: u64 = 512 << 20;
 /// Number of bytes that are written between two checks of the free space.
-const SPACE_CHECK_BYTES: u64 = 16 << 20;
+const BYTES_PER_SPACE_CHECK: u64 = 16 << 20;
 
 /// A temporary file that loses its name before the first byte is written.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchFile {
     file: fs::File,
     /// Bytes written since the last check of the free space.
-    unchecked_bytes: u64,
-    reserve: u64,
+    bytes_since_space_check: u64,
+    free_reserve_bytes: u64,
 }
 
-impl Scratch {
+impl ScratchFile {
     /// Creates a file in the directory for temporary files.
     pub(crate) fn create() -> anyhow::Result<Self> {
         let dir = std::env::temp_dir();
@@ -34,29 +34,29 @@ impl Scratch {
 
     /// Wraps an open file that has no usable name.
     pub(crate) fn from_file(file: fs::File) -> Self {
-        Self { file, unchecked_bytes: SPACE_CHECK_BYTES, reserve: RESERVE_BYTES }
+        Self { file, bytes_since_space_check: BYTES_PER_SPACE_CHECK, free_reserve_bytes: FREE_RESERVE_BYTES }
     }
 
     /// Returns another handle for writing or reading.
-    pub(crate) fn handle(&self) -> anyhow::Result<fs::File> {
+    pub(crate) fn clone_handle(&self) -> anyhow::Result<fs::File> {
         self.file.try_clone().context("hand over a temporary file")
     }
 
     /// Returns a second value for the same file.
     pub(crate) fn try_clone(&self) -> anyhow::Result<Self> {
-        self.handle().map(Self::from_file)
+        self.clone_handle().map(Self::from_file)
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.unchecked_bytes += to_u64(bytes.len());
-        if self.unchecked_bytes > SPACE_CHECK_BYTES {
+        self.bytes_since_space_check += to_u64(bytes.len());
+        if self.bytes_since_space_check > BYTES_PER_SPACE_CHECK {
             self.check_space()?;
         }
         self.file.write_all(bytes).context("write a temporary file")
     }
 
     /// Copies everything from a reader into the file, as long as there is enough space.
-    pub(crate) fn fill(&mut self, mut from: impl Read) -> anyhow::Result<()> {
+    pub(crate) fn copy_from(&mut self, mut from: impl Read) -> anyhow::Result<()> {
         let mut chunk = vec![0; 1 << 20];
         loop {
             match from.read(&mut chunk) {
@@ -69,10 +69,10 @@ impl Scratch {
     }
 
     fn check_space(&mut self) -> anyhow::Result<()> {
-        self.unchecked_bytes = 0;
+        self.bytes_since_space_check = 0;
         let disk = rustix::fs::fstatvfs(&self.file).context("read the free space for temporary files")?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if free < self.reserve {
+        if free < self.free_reserve_bytes {
             bail!(
                 "{} has only {free} free bytes; set TMPDIR to a directory with more space",
                 std::env::temp_dir().display()
@@ -93,12 +93,12 @@ mod tests {
 
     #[test]
     fn a_temporary_file_respects_the_free_space_reserve() {
-        let mut scratch = Scratch::create().expect("create");
-        scratch.fill(&b"some bytes"[..]).expect("there is room");
+        let mut scratch = ScratchFile::create().expect("create");
+        scratch.copy_from(&b"some bytes"[..]).expect("there is room");
         assert_eq!(fs::read(scratch.path()).expect("read"), b"some bytes");
-        scratch.reserve = u64::MAX;
-        let error = scratch.fill(io::repeat(7)).expect_err("it has no end").to_string();
+        scratch.free_reserve_bytes = u64::MAX;
+        let error = scratch.copy_from(io::repeat(7)).expect_err("it has no end").to_string();
         assert!(error.contains("TMPDIR"), "{error}");
-        assert!(scratch.file.metadata().expect("metadata").len() <= SPACE_CHECK_BYTES + 10);
+        assert!(scratch.file.metadata().expect("metadata").len() <= BYTES_PER_SPACE_CHECK + 10);
     }
 }

@@ -9,21 +9,21 @@ use konsul_api::{
 use std::io::{self, IsTerminal as _};
 
 /// Returns a value on one line of a table.
-pub(crate) fn table_value(value: &[u8]) -> String {
-    std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shortened)
+pub(crate) fn value_as_table_cell(value: &[u8]) -> String {
+    std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shorten_for_cell)
 }
 
 /// Returns bytes for stdout: exact for a program, escaped for a terminal.
-pub(crate) fn for_stdout(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
+pub(crate) fn escape_if_terminal(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
     if io::stdout().is_terminal() { escaped(bytes).into_bytes() } else { bytes.to_vec() }
 }
 
-pub(crate) fn time(ms: Option<u64>) -> String {
+pub(crate) fn format_time(ms: Option<u64>) -> String {
     ms.map_or_else(|| "unknown".to_owned(), rfc3339)
 }
 
 /// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
-pub(crate) fn writer(writer: &ChangeAuthor) -> String {
+pub(crate) fn describe_writer(writer: &ChangeAuthor) -> String {
     let name = text::escape_name(writer.name.as_bytes());
     match writer.kind {
         AuthorKind::Token if name.is_empty() => format!("token {}", writer.id),

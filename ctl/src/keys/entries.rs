@@ -27,45 +27,45 @@ pub(crate) struct Entry<'a> {
 
 /// The reason why an entry has no usable key.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NameError {
+pub(crate) enum EntryKeyError {
     #[error("it has no member `key`")]
     Missing,
     #[error("`key_base64` is not base64")]
-    Base64(#[source] base64::DecodeError),
+    InvalidBase64(#[source] base64::DecodeError),
     #[error("it is a discarded `{0}` request, not a value; repeat it by hand, and keep only the lines with `set`")]
-    Operation(String),
+    UnsupportedOperation(String),
 }
 
 impl<'a> Entry<'a> {
     /// Creates the entry of a key. `value` is in base64.
-    pub(crate) fn of(key: &'a [u8], value: &'a str, flags: u64) -> Self {
+    pub(crate) fn new(key: &'a [u8], value: &'a str, flags: u64) -> Self {
         let text = std::str::from_utf8(key).ok();
         let key_base64 = if text.is_some() { None } else { Some(Cow::Owned(STANDARD.encode(key))) };
         Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags, op: None }
     }
 
-    pub(crate) fn bytes(&self) -> Result<Vec<u8>, base64::DecodeError> {
+    pub(crate) fn decode_value(&self) -> Result<Vec<u8>, base64::DecodeError> {
         let text = self.value.as_deref().unwrap_or_default();
         // base64(1) breaks long lines.
         STANDARD.decode(text).or_else(|_| STANDARD.decode(text.replace(['\r', '\n'], "")))
     }
 
     /// Returns the exact bytes of the key.
-    pub(crate) fn name(&self) -> Result<Cow<'_, [u8]>, NameError> {
+    pub(crate) fn name(&self) -> Result<Cow<'_, [u8]>, EntryKeyError> {
         if let Some(op @ ("cas" | "delete" | "delete-cas" | "delete-tree" | "lock" | "unlock")) =
             self.op.as_ref().and_then(serde_json::Value::as_str)
         {
-            return Err(NameError::Operation(op.to_owned()));
+            return Err(EntryKeyError::UnsupportedOperation(op.to_owned()));
         }
         match (&self.key_base64, &self.key) {
-            (Some(text), _) => STANDARD.decode(text.as_bytes()).map(Cow::Owned).map_err(NameError::Base64),
+            (Some(text), _) => STANDARD.decode(text.as_bytes()).map(Cow::Owned).map_err(EntryKeyError::InvalidBase64),
             (None, Some(key)) => Ok(Cow::Borrowed(key.as_bytes())),
-            (None, None) => Err(NameError::Missing),
+            (None, None) => Err(EntryKeyError::Missing),
         }
     }
 
     /// Returns the key, if it is text.
-    pub(crate) fn text(&self) -> Option<&str> {
+    pub(crate) fn key_text(&self) -> Option<&str> {
         if self.key_base64.is_some() { None } else { self.key.as_deref() }
     }
 
@@ -77,7 +77,7 @@ impl<'a> Entry<'a> {
 
 /// The reason why the bytes are not a sequence of objects.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SequenceError {
+pub(crate) enum JsonSequenceError {
     #[error("entry {entry}: expected an object, found {found:?}")]
     UnexpectedChar { entry: u64, found: char },
     #[error("read entry {entry}")]
@@ -100,7 +100,7 @@ enum Framing {
     Lines,
     Array,
     /// The closing bracket of the array was read.
-    Closed,
+    ArrayClosed,
 }
 
 /// Reads JSON objects from a stream of bytes.
@@ -110,8 +110,8 @@ pub(crate) struct ObjectReader {
     /// The position after the last object.
     offset: usize,
     /// The number of bytes after it when they were parsed last.
-    parsed: usize,
-    shape: Framing,
+    bytes_at_last_parse: usize,
+    framing: Framing,
     /// Number of objects found.
     count: u64,
 }
@@ -129,23 +129,23 @@ impl ObjectReader {
     }
 
     /// Returns the next object, or `None` if more bytes are needed.
-    pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, SequenceError> {
+    pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, JsonSequenceError> {
         self.skip_separators()?;
         // A large value arrives in many pieces, and parsing it again after each of them would take long.
         let left = self.buffer.len() - self.offset;
-        if left < 2 * self.parsed && !self.buffer[self.offset..].contains(&b'}') {
+        if left < 2 * self.bytes_at_last_parse && !self.buffer[self.offset..].contains(&b'}') {
             return Ok(None);
         }
-        self.parsed = left;
+        self.bytes_at_last_parse = left;
         let entry = self.count + 1;
         let mut rest = serde_json::Deserializer::from_slice(&self.buffer[self.offset..]).into_iter();
         match rest.next() {
             None => Ok(None),
             Some(Err(error)) if error.is_eof() => Ok(None),
-            Some(Err(source)) => Err(SequenceError::InvalidEntry { entry, source }),
+            Some(Err(source)) => Err(JsonSequenceError::InvalidEntry { entry, source }),
             Some(Ok(object)) => {
                 self.offset += rest.byte_offset();
-                self.parsed = 0;
+                self.bytes_at_last_parse = 0;
                 self.count = entry;
                 Ok(Some(object))
             }
@@ -153,29 +153,29 @@ impl ObjectReader {
     }
 
     /// Returns an error if the sequence is incomplete.
-    pub(crate) fn end(&self) -> Result<(), SequenceError> {
+    pub(crate) fn check_complete(&self) -> Result<(), JsonSequenceError> {
         if self.offset < self.buffer.len() {
-            return Err(SequenceError::Truncated { entry: self.count + 1 });
+            return Err(JsonSequenceError::Truncated { entry: self.count + 1 });
         }
-        match self.shape {
-            Framing::Array => Err(SequenceError::UnclosedArray { entry: self.count }),
-            Framing::Unknown | Framing::Lines | Framing::Closed => Ok(()),
+        match self.framing {
+            Framing::Array => Err(JsonSequenceError::UnclosedArray { entry: self.count }),
+            Framing::Unknown | Framing::Lines | Framing::ArrayClosed => Ok(()),
         }
     }
 
-    fn skip_separators(&mut self) -> Result<(), SequenceError> {
+    fn skip_separators(&mut self) -> Result<(), JsonSequenceError> {
         while let Some(&byte) = self.buffer.get(self.offset) {
-            match (byte, self.shape) {
+            match (byte, self.framing) {
                 (b' ' | b'\t' | b'\r' | b'\n', _) | (b',', Framing::Array) => {}
-                (b'[', Framing::Unknown) => self.shape = Framing::Array,
-                (b']', Framing::Array) => self.shape = Framing::Closed,
+                (b'[', Framing::Unknown) => self.framing = Framing::Array,
+                (b']', Framing::Array) => self.framing = Framing::ArrayClosed,
                 (b'{', Framing::Lines | Framing::Array) => break,
                 (b'{', Framing::Unknown) => {
-                    self.shape = Framing::Lines;
+                    self.framing = Framing::Lines;
                     break;
                 }
                 (found, _) => {
-                    return Err(SequenceError::UnexpectedChar { entry: self.count + 1, found: char::from(found) });
+                    return Err(JsonSequenceError::UnexpectedChar { entry: self.count + 1, found: char::from(found) });
                 }
             }
             self.offset += 1;
@@ -186,9 +186,9 @@ impl ObjectReader {
 
 #[cfg(test)]
 mod tests {
-    use super::{Entry, ObjectReader, SequenceError};
+    use super::{Entry, JsonSequenceError, ObjectReader};
 
-    fn objects(text: &str, step: usize) -> Result<Vec<String>, SequenceError> {
+    fn parse_in_chunks(text: &str, step: usize) -> Result<Vec<String>, JsonSequenceError> {
         let mut objects = ObjectReader::default();
         let mut found = Vec::new();
         for piece in text.as_bytes().chunks(step) {
@@ -197,7 +197,7 @@ mod tests {
                 found.push(object.to_string());
             }
         }
-        objects.end()?;
+        objects.check_complete()?;
         Ok(found)
     }
 
@@ -207,27 +207,33 @@ mod tests {
         let (one, two) = (&expected[0], &expected[1]);
         for text in [format!("[{one}, {two}]\n"), format!("{one}\n{two}\n"), format!(" \n{one}\r\n\n{two}")] {
             for step in 1..=text.len() {
-                assert_eq!(objects(&text, step).expect("objects"), expected, "{text} in steps of {step}");
+                assert_eq!(parse_in_chunks(&text, step).expect("objects"), expected, "{text} in steps of {step}");
             }
         }
-        assert!(objects("", 1).is_ok_and(|none| none.is_empty()));
-        assert!(objects("[]", 1).is_ok_and(|none| none.is_empty()));
+        assert!(parse_in_chunks("", 1).is_ok_and(|none| none.is_empty()));
+        assert!(parse_in_chunks("[]", 1).is_ok_and(|none| none.is_empty()));
     }
 
     #[test]
     fn truncated_input_is_rejected() {
-        assert!(matches!(objects(r#"[{"a":1},"#, 3), Err(SequenceError::UnclosedArray { entry: 1 })));
-        assert!(matches!(objects(r#"{"a":1}{"b""#, 3), Err(SequenceError::Truncated { entry: 2 })));
-        assert!(matches!(objects("nonsense", 3), Err(SequenceError::UnexpectedChar { entry: 1, found: 'n' })));
+        assert!(matches!(parse_in_chunks(r#"[{"a":1},"#, 3), Err(JsonSequenceError::UnclosedArray { entry: 1 })));
+        assert!(matches!(parse_in_chunks(r#"{"a":1}{"b""#, 3), Err(JsonSequenceError::Truncated { entry: 2 })));
         assert!(matches!(
-            objects(r#"[{"a":1}] {"b":2}"#, 3),
-            Err(SequenceError::UnexpectedChar { entry: 2, found: '{' })
+            parse_in_chunks("nonsense", 3),
+            Err(JsonSequenceError::UnexpectedChar { entry: 1, found: 'n' })
         ));
-        assert!(matches!(objects(r#"{"a":1} {"b":}"#, 3), Err(SequenceError::InvalidEntry { entry: 2, .. })));
+        assert!(matches!(
+            parse_in_chunks(r#"[{"a":1}] {"b":2}"#, 3),
+            Err(JsonSequenceError::UnexpectedChar { entry: 2, found: '{' })
+        ));
+        assert!(matches!(
+            parse_in_chunks(r#"{"a":1} {"b":}"#, 3),
+            Err(JsonSequenceError::InvalidEntry { entry: 2, .. })
+        ));
         // Wrong data is not read to its end, which may be far.
         assert!(matches!(
-            objects(r#"{"a":1} {"b": nonsense without end"#, 3),
-            Err(SequenceError::InvalidEntry { entry: 2, .. })
+            parse_in_chunks(r#"{"a":1} {"b": nonsense without end"#, 3),
+            Err(JsonSequenceError::InvalidEntry { entry: 2, .. })
         ));
     }
 
@@ -240,11 +246,11 @@ mod tests {
             r#"{"LockIndex":0,"Key":"a\nb","Flags":7,"Value":"eA==","CreateIndex":1,"ModifyIndex":2}"#,
         ] {
             let entry: Entry<'_> = serde_json::from_str(text).expect("an entry");
-            assert_eq!((entry.text(), entry.flags), (Some("a\nb"), 7));
-            assert_eq!(entry.bytes().expect("base64"), b"x");
+            assert_eq!((entry.key_text(), entry.flags), (Some("a\nb"), 7));
+            assert_eq!(entry.decode_value().expect("base64"), b"x");
         }
         let empty: Entry<'_> = serde_json::from_str(r#"{"key":"k","value":null}"#).expect("an entry");
-        assert_eq!(empty.bytes().expect("base64"), b"");
+        assert_eq!(empty.decode_value().expect("base64"), b"");
     }
 
     #[test]
@@ -255,7 +261,7 @@ mod tests {
         let line = serde_json::to_string(&entry.with_exact_key()).expect("json");
         assert_eq!(line, r#"{"key_base64":"Y2Fm6Q==","value":"eA==","flags":7}"#);
         let again: Entry<'_> = serde_json::from_str(&line).expect("an entry");
-        assert_eq!((again.name().expect("a name").as_ref(), again.text()), (&b"caf\xe9"[..], None));
+        assert_eq!((again.name().expect("a name").as_ref(), again.key_text()), (&b"caf\xe9"[..], None));
         let nameless: Entry<'_> = serde_json::from_str("{}").expect("an entry");
         assert!(nameless.name().is_err());
     }

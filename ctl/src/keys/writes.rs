@@ -8,30 +8,30 @@ use serde::Deserialize;
 
 /// Maximum number of written keys, and of bytes in keys and values, in one request. In base64, they are still below the server's limit.
 pub(crate) const BATCH_WRITES_MAX: usize = 512;
-const BYTES_MAX: usize = 360 * 1024;
+const BATCH_BYTES_MAX: usize = 360 * 1024;
 /// Size of a write in JSON without its key and value.
 const WRITE_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of deletions in one request, whose values `kv undo` puts back together.
 const BATCH_DELETES_MAX: usize = 4096;
 /// The words of a server before the reason why the history cannot keep the old values.
-const NO_UNDO_PREFIX: &str = "could not be undone: ";
+const NO_UNDO_MESSAGE_PREFIX: &str = "could not be undone: ";
 
 /// A write or deletion of a key.
 pub(crate) struct Write {
     pub(crate) key: Vec<u8>,
     /// The value and its flags; `None` deletes the key.
-    pub(crate) value: Option<(Vec<u8>, u64)>,
+    pub(crate) value_and_flags: Option<(Vec<u8>, u64)>,
     /// The index that its last change must have; 0: the key must not exist. `None`: it is written in any case.
     pub(crate) index: Option<u64>,
 }
 
 impl Write {
     pub(crate) fn size_bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, |(bytes, _)| WRITE_OVERHEAD_BYTES + bytes.len())
+        self.key.len() + self.value_and_flags.as_ref().map_or(0, |(bytes, _)| WRITE_OVERHEAD_BYTES + bytes.len())
     }
 
     /// Returns whether the key can be part of a batch. A batch is JSON, which holds only text.
-    pub(crate) fn is_text(&self) -> bool {
+    pub(crate) fn has_utf8_key(&self) -> bool {
         std::str::from_utf8(&self.key).is_ok()
     }
 }
@@ -39,7 +39,7 @@ impl Write {
 /// The response: whether the only key was written, the results of a batch, or the reason why the server refuses it.
 #[derive(Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Reply {
+pub(crate) enum WriteResponse {
     One(bool),
     Made(BatchResponse),
     Refused { error: String },
@@ -47,7 +47,7 @@ pub(crate) enum Reply {
 
 /// Divides writes into requests with up to `written_max` keys, or more if all of them are deleted. A key that is not text, or has a large value, is alone. An error of
 /// `writes` replaces the request that it would belong to.
-pub(crate) fn batches(
+pub(crate) fn split_into_batches(
     writes: impl IntoIterator<Item = anyhow::Result<Write>>,
     written_max: usize,
 ) -> impl Iterator<Item = anyhow::Result<Vec<Write>>> {
@@ -59,13 +59,17 @@ pub(crate) fn batches(
         while let Some(write) = writes.next_if(|next| match (next, batch.last()) {
             (Err(_), _) | (Ok(_), None) => true,
             (Ok(next), Some(last)) => {
-                let count_max = if has_value || next.value.is_some() { written_max } else { BATCH_DELETES_MAX };
-                last.is_text() && next.is_text() && batch.len() < count_max && bytes + next.size_bytes() <= BYTES_MAX
+                let count_max =
+                    if has_value || next.value_and_flags.is_some() { written_max } else { BATCH_DELETES_MAX };
+                last.has_utf8_key()
+                    && next.has_utf8_key()
+                    && batch.len() < count_max
+                    && bytes + next.size_bytes() <= BATCH_BYTES_MAX
             }
         }) {
             let write = write?;
             bytes += write.size_bytes();
-            has_value |= write.value.is_some();
+            has_value |= write.value_and_flags.is_some();
             batch.push(write);
         }
         Ok(batch)
@@ -73,16 +77,16 @@ pub(crate) fn batches(
     std::iter::from_fn(move || Some(next()).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty)))
 }
 
-impl Reply {
+impl WriteResponse {
     /// Returns the number of writes that applied.
-    pub(crate) fn written(self) -> anyhow::Result<usize> {
+    pub(crate) fn applied_count(self) -> anyhow::Result<usize> {
         match self {
-            Reply::One(is_written) => Ok(usize::from(is_written)),
-            Reply::Made(response) if response.applied => {
+            WriteResponse::One(is_written) => Ok(usize::from(is_written)),
+            WriteResponse::Made(response) if response.applied => {
                 Ok(response.results.into_iter().filter(|written| *written).count())
             }
-            Reply::Made(_) => Ok(0),
-            Reply::Refused { error } => match no_undo_reason(&error) {
+            WriteResponse::Made(_) => Ok(0),
+            WriteResponse::Refused { error } => match no_undo_reason(&error) {
                 Some(why) => bail!(
                     "`konsulctl kv undo` could not restore the deleted keys: {why}; run this again in some minutes, or \
                      delete them with `konsulctl kv delete`"
@@ -95,45 +99,45 @@ impl Reply {
 
 /// Returns whether this is a request of its own: a single value may be larger than a batch, and all keys of a batch are text.
 fn needs_own_request(batch: &[Write]) -> bool {
-    matches!(batch, [only] if only.value.is_some() || !only.is_text())
+    matches!(batch, [only] if only.value_and_flags.is_some() || !only.has_utf8_key())
 }
 
 /// Returns the request for these writes. With `is_atomic`, it is all or none. Nothing is deleted that `kv undo` could not put back.
-pub(crate) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
+pub(crate) fn batch_request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
     if needs_own_request(&batch) {
         let write = batch.remove(0);
-        let path = Path::kv(&write.key).with_some("cas", write.index);
-        return Ok(match write.value {
-            Some((bytes, flags)) => ApiRequest::put(path.with("flags", &flags)).bytes(bytes),
-            None => ApiRequest::delete(path.flag("undoable", true)),
+        let path = Path::kv(&write.key).with_optional_param("cas", write.index);
+        return Ok(match write.value_and_flags {
+            Some((bytes, flags)) => ApiRequest::put(path.with_param("flags", &flags)).bytes(bytes),
+            None => ApiRequest::delete(path.with_flag("undoable", true)),
         });
     }
-    let has_deletion = batch.iter().any(|write| write.value.is_none());
+    let has_deletion = batch.iter().any(|write| write.value_and_flags.is_none());
     // The server checks that the history has space for the deleted values, so they must not come after replaced ones.
-    batch.sort_by_key(|write| write.value.is_some());
-    let op = |Write { key, value, index }| {
+    batch.sort_by_key(|write| write.value_and_flags.is_some());
+    let op = |Write { key, value_and_flags, index }| {
         let key = String::from_utf8(key)?;
-        Ok(match (value, index) {
-            (Some((value, flags)), Some(index)) => BatchOp::Cas { key, value, flags, index },
-            (Some((value, flags)), None) => BatchOp::Set { key, value, flags },
+        Ok(match (value_and_flags, index) {
+            (Some((value_and_flags, flags)), Some(index)) => BatchOp::Cas { key, value: value_and_flags, flags, index },
+            (Some((value_and_flags, flags)), None) => BatchOp::Set { key, value: value_and_flags, flags },
             (None, Some(index)) => BatchOp::DeleteCas { key, index },
             (None, None) => BatchOp::Delete { key },
         })
     };
     let ops = batch.into_iter().map(op).collect::<anyhow::Result<Vec<BatchOp>>>()?;
-    ApiRequest::put(Path::new("/v1/batch").flag("undoable", has_deletion))
+    ApiRequest::put(Path::new("/v1/batch").with_flag("undoable", has_deletion))
         .json(&BatchRequest { atomic: is_atomic, ops })
 }
 
 /// Sends one of these batches, and returns the number of writes that applied.
 pub(crate) async fn send(batch: Vec<Write>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
     let valid = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
-    let response = context.client.send_accepting(&request(batch, is_atomic)?, valid).await?;
-    response.json::<Reply>().await?.written()
+    let response = context.client.send_allowing_status(&batch_request(batch, is_atomic)?, valid).await?;
+    response.json::<WriteResponse>().await?.applied_count()
 }
 
 /// Returns the reason in a server's message that a change could not be undone.
 pub(crate) fn no_undo_reason(text: &str) -> Option<&str> {
-    let (_, why) = text.split_once(NO_UNDO_PREFIX)?;
+    let (_, why) = text.split_once(NO_UNDO_MESSAGE_PREFIX)?;
     why.split("; ").next()
 }

@@ -3,7 +3,7 @@
 //! Each line is appended after its acknowledgement was received, so killing a server or this program loses no line. This module does not
 //! write or read the keys of the cluster.
 
-use super::plain_key;
+use super::parse_url_safe_key;
 use anyhow::{Context as _, bail};
 use std::{
     fs,
@@ -15,7 +15,7 @@ use std::{
 pub(crate) struct AckLog {
     file: fs::File,
     path: PathBuf,
-    line: Vec<u8>,
+    line_buffer: Vec<u8>,
 }
 
 impl AckLog {
@@ -26,24 +26,24 @@ impl AckLog {
             expect(clippy::disallowed_methods, reason = "it must outlive processes, not the machine")
         )]
         let file = fs::File::create(path).with_context(|| format!("create {}", path.display()))?;
-        Ok(Self { file, path: path.to_owned(), line: Vec::new() })
+        Ok(Self { file, path: path.to_owned(), line_buffer: Vec::new() })
     }
 
     pub(crate) fn add(&mut self, key: &str) -> anyhow::Result<()> {
-        self.line.clear();
-        self.line.extend_from_slice(key.as_bytes());
-        self.line.push(b'\n');
-        self.file.write_all(&self.line).with_context(|| format!("write {}", self.path.display()))
+        self.line_buffer.clear();
+        self.line_buffer.extend_from_slice(key.as_bytes());
+        self.line_buffer.push(b'\n');
+        self.file.write_all(&self.line_buffer).with_context(|| format!("write {}", self.path.display()))
     }
 }
 
 /// Returns the keys of a file. A last line without a newline was cut off while it was written, and is ignored.
-pub(crate) fn keys(path: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) fn read_keys(path: &Path) -> anyhow::Result<Vec<String>> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
     let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
     let mut keys = Vec::new();
     for (n, line) in whole.lines().enumerate() {
-        if line.is_empty() || plain_key(line).is_err() {
+        if line.is_empty() || parse_url_safe_key(line).is_err() {
             bail!("{} line {}: {line:?} is not a key that `konsulctl bench put --acked` wrote", path.display(), n + 1);
         }
         keys.push(line.to_owned());
@@ -53,7 +53,7 @@ pub(crate) fn keys(path: &Path) -> anyhow::Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{AckLog, keys};
+    use super::{AckLog, read_keys};
     use std::{fs, io::Write as _};
 
     #[test]
@@ -64,9 +64,9 @@ mod tests {
         for key in ["a/1", "a/2"] {
             acked.add(key).expect("add");
         }
-        assert_eq!(keys(&path).expect("keys"), ["a/1", "a/2"]);
+        assert_eq!(read_keys(&path).expect("keys"), ["a/1", "a/2"]);
         fs::OpenOptions::new().append(true).open(&path).expect("open").write_all(b"a/").expect("write");
-        assert_eq!(keys(&path).expect("keys"), ["a/1", "a/2"]);
+        assert_eq!(read_keys(&path).expect("keys"), ["a/1", "a/2"]);
     }
 
     #[test]
@@ -75,7 +75,7 @@ mod tests {
         let path = dir.path().join("acked");
         for (text, line) in [("a/1\n\n", 2), ("a/1\na b\n", 2), ("{\"x\":1}\n", 1)] {
             fs::write(&path, text).expect("write");
-            let error = keys(&path).expect_err(text).to_string();
+            let error = read_keys(&path).expect_err(text).to_string();
             assert!(error.contains(&format!("line {line}: ")), "{text:?}: {error}");
         }
     }

@@ -2,14 +2,14 @@
 
 use super::{
     data::Dataset,
-    drive::{self, Plan},
+    drive::{self, RunPlan},
     load::{self, BulkMethod},
 };
 use crate::{client::ClientError, context::Context, path::Path};
 use indicatif::ProgressBar;
 
 /// Number of clients that remove keys.
-const CLIENTS: usize = 16;
+const CLEANUP_CLIENT_COUNT: usize = 16;
 
 /// Warns if the cluster holds other data. Returns whether the keys of the run are to be removed, because the run creates all of them.
 pub(crate) async fn should_remove_keys(data: &Dataset, keep: bool, context: &Context) -> Result<bool, ClientError> {
@@ -21,7 +21,7 @@ pub(crate) async fn should_remove_keys(data: &Dataset, keep: bool, context: &Con
     if keep {
         return Ok(false);
     }
-    if has_keys(data, context).await? {
+    if has_benchmark_keys(data, context).await? {
         let prefix = &data.prefix;
         context.output.note(&format!("Keys of an earlier run exist below {prefix}: they are used, and not removed."));
         return Ok(false);
@@ -30,7 +30,7 @@ pub(crate) async fn should_remove_keys(data: &Dataset, keep: bool, context: &Con
 }
 
 /// Returns whether there are keys that a run could have written.
-async fn has_keys(data: &Dataset, context: &Context) -> Result<bool, ClientError> {
+async fn has_benchmark_keys(data: &Dataset, context: &Context) -> Result<bool, ClientError> {
     // The names end with digits. Listed with the separator 0, a million names become a few lines.
     let numbered = |key: &String| key.strip_prefix(&data.prefix).is_some_and(|rest| rest.starts_with(char::is_numeric));
     Ok(list_keys(&data.prefix, "0", context).await?.iter().any(numbered))
@@ -39,18 +39,18 @@ async fn has_keys(data: &Dataset, context: &Context) -> Result<bool, ClientError
 /// Lists the keys under a prefix, cut after the separator.
 async fn list_keys(prefix: &str, separator: &str, context: &Context) -> Result<Vec<String>, ClientError> {
     // A stale read is enough: these keys have existed for a while.
-    let path = Path::kv(prefix).flag("keys", true).with("separator", separator).flag("stale", true);
+    let path = Path::kv(prefix).with_flag("keys", true).with_param("separator", separator).with_flag("stale", true);
     context.client.list(path).await
 }
 
 /// Removes every key of the run, by name. A key that cannot be removed is reported, and the measurement stays valid.
-pub(crate) async fn remove(plan: &Plan, data: &Dataset, context: &Context) {
+pub(crate) async fn remove_keys(plan: &RunPlan, data: &Dataset, context: &Context) {
     let removed = async {
         // If nothing was written, for example without a leader, there is nothing to remove.
-        if !has_keys(data, context).await? {
+        if !has_benchmark_keys(data, context).await? {
             return Ok(());
         }
-        let links = drive::connect(plan, CLIENTS).await?;
+        let links = drive::connect_clients(plan, CLEANUP_CLIENT_COUNT).await?;
         load::run(links, data, BulkMethod::Delete, &ProgressBar::hidden()).await
     };
     if let Err(error) = removed.await {

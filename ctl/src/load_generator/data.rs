@@ -15,7 +15,7 @@ pub(crate) enum Mode {
 }
 
 impl Mode {
-    pub(crate) fn query(self) -> &'static str {
+    pub(crate) fn query_string(self) -> &'static str {
         match self {
             Self::Stale => "?stale",
             Self::Leader => "",
@@ -30,12 +30,12 @@ pub(crate) enum Failure {
     #[error("connect")]
     Connect,
     #[error("closed")]
-    Closed,
+    ConnectionClosed,
     #[error("timeout")]
     Timeout,
     /// The response is not valid HTTP.
     #[error("protocol")]
-    Protocol,
+    InvalidHttp,
     #[error("status_{0}")]
     Status(u16),
     /// The key does not exist: the keys were not loaded.
@@ -43,10 +43,10 @@ pub(crate) enum Failure {
     NotFound,
     /// Another client changed the key first.
     #[error("cas_conflict")]
-    Conflict,
+    CasConflict,
     /// The server answered a write with `false`.
     #[error("refused")]
-    Refused,
+    WriteRefused,
 }
 
 /// SplitMix64: good enough to spread keys, and very cheap.
@@ -71,7 +71,7 @@ impl Random {
 pub(crate) struct Dataset {
     /// Keys are not percent-encoded, so the prefix may only contain characters that need no encoding.
     pub(crate) prefix: String,
-    pub(crate) keys: u64,
+    pub(crate) key_count: u64,
     pub(crate) value_bytes: usize,
 }
 
@@ -81,7 +81,7 @@ impl Dataset {
     }
 
     /// Returns random bytes, which do not compress.
-    pub(crate) fn value(&self, random: &mut Random) -> Vec<u8> {
+    pub(crate) fn random_value(&self, random: &mut Random) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.value_bytes + 8);
         while value.len() < self.value_bytes {
             value.extend_from_slice(&random.next().to_le_bytes());

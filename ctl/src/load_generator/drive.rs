@@ -3,8 +3,8 @@
 use super::{
     acked::AckLog,
     data::{Failure, Mode},
-    link::Link,
-    report::{Recorder, Report, RunParameters},
+    link::FailoverConnection,
+    report::{LatencyRecorder, Report, RunParameters},
     work::Worker,
 };
 use crate::server::Server;
@@ -24,74 +24,75 @@ use tokio::{
 
 /// The condition that ends a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Limit {
+pub(crate) enum StopCondition {
     Time(Duration),
     Requests(u64),
 }
 
 /// The parameters of a run.
-pub(crate) struct Plan {
+pub(crate) struct RunPlan {
     pub(crate) servers: Arc<[Server]>,
     /// Whether client n starts with server n, instead of all clients with the first one.
-    pub(crate) spread: bool,
+    pub(crate) spreads_over_servers: bool,
     pub(crate) timeout: Duration,
     /// Operations in this time are not counted.
     pub(crate) warmup: Duration,
-    pub(crate) limit: Limit,
+    pub(crate) stop_condition: StopCondition,
     /// The minimum interval between the starts of two operations of one client.
-    pub(crate) interval: Option<Duration>,
+    pub(crate) request_interval_min: Option<Duration>,
 }
 
 struct RunState {
     /// Operations that start earlier are warm-up.
-    begin: Instant,
-    end: Option<Instant>,
-    remaining: AtomicU64,
-    tally: Mutex<Tally>,
+    warmup_ends_at: Instant,
+    ends_at: Option<Instant>,
+    remaining_requests: AtomicU64,
+    results: Mutex<SharedResults>,
 }
 
 /// Results that all clients add to.
-struct Tally {
-    recorder: Recorder,
-    acked: Option<AckLog>,
+struct SharedResults {
+    recorder: LatencyRecorder,
+    ack_log: Option<AckLog>,
     /// The time of the last successful operation, or the start of the run before there is one.
     last_success: Instant,
-    longest_gap: Duration,
+    longest_success_gap: Duration,
 }
 
 /// The result of a run.
 pub(crate) struct Measurement {
-    recorder: Recorder,
-    pub(crate) took: Duration,
+    recorder: LatencyRecorder,
+    pub(crate) elapsed: Duration,
     /// The longest time without a successful operation.
-    longest_gap: Duration,
+    longest_success_gap: Duration,
 }
 
 impl Measurement {
     pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
         let mut report = self.recorder.report(op, mode, run);
-        report.longest_gap_ms = Some(millis(self.longest_gap));
+        report.longest_gap_ms = Some(millis(self.longest_success_gap));
         report
     }
 }
 
-impl Tally {
+impl SharedResults {
     /// Extends the longest gap if no operation has succeeded until `now`.
-    fn gap_until(&mut self, now: Instant) {
-        self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.last_success));
+    fn update_longest_gap(&mut self, now: Instant) {
+        self.longest_success_gap = self.longest_success_gap.max(now.saturating_duration_since(self.last_success));
     }
 }
 
 impl RunState {
     /// Returns whether to start another operation. `Some(true)` means that it is also counted.
-    fn next_operation(&self, now: Instant) -> Option<bool> {
-        if now < self.begin {
+    fn claim_operation(&self, now: Instant) -> Option<bool> {
+        if now < self.warmup_ends_at {
             return Some(false);
         }
-        match self.end {
+        match self.ends_at {
             Some(end) => (now < end).then_some(true),
             None => {
-                let taken = self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+                let taken =
+                    self.remaining_requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
                 taken.is_ok().then_some(true)
             }
         }
@@ -99,47 +100,57 @@ impl RunState {
 
     /// Records an operation that took from `begun` to `now`.
     fn record(&self, begun: Instant, now: Instant, outcome: Result<(), Failure>) {
-        let mut tally = lock(&self.tally);
+        let mut tally = lock(&self.results);
         tally.recorder.record(now - begun, outcome);
         if outcome.is_ok() {
-            tally.gap_until(self.clamp_to_end(now));
+            tally.update_longest_gap(self.clamp_to_end(now));
             tally.last_success = tally.last_success.max(now);
         }
     }
 
     /// Limits a time to the end of the run. Most clients have stopped after it, so a pause without successes is not a gap.
     fn clamp_to_end(&self, now: Instant) -> Instant {
-        self.end.map_or(now, |end| now.min(end))
+        self.ends_at.map_or(now, |end| now.min(end))
     }
 
     /// Records an acknowledged key, if that was requested.
-    fn acknowledge(&self, work: &Worker) -> anyhow::Result<()> {
-        let mut tally = lock(&self.tally);
-        tally.acked.as_mut().map_or(Ok(()), |acked| acked.add(&work.key()))
+    fn log_acked_key(&self, work: &Worker) -> anyhow::Result<()> {
+        let mut tally = lock(&self.results);
+        tally.ack_log.as_mut().map_or(Ok(()), |acked| acked.add(&work.key()))
     }
 }
 
-/// Runs the clients: first the warm-up, then the measurement. Each key that they write is added to `acked` when it is acknowledged.
-pub(crate) async fn run(plan: &Plan, works: Vec<Worker>, acked: Option<AckLog>) -> anyhow::Result<Measurement> {
-    let links = connect(plan, works.len()).await?;
-    let begin = Instant::now() + plan.warmup;
-    let (end, remaining) = match plan.limit {
-        Limit::Time(time) => (Some(begin + time), 0),
-        Limit::Requests(requests) => (None, requests),
+/// Runs the clients: first the warm-up, then the measurement. Each key that they write is added to `ack_log` when it is acknowledged.
+pub(crate) async fn run(plan: &RunPlan, works: Vec<Worker>, ack_log: Option<AckLog>) -> anyhow::Result<Measurement> {
+    let links = connect_clients(plan, works.len()).await?;
+    let warmup_ends_at = Instant::now() + plan.warmup;
+    let (ends_at, remaining) = match plan.stop_condition {
+        StopCondition::Time(time) => (Some(warmup_ends_at + time), 0),
+        StopCondition::Requests(requests) => (None, requests),
     };
-    let tally = Tally { recorder: Recorder::new()?, acked, last_success: begin, longest_gap: Duration::ZERO };
-    let shared = Arc::new(RunState { begin, end, remaining: AtomicU64::new(remaining), tally: Mutex::new(tally) });
+    let tally = SharedResults {
+        recorder: LatencyRecorder::new()?,
+        ack_log,
+        last_success: warmup_ends_at,
+        longest_success_gap: Duration::ZERO,
+    };
+    let shared = Arc::new(RunState {
+        warmup_ends_at,
+        ends_at,
+        remaining_requests: AtomicU64::new(remaining),
+        results: Mutex::new(tally),
+    });
     let mut clients = JoinSet::new();
     let count = u32::try_from(works.len()).context("too many clients")?;
     for ((work, link), n) in works.into_iter().zip(links).zip(0..) {
         // The clients start one after the other, not all at once.
-        let pace = plan.interval.map(|every| {
+        let pace = plan.request_interval_min.map(|every| {
             let mut pace = interval_at((Instant::now() + every * n / count).into(), every);
             // Operations that were missed because of a late response are skipped, not sent in a burst.
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
             pace
         });
-        clients.spawn(client(work, link, pace, shared.clone()));
+        clients.spawn(run_client(work, link, pace, shared.clone()));
     }
     while let Some(ended) = clients.join_next().await {
         ended.context("a client of the benchmark failed")??;
@@ -147,23 +158,23 @@ pub(crate) async fn run(plan: &Plan, works: Vec<Worker>, acked: Option<AckLog>) 
     let now = Instant::now();
     let shared = Arc::into_inner(shared).context("a client is left")?;
     let stopped = shared.clamp_to_end(now);
-    let mut tally = shared.tally.into_inner().unwrap_or_else(PoisonError::into_inner);
-    tally.gap_until(stopped);
+    let mut tally = shared.results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    tally.update_longest_gap(stopped);
     Ok(Measurement {
         recorder: tally.recorder,
-        took: now.saturating_duration_since(begin),
-        longest_gap: tally.longest_gap,
+        elapsed: now.saturating_duration_since(warmup_ends_at),
+        longest_success_gap: tally.longest_success_gap,
     })
 }
 
 /// Opens every connection before the clock starts.
-pub(crate) async fn connect(plan: &Plan, count: usize) -> anyhow::Result<Vec<Link>> {
+pub(crate) async fn connect_clients(plan: &RunPlan, count: usize) -> anyhow::Result<Vec<FailoverConnection>> {
     let mut links = Vec::with_capacity(count);
     for n in 0..count {
-        let first = if plan.spread { n } else { 0 };
-        let mut link = Link::new(plan.servers.clone(), first, plan.timeout);
+        let first = if plan.spreads_over_servers { n } else { 0 };
+        let mut link = FailoverConnection::new(plan.servers.clone(), first, plan.timeout);
         let mut tries = plan.servers.len();
-        while let Err(e) = link.open().await {
+        while let Err(e) = link.ensure_connected().await {
             tries -= 1;
             if tries == 0 {
                 let servers: Vec<String> = plan.servers.iter().map(ToString::to_string).collect();
@@ -186,24 +197,24 @@ async fn wait_until_due(pace: &mut Interval, end: Option<Instant>) {
     };
 }
 
-async fn client(
+async fn run_client(
     mut work: Worker,
-    mut link: Link,
+    mut link: FailoverConnection,
     mut pace: Option<Interval>,
     shared: Arc<RunState>,
 ) -> anyhow::Result<()> {
     let mut now = Instant::now();
     loop {
         if let Some(pace) = &mut pace {
-            wait_until_due(pace, shared.end).await;
+            wait_until_due(pace, shared.ends_at).await;
             now = Instant::now();
         }
-        let Some(counts) = shared.next_operation(now) else { return Ok(()) };
+        let Some(counts) = shared.claim_operation(now) else { return Ok(()) };
         let begun = now;
-        let outcome = work.step(&mut link).await;
+        let outcome = work.run_operation(&mut link).await;
         now = Instant::now();
         if outcome.is_ok() {
-            shared.acknowledge(&work)?;
+            shared.log_acked_key(&work)?;
         }
         if counts {
             shared.record(begun, now, outcome);

@@ -16,7 +16,7 @@ const ATTEMPTS_MAX: u32 = 8;
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Sends requests to one of several servers.
-pub(crate) struct Link {
+pub(crate) struct FailoverConnection {
     servers: Arc<[Server]>,
     /// Position of the current server.
     server_index: usize,
@@ -24,7 +24,7 @@ pub(crate) struct Link {
     connection: Option<HttpConnection>,
 }
 
-impl Link {
+impl FailoverConnection {
     /// Starts with the server `first`, modulo the number of servers.
     pub(crate) fn new(servers: Arc<[Server]>, first: usize, timeout: Duration) -> Self {
         let server_index = first % servers.len();
@@ -32,7 +32,7 @@ impl Link {
     }
 
     /// Connects, unless there is a connection.
-    pub(crate) async fn open(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn ensure_connected(&mut self) -> Result<(), Failure> {
         if self.connection.is_some() {
             return Ok(());
         }
@@ -83,11 +83,11 @@ impl Link {
         if self.connection.as_ref().is_some_and(|w| !w.is_reusable) {
             self.connection = None;
         }
-        self.open().await?;
-        self.connection.as_mut().ok_or(Failure::Closed)?.send(request).await
+        self.ensure_connected().await?;
+        self.connection.as_mut().ok_or(Failure::ConnectionClosed)?.send(request).await
     }
 
     pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
-        self.connection.as_mut().ok_or(Failure::Closed)?.receive(extra).await
+        self.connection.as_mut().ok_or(Failure::ConnectionClosed)?.receive(extra).await
     }
 }

@@ -2,8 +2,8 @@
 
 use super::{
     data::{Dataset, Random},
-    link::Link,
-    wire::put,
+    link::FailoverConnection,
+    wire::put_request,
 };
 use anyhow::{Context as _, bail};
 use futures_util::future::try_join_all;
@@ -21,7 +21,7 @@ const BATCH_OPS_MAX: u64 = 512;
 /// Maximum size of a request's body. Consul's limit is 512 KiB.
 const BODY_BYTES_MAX: u64 = 480 * 1024;
 /// Size of an operation in JSON without its value.
-const OP_BYTES: u64 = 128;
+const OP_OVERHEAD_BYTES: u64 = 128;
 
 /// How keys are written in bulk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -41,7 +41,7 @@ impl BulkMethod {
     /// Returns the number of keys per request.
     fn keys_per_request(self, data: &Dataset) -> u64 {
         let value = to_u64(data.value_bytes);
-        let fit = BODY_BYTES_MAX / (value.saturating_mul(4) / 3 + OP_BYTES);
+        let fit = BODY_BYTES_MAX / (value.saturating_mul(4) / 3 + OP_OVERHEAD_BYTES);
         match self {
             Self::Txn => fit.clamp(1, TXN_OPS_MAX),
             Self::Batch => fit.clamp(1, BATCH_OPS_MAX),
@@ -52,14 +52,19 @@ impl BulkMethod {
 }
 
 /// Writes or removes every key.
-pub(crate) async fn run(links: Vec<Link>, data: &Dataset, via: BulkMethod, bar: &ProgressBar) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    links: Vec<FailoverConnection>,
+    data: &Dataset,
+    via: BulkMethod,
+    bar: &ProgressBar,
+) -> anyhow::Result<()> {
     let next = AtomicU64::new(0);
-    try_join_all(links.into_iter().map(|link| client(link, data, via, &next, bar))).await?;
+    try_join_all(links.into_iter().map(|link| run_client(link, data, via, &next, bar))).await?;
     Ok(())
 }
 
-async fn client(
-    mut link: Link,
+async fn run_client(
+    mut link: FailoverConnection,
     data: &Dataset,
     via: BulkMethod,
     next: &AtomicU64,
@@ -68,19 +73,19 @@ async fn client(
     let step = via.keys_per_request(data);
     loop {
         let first = next.fetch_add(step, Ordering::Relaxed);
-        if first >= data.keys {
+        if first >= data.key_count {
             return Ok(());
         }
-        let count = step.min(data.keys - first);
-        write(&mut link, &request(data, via, first, count)?).await?;
+        let count = step.min(data.key_count - first);
+        send_write(&mut link, &bulk_request(data, via, first, count)?).await?;
         bar.inc(count * to_u64(data.value_bytes));
     }
 }
 
-fn request(data: &Dataset, via: BulkMethod, first: u64, count: u64) -> anyhow::Result<Vec<u8>> {
+fn bulk_request(data: &Dataset, via: BulkMethod, first: u64, count: u64) -> anyhow::Result<Vec<u8>> {
     // Equal keys get equal values, so two clusters loaded with the same options hold the same data.
     let mut random = Random::new(first);
-    let mut pairs = (first..first + count).map(|n| (data.key(n), data.value(&mut random)));
+    let mut pairs = (first..first + count).map(|n| (data.key(n), data.random_value(&mut random)));
     let op = |verb: &str, key, value| TxnOp {
         kv: KvOp { verb: verb.to_owned(), key, value, flags: 0, index: 0, session: String::new() },
     };
@@ -100,10 +105,10 @@ fn request(data: &Dataset, via: BulkMethod, first: u64, count: u64) -> anyhow::R
             Ok((format!("/v1/kv/{key}"), value))
         }
     }?;
-    Ok(put(&path, &body))
+    Ok(put_request(&path, &body))
 }
 
-async fn write(link: &mut Link, request: &[u8]) -> anyhow::Result<()> {
+async fn send_write(link: &mut FailoverConnection, request: &[u8]) -> anyhow::Result<()> {
     match link.send_with_retry(request).await.context("load keys")? {
         (200, _) => Ok(()),
         (status, text) => bail!("load keys: status {status}: {text}"),

@@ -24,10 +24,10 @@ use acked::AckLog;
 use anyhow::{Context as _, bail};
 use data::{Dataset, Mode};
 use discovery::BenchService;
-use drive::{Limit, Plan};
+use drive::{RunPlan, StopCondition};
 use konsul_api::cluster::Leader;
 use load::BulkMethod;
-use report::{Report, RunParameters, Watchers};
+use report::{Report, RunParameters, WatcherLatencies};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
     sync::{
@@ -40,37 +40,37 @@ use watchers::WatchTarget;
 use work::{Op, Worker};
 
 /// Number of clients that write missing keys before a read benchmark.
-const LOAD_CLIENTS: usize = 16;
+const PRELOAD_CLIENT_COUNT: usize = 16;
 
 /// Options of every benchmark.
 #[derive(Debug)]
 pub(crate) struct CommonOptions {
     pub(crate) value_size: u32,
     pub(crate) prefix: String,
-    pub(crate) spread: bool,
+    pub(crate) spreads_over_servers: bool,
     pub(crate) leader_only: bool,
-    pub(crate) keep: bool,
+    pub(crate) keeps_keys: bool,
 }
 
 /// Options of the closed loops.
 #[derive(Debug)]
-pub(crate) struct LoadOptions {
+pub(crate) struct KvLoadOptions {
     pub(crate) common: CommonOptions,
     pub(crate) clients: u32,
     pub(crate) duration: Duration,
-    pub(crate) requests: Option<u64>,
-    pub(crate) keys: u64,
+    pub(crate) requests_max: Option<u64>,
+    pub(crate) key_count: u64,
     pub(crate) warmup: Duration,
-    pub(crate) rate: Option<u32>,
+    pub(crate) requests_per_second: Option<u32>,
 }
 
 /// Options of the closed loops about services and sessions.
 #[derive(Debug)]
-pub(crate) struct LoopOptions {
+pub(crate) struct DiscoveryLoadOptions {
     pub(crate) clients: u32,
     pub(crate) duration: Duration,
     pub(crate) warmup: Duration,
-    pub(crate) spread: bool,
+    pub(crate) spreads_over_servers: bool,
 }
 
 /// Options of a run with blocking queries.
@@ -79,34 +79,34 @@ pub(crate) struct WatchOptions {
     pub(crate) common: CommonOptions,
     pub(crate) watchers: u32,
     pub(crate) rounds: u32,
-    pub(crate) service: bool,
-    pub(crate) settle: Duration,
+    pub(crate) watches_service: bool,
+    pub(crate) settle_time: Duration,
 }
 
 /// Options of a run that only writes keys.
 #[derive(Debug)]
 pub(crate) struct BulkOptions {
     pub(crate) common: CommonOptions,
-    pub(crate) keys: u64,
+    pub(crate) key_count: u64,
     pub(crate) clients: u32,
-    pub(crate) via: BulkMethod,
+    pub(crate) method: BulkMethod,
 }
 
 /// Accepts a key or a prefix that needs no percent-encoding, because encoding would cost time in the measured loop.
-pub(crate) fn plain_key(text: &str) -> Result<String, String> {
+pub(crate) fn parse_url_safe_key(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '~' | '/');
     if text.chars().all(plain) { Ok(text.to_owned()) } else { Err("only letters, digits and - . _ ~ /".to_owned()) }
 }
 
-pub(crate) async fn closed_loop(
+pub(crate) async fn run_closed_loop(
     name: &'static str,
     op: Op,
-    load: &LoadOptions,
+    load: &KvLoadOptions,
     mode: Option<Mode>,
     context: &Context,
 ) -> anyhow::Result<Report> {
-    let data = data(&load.common, load.keys)?;
-    let plan = loop_plan(load, context).await?;
+    let data = build_dataset(&load.common, load.key_count)?;
+    let plan = closed_loop_plan(load, context).await?;
     let measured = async {
         if mode.is_some() {
             preload_keys(&plan, &data, context).await?;
@@ -115,39 +115,53 @@ pub(crate) async fn closed_loop(
         drive::run(&plan, works, None).await
     };
     let measured = with_cleanup(measured, &load.common, &data, &plan, context).await?;
-    Ok(measured.report(name, mode, &load.run_parameters(load.keys, measured.took)))
+    Ok(measured.report(name, mode, &load.run_parameters(load.key_count, measured.elapsed)))
 }
 
 pub(crate) async fn run_discovery(
     name: &'static str,
     op: Op,
-    pace: LoopOptions,
+    pace: DiscoveryLoadOptions,
     instances: u64,
     context: &Context,
 ) -> anyhow::Result<Report> {
-    let LoopOptions { clients, duration, warmup, spread } = pace;
-    let common = CommonOptions { value_size: 0, prefix: "bench/".to_owned(), spread, leader_only: false, keep: false };
-    let load = LoadOptions { common, clients, duration, requests: None, keys: instances, warmup, rate: None };
-    let plan = loop_plan(&load, context).await?;
-    let data = data(&load.common, instances)?;
-    let fleet = BenchService::of(&data);
+    let DiscoveryLoadOptions { clients, duration, warmup, spreads_over_servers } = pace;
+    let common = CommonOptions {
+        value_size: 0,
+        prefix: "bench/".to_owned(),
+        spreads_over_servers,
+        leader_only: false,
+        keeps_keys: false,
+    };
+    let load = KvLoadOptions {
+        common,
+        clients,
+        duration,
+        requests_max: None,
+        key_count: instances,
+        warmup,
+        requests_per_second: None,
+    };
+    let plan = closed_loop_plan(&load, context).await?;
+    let data = build_dataset(&load.common, instances)?;
+    let fleet = BenchService::for_dataset(&data);
     let measured = with_instances(&plan, &fleet, async {
         let works = (1..=u64::from(clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
         drive::run(&plan, works, None).await
     });
     let measured = measured.await?;
-    Ok(measured.report(name, None, &load.run_parameters(instances, measured.took)))
+    Ok(measured.report(name, None, &load.run_parameters(instances, measured.elapsed)))
 }
 
 /// Registers instances of a service, measures with them, and removes them, also after Ctrl-C.
 async fn with_instances<T>(
-    plan: &Plan,
+    plan: &RunPlan,
     fleet: &BenchService,
     measured: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let mut links = drive::connect(plan, 1).await?;
+    let mut links = drive::connect_clients(plan, 1).await?;
     let link = links.first_mut().context("a connection")?;
-    if fleet.instances > 0 && fleet.exists(link).await? {
+    if fleet.instance_count > 0 && fleet.exists(link).await? {
         bail!("the service {} exists already, maybe from an interrupted run; deregister it first", fleet.name);
     }
     let work = async {
@@ -155,7 +169,7 @@ async fn with_instances<T>(
         measured.await
     };
     let result = interrupt::fail_on_ctrl_c(Box::pin(work)).await;
-    let mut links = drive::connect(plan, 1).await?;
+    let mut links = drive::connect_clients(plan, 1).await?;
     fleet.remove(links.first_mut().context("a connection")?).await?;
     result
 }
@@ -165,22 +179,22 @@ async fn with_cleanup<T>(
     measured: impl Future<Output = anyhow::Result<T>>,
     common: &CommonOptions,
     data: &Dataset,
-    plan: &Plan,
+    plan: &RunPlan,
     context: &Context,
 ) -> anyhow::Result<T> {
-    let is_temporary = cleanup::should_remove_keys(data, common.keep, context).await?;
+    let is_temporary = cleanup::should_remove_keys(data, common.keeps_keys, context).await?;
     let result = interrupt::fail_on_ctrl_c(Box::pin(measured)).await;
     if is_temporary {
-        cleanup::remove(plan, data, context).await;
+        cleanup::remove_keys(plan, data, context).await;
     }
     result
 }
 
 /// Writes keys with names that only this run uses, so that a key found later was written by this run and not by an earlier one.
-pub(crate) async fn put_once(load: &LoadOptions, acked: AckLog, context: &Context) -> anyhow::Result<Report> {
-    let plan = loop_plan(load, context).await?;
+pub(crate) async fn put_unique_keys(load: &KvLoadOptions, acked: AckLog, context: &Context) -> anyhow::Result<Report> {
+    let plan = closed_loop_plan(load, context).await?;
     let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
-    let mut data = data(&load.common, 0)?;
+    let mut data = build_dataset(&load.common, 0)?;
     // The keys are kept, because `bench check` reads them.
     cleanup::should_remove_keys(&data, true, context).await?;
     data.prefix.push_str(&format!("{run:x}/"));
@@ -188,106 +202,106 @@ pub(crate) async fn put_once(load: &LoadOptions, acked: AckLog, context: &Contex
     let works = (1..=u64::from(load.clients))
         .map(|seed| Worker::new(Op::PutOnce, data.clone(), seed).with_key_counter(next.clone()));
     let measured = drive::run(&plan, works.collect(), Some(acked)).await?;
-    Ok(measured.report("put", None, &load.run_parameters(next.load(Ordering::Relaxed), measured.took)))
+    Ok(measured.report("put", None, &load.run_parameters(next.load(Ordering::Relaxed), measured.elapsed)))
 }
 
 /// Returns the parameters of a closed loop, after raising the file limit for its connections.
-async fn loop_plan(load: &LoadOptions, context: &Context) -> anyhow::Result<Plan> {
+async fn closed_loop_plan(load: &KvLoadOptions, context: &Context) -> anyhow::Result<RunPlan> {
     raise_file_limit(usize::try_from(load.clients).context("--clients")?)?;
-    let limit = load.requests.map_or(Limit::Time(load.duration), Limit::Requests);
-    let interval = load.rate.map(|rate| Duration::from_secs(1) * load.clients / rate);
-    Ok(Plan { warmup: load.warmup, limit, interval, ..plan(&load.common, context).await? })
+    let stop_condition = load.requests_max.map_or(StopCondition::Time(load.duration), StopCondition::Requests);
+    let request_interval_min = load.requests_per_second.map(|rate| Duration::from_secs(1) * load.clients / rate);
+    Ok(RunPlan { warmup: load.warmup, stop_condition, request_interval_min, ..base_plan(&load.common, context).await? })
 }
 
-impl LoadOptions {
-    fn run_parameters(&self, keys: u64, took: Duration) -> RunParameters {
-        RunParameters { clients: self.clients, value_size: self.common.value_size, keys, took }
+impl KvLoadOptions {
+    fn run_parameters(&self, key_count: u64, elapsed: Duration) -> RunParameters {
+        RunParameters { clients: self.clients, value_size: self.common.value_size, key_count, elapsed }
     }
 }
 
 pub(crate) async fn run_watch(watch: &WatchOptions, context: &Context) -> anyhow::Result<Report> {
     let watchers = usize::try_from(watch.watchers).context("--watchers")?;
     raise_file_limit(watchers)?;
-    let data = data(&watch.common, 1)?;
-    let plan = plan(&watch.common, context).await?;
-    let measured = if watch.service {
-        let fleet = BenchService::of(&data);
+    let data = build_dataset(&watch.common, 1)?;
+    let plan = base_plan(&watch.common, context).await?;
+    let measured = if watch.watches_service {
+        let fleet = BenchService::for_dataset(&data);
         let subject = WatchTarget::Service(fleet.clone());
-        with_instances(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle)).await?
+        with_instances(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time)).await?
     } else {
         let subject = WatchTarget::Key(data.clone());
-        let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle);
+        let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time);
         with_cleanup(measured, &watch.common, &data, &plan, context).await?
     };
     let value_size = watch.common.value_size;
-    let run = RunParameters { clients: watch.watchers, value_size, keys: 1, took: measured.took };
-    let mut report = measured.per_round.report("watch", None, &run);
-    report.watchers = Some(Watchers {
+    let run = RunParameters { clients: watch.watchers, value_size, key_count: 1, elapsed: measured.elapsed };
+    let mut report = measured.round_latencies.report("watch", None, &run);
+    report.watchers = Some(WatcherLatencies {
         watchers: watch.watchers,
-        each_p50_us: measured.per_watcher.micros_at(0.5),
-        each_p99_us: measured.per_watcher.micros_at(0.99),
+        each_p50_us: measured.watcher_latencies.quantile_us(0.5),
+        each_p99_us: measured.watcher_latencies.quantile_us(0.99),
     });
     Ok(report)
 }
 
 /// Writes the keys, and returns the time that this took.
-pub(crate) async fn run_load(bulk: &BulkOptions, context: &Context) -> anyhow::Result<Duration> {
-    let data = data(&bulk.common, bulk.keys)?;
+pub(crate) async fn run_bulk_load(bulk: &BulkOptions, context: &Context) -> anyhow::Result<Duration> {
+    let data = build_dataset(&bulk.common, bulk.key_count)?;
     let clients = usize::try_from(bulk.clients).context("--clients")?;
     raise_file_limit(clients)?;
-    let plan = plan(&bulk.common, context).await?;
-    let links = drive::connect(&plan, clients).await?;
-    let bar = context.output.progress(Some(bulk.keys * u64::from(bulk.common.value_size)));
+    let plan = base_plan(&bulk.common, context).await?;
+    let links = drive::connect_clients(&plan, clients).await?;
+    let bar = context.output.progress_bar(Some(bulk.key_count * u64::from(bulk.common.value_size)));
     let begin = Instant::now();
-    load::run(links, &data, bulk.via, &bar).await?;
+    load::run(links, &data, bulk.method, &bar).await?;
     bar.finish_and_clear();
     Ok(begin.elapsed())
 }
 
 /// Writes the keys that reads need, unless the last one exists.
-async fn preload_keys(plan: &Plan, data: &Dataset, context: &Context) -> anyhow::Result<()> {
-    let last = ApiRequest::get(Path::kv(&data.key(data.keys - 1)));
+async fn preload_keys(plan: &RunPlan, data: &Dataset, context: &Context) -> anyhow::Result<()> {
+    let last = ApiRequest::get(Path::kv(&data.key(data.key_count - 1)));
     if context.client.send(&last).await?.status.is_success() {
         return Ok(());
     }
-    context.output.note(&format!("writing {} keys first", data.keys));
-    let links = drive::connect(plan, LOAD_CLIENTS).await?;
-    let bar = context.output.progress(None);
+    context.output.note(&format!("writing {} keys first", data.key_count));
+    let links = drive::connect_clients(plan, PRELOAD_CLIENT_COUNT).await?;
+    let bar = context.output.progress_bar(None);
     load::run(links, data, BulkMethod::Txn, &bar).await?;
     bar.finish_and_clear();
     Ok(())
 }
 
-fn data(common: &CommonOptions, keys: u64) -> anyhow::Result<Dataset> {
+fn build_dataset(common: &CommonOptions, key_count: u64) -> anyhow::Result<Dataset> {
     let value_bytes = usize::try_from(common.value_size).context("--value-size")?;
-    Ok(Dataset { prefix: common.prefix.clone(), keys, value_bytes })
+    Ok(Dataset { prefix: common.prefix.clone(), key_count, value_bytes })
 }
 
 /// Returns the parameters that all benchmarks share, without warm-up and limit.
-async fn plan(common: &CommonOptions, context: &Context) -> anyhow::Result<Plan> {
+async fn base_plan(common: &CommonOptions, context: &Context) -> anyhow::Result<RunPlan> {
     let mut servers = context.client.servers().to_vec();
     if common.leader_only
-        && let Some(leader) = leader(context).await?
+        && let Some(leader) = find_leader(context).await?
     {
         servers.retain(|s| *s != leader);
         servers.insert(0, leader);
     }
-    Ok(Plan {
+    Ok(RunPlan {
         servers: Arc::from(servers),
-        spread: common.spread,
+        spreads_over_servers: common.spreads_over_servers,
         timeout: context.client.timeout(),
         warmup: Duration::ZERO,
-        limit: Limit::Requests(0),
-        interval: None,
+        stop_condition: StopCondition::Requests(0),
+        request_interval_min: None,
     })
 }
 
 /// Returns the address of the leader, if the server reports one.
-async fn leader(context: &Context) -> anyhow::Result<Option<Server>> {
+async fn find_leader(context: &Context) -> anyhow::Result<Option<Server>> {
     let leader: Option<Leader> = match context.client.get("/v1/cluster/leader").await {
         Ok(leader) => leader,
         // The server is not Konsul, and does not know this path.
-        Err(ClientError::Status { .. }) => return Ok(None),
+        Err(ClientError::ErrorStatus { .. }) => return Ok(None),
         Err(e) => return Err(e.into()),
     };
     let Some(leader) = leader else {

@@ -11,47 +11,47 @@ use std::{collections::BTreeMap, time::Duration};
 const LATENCY_US_MAX: u64 = 600_000_000;
 
 /// Counts operations.
-pub(crate) struct Recorder {
-    micros: Histogram<u64>,
-    errors: BTreeMap<Failure, u64>,
+pub(crate) struct LatencyRecorder {
+    latencies_us: Histogram<u64>,
+    error_counts: BTreeMap<Failure, u64>,
 }
 
-impl Recorder {
+impl LatencyRecorder {
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let micros = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).context("make a histogram")?;
-        Ok(Self { micros, errors: BTreeMap::new() })
+        let latencies_us = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).context("make a histogram")?;
+        Ok(Self { latencies_us, error_counts: BTreeMap::new() })
     }
 
     pub(crate) fn record(&mut self, took: Duration, outcome: Result<(), Failure>) {
         match outcome {
-            Ok(()) => self.micros.saturating_record(u64::try_from(took.as_micros()).unwrap_or(LATENCY_US_MAX)),
-            Err(failure) => *self.errors.entry(failure).or_default() += 1,
+            Ok(()) => self.latencies_us.saturating_record(u64::try_from(took.as_micros()).unwrap_or(LATENCY_US_MAX)),
+            Err(failure) => *self.error_counts.entry(failure).or_default() += 1,
         }
     }
 
     /// Returns the value at a quantile, in microseconds.
-    pub(crate) fn micros_at(&self, quantile: f64) -> u64 {
-        if self.micros.is_empty() { 0 } else { self.micros.value_at_quantile(quantile) }
+    pub(crate) fn quantile_us(&self, quantile: f64) -> u64 {
+        if self.latencies_us.is_empty() { 0 } else { self.latencies_us.value_at_quantile(quantile) }
     }
 
     pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
-        let ops = self.micros.len();
+        let ops = self.latencies_us.len();
         Report {
             op,
             mode,
             clients: run.clients,
             value_size: run.value_size,
-            keys: run.keys,
-            seconds: (run.took.as_secs_f64() * 1000.0).round() / 1000.0,
+            keys: run.key_count,
+            seconds: (run.elapsed.as_secs_f64() * 1000.0).round() / 1000.0,
             ops,
-            ops_per_s: per_second(ops, run.took),
-            errors: self.errors.iter().map(|(failure, n)| (failure.to_string(), *n)).collect(),
+            ops_per_s: ops_per_second(ops, run.elapsed),
+            errors: self.error_counts.iter().map(|(failure, n)| (failure.to_string(), *n)).collect(),
             latencies: Latencies {
-                p50_us: self.micros_at(0.5),
-                p90_us: self.micros_at(0.9),
-                p99_us: self.micros_at(0.99),
-                p999_us: self.micros_at(0.999),
-                max_us: if self.micros.is_empty() { 0 } else { self.micros.max() },
+                p50_us: self.quantile_us(0.5),
+                p90_us: self.quantile_us(0.9),
+                p99_us: self.quantile_us(0.99),
+                p999_us: self.quantile_us(0.999),
+                max_us: if self.latencies_us.is_empty() { 0 } else { self.latencies_us.max() },
             },
             longest_gap_ms: None,
             watchers: None,
@@ -60,7 +60,7 @@ impl Recorder {
 }
 
 /// Returns the number of operations per second, rounded down.
-fn per_second(ops: u64, took: Duration) -> u64 {
+fn ops_per_second(ops: u64, took: Duration) -> u64 {
     let micros = took.as_micros().max(1);
     u64::try_from(u128::from(ops) * 1_000_000 / micros).unwrap_or(u64::MAX)
 }
@@ -69,8 +69,8 @@ fn per_second(ops: u64, took: Duration) -> u64 {
 pub(crate) struct RunParameters {
     pub(crate) clients: u32,
     pub(crate) value_size: u32,
-    pub(crate) keys: u64,
-    pub(crate) took: Duration,
+    pub(crate) key_count: u64,
+    pub(crate) elapsed: Duration,
 }
 
 /// The result, as `--json` prints it.
@@ -92,7 +92,7 @@ pub(crate) struct Report {
     pub(crate) longest_gap_ms: Option<u64>,
     /// The times of the individual watchers. Only for `bench watch`.
     #[serde(flatten)]
-    pub(crate) watchers: Option<Watchers>,
+    pub(crate) watchers: Option<WatcherLatencies>,
 }
 
 /// The latencies of the operations.
@@ -107,7 +107,7 @@ struct Latencies {
 
 /// The times of individual watchers. The report's own latencies are those of the last watcher of each round.
 #[derive(Debug, Serialize)]
-pub(crate) struct Watchers {
+pub(crate) struct WatcherLatencies {
     pub(crate) watchers: u32,
     pub(crate) each_p50_us: u64,
     pub(crate) each_p99_us: u64,
@@ -132,16 +132,16 @@ impl Report {
             pairs.push(("Longest gap", format!("{gap} ms")));
         }
         if let Some(watchers) = &self.watchers {
-            let (p50, p99) = (millis(watchers.each_p50_us), millis(watchers.each_p99_us));
+            let (p50, p99) = (format_as_millis(watchers.each_p50_us), format_as_millis(watchers.each_p99_us));
             pairs.push(("Watchers", format!("{}, each p50 {p50} ms, p99 {p99} ms", watchers.watchers)));
         }
         let Latencies { p50_us, p90_us, p99_us, p999_us, max_us } = self.latencies;
-        let row = [p50_us, p90_us, p99_us, p999_us, max_us].map(|micros| Cell::new(millis(micros))).to_vec();
+        let row = [p50_us, p90_us, p99_us, p999_us, max_us].map(|micros| Cell::new(format_as_millis(micros))).to_vec();
         let table = output::table(&["P50 MS", "P90 MS", "P99 MS", "P99.9 MS", "MAX MS"], [row]);
-        format!("{}\n\n{table}", output::fields(&pairs))
+        format!("{}\n\n{table}", output::format_fields(&pairs))
     }
 }
 
-fn millis(micros: u64) -> String {
+fn format_as_millis(micros: u64) -> String {
     format!("{}.{:03}", micros / 1000, micros % 1000)
 }

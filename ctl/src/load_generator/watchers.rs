@@ -3,10 +3,10 @@
 use super::{
     data::{Dataset, Failure, Random},
     discovery::BenchService,
-    drive::{self, Plan},
-    link::Link,
-    report::Recorder,
-    wire::put,
+    drive::{self, RunPlan},
+    link::FailoverConnection,
+    report::LatencyRecorder,
+    wire::put_request,
 };
 use anyhow::{Context as _, bail};
 use std::time::{Duration, Instant};
@@ -18,62 +18,66 @@ const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// The result of a run.
 pub(crate) struct Measurement {
     /// The time of each round until the last watcher received its response.
-    pub(crate) per_round: Recorder,
+    pub(crate) round_latencies: LatencyRecorder,
     /// The time until each watcher received its response.
-    pub(crate) per_watcher: Recorder,
-    pub(crate) took: Duration,
+    pub(crate) watcher_latencies: LatencyRecorder,
+    pub(crate) elapsed: Duration,
 }
 
 /// Runs the rounds. `settle` is the time that the servers get to register the queries.
 pub(crate) async fn run(
-    plan: &Plan,
+    plan: &RunPlan,
     subject: &WatchTarget,
     watchers: usize,
     rounds: u32,
     settle: Duration,
 ) -> anyhow::Result<Measurement> {
-    let mut links = drive::connect(plan, watchers + 1).await?;
+    let mut links = drive::connect_clients(plan, watchers + 1).await?;
     let mut writer = links.pop().context("a link for the writer")?;
     let mut random = Random::new(1);
     let begin = Instant::now();
-    let mut measured = Measurement { per_round: Recorder::new()?, per_watcher: Recorder::new()?, took: Duration::ZERO };
-    write(&mut writer, subject, &mut random).await?;
+    let mut measured = Measurement {
+        round_latencies: LatencyRecorder::new()?,
+        watcher_latencies: LatencyRecorder::new()?,
+        elapsed: Duration::ZERO,
+    };
+    change_target(&mut writer, subject, &mut random).await?;
     for _ in 0..rounds {
         let index = index(&mut writer, subject).await?;
-        let query = subject.query(index);
+        let query = subject.blocking_request(index);
         for link in &mut links {
             if let Err(e) = link.send(&query).await {
-                measured.per_watcher.record(Duration::ZERO, Err(e));
+                measured.watcher_latencies.record(Duration::ZERO, Err(e));
             }
         }
         time::sleep(settle).await;
-        links = round(links, index, &mut writer, subject, &mut random, &mut measured).await?;
+        links = write_and_await_watchers(links, index, &mut writer, subject, &mut random, &mut measured).await?;
     }
-    measured.took = begin.elapsed();
+    measured.elapsed = begin.elapsed();
     Ok(measured)
 }
 
 /// Performs one write, and waits for the responses of all watchers.
-async fn round(
-    links: Vec<Link>,
+async fn write_and_await_watchers(
+    links: Vec<FailoverConnection>,
     index: u64,
-    writer: &mut Link,
+    writer: &mut FailoverConnection,
     subject: &WatchTarget,
     random: &mut Random,
     measured: &mut Measurement,
-) -> anyhow::Result<Vec<Link>> {
+) -> anyhow::Result<Vec<FailoverConnection>> {
     let mut waiting = JoinSet::new();
     for link in links {
         waiting.spawn(wait_for_change(link, index));
     }
     let sent = Instant::now();
-    write(writer, subject, random).await?;
+    change_target(writer, subject, random).await?;
     let mut links = Vec::with_capacity(waiting.len());
     let mut last = Ok(sent);
     while let Some(ended) = waiting.join_next().await {
         let (link, response) = ended.context("a watcher failed")?;
         measured
-            .per_watcher
+            .watcher_latencies
             .record(response.map_or(Duration::ZERO, |at| at.saturating_duration_since(sent)), response.map(|_| ()));
         last = match (last, response) {
             (Ok(last), Ok(at)) => Ok(at.max(last)),
@@ -81,12 +85,12 @@ async fn round(
         };
         links.push(link);
     }
-    measured.per_round.record(last.map_or(Duration::ZERO, |last| last - sent), last.map(|_| ()));
+    measured.round_latencies.record(last.map_or(Duration::ZERO, |last| last - sent), last.map(|_| ()));
     Ok(links)
 }
 
 /// Waits until the watcher receives an index beyond `index`, and returns that time.
-async fn wait_for_change(mut link: Link, index: u64) -> (Link, Result<Instant, Failure>) {
+async fn wait_for_change(mut link: FailoverConnection, index: u64) -> (FailoverConnection, Result<Instant, Failure>) {
     let result = match link.receive(BLOCKING_WAIT + BLOCKING_WAIT / 16).await {
         Err(e) => Err(e),
         Ok(reply) if reply.status != 200 => Err(Failure::Status(reply.status)),
@@ -114,22 +118,26 @@ impl WatchTarget {
         }
     }
 
-    fn query(&self, index: u64) -> Vec<u8> {
+    fn blocking_request(&self, index: u64) -> Vec<u8> {
         let (path, wait) = (self.path(), BLOCKING_WAIT.as_secs());
         format!("GET {path}?index={index}&wait={wait}s HTTP/1.1\r\nHost: konsul\r\n\r\n").into_bytes()
     }
 
     /// Returns a request that changes the watched key or service.
-    fn change(&self, random: &mut Random) -> Vec<u8> {
+    fn change_request(&self, random: &mut Random) -> Vec<u8> {
         match self {
-            Self::Key(data) => put(&self.path(), &data.value(random)),
-            Self::Service(fleet) => fleet.change_request(random),
+            Self::Key(data) => put_request(&self.path(), &data.random_value(random)),
+            Self::Service(fleet) => fleet.output_change_request(random),
         }
     }
 }
 
-async fn write(link: &mut Link, subject: &WatchTarget, random: &mut Random) -> anyhow::Result<()> {
-    let reply = link.exchange(&subject.change(random)).await.context("change what is watched")?;
+async fn change_target(
+    link: &mut FailoverConnection,
+    subject: &WatchTarget,
+    random: &mut Random,
+) -> anyhow::Result<()> {
+    let reply = link.exchange(&subject.change_request(random)).await.context("change what is watched")?;
     if reply.status != 200 {
         bail!("change what is watched: status {}: {}", reply.status, String::from_utf8_lossy(reply.body).trim());
     }
@@ -137,7 +145,7 @@ async fn write(link: &mut Link, subject: &WatchTarget, random: &mut Random) -> a
 }
 
 /// Returns the index on which the next round waits.
-async fn index(link: &mut Link, subject: &WatchTarget) -> anyhow::Result<u64> {
+async fn index(link: &mut FailoverConnection, subject: &WatchTarget) -> anyhow::Result<u64> {
     let request = format!("GET {}?consistent HTTP/1.1\r\nHost: konsul\r\n\r\n", subject.path());
     let reply = link.exchange(request.as_bytes()).await.context("read what is watched")?;
     reply

@@ -18,9 +18,9 @@ const BUFFER_BYTES: usize = 8 * 1024;
 /// An open connection.
 pub(crate) struct HttpConnection {
     stream: Stream,
-    /// Bytes read from the server, of which the first `filled` are valid.
-    input: Vec<u8>,
-    filled: usize,
+    /// Bytes read from the server, of which the first `filled_bytes` are valid.
+    read_buffer: Vec<u8>,
+    filled_bytes: usize,
     /// The joined chunks of a chunked body.
     chunked_body: Vec<u8>,
     timeout: Duration,
@@ -38,22 +38,22 @@ pub(crate) struct Reply<'a> {
 }
 
 /// The parsed head of a reply.
-struct Head {
+struct ResponseHead {
     status: u16,
     index: Option<u64>,
-    bytes: usize,
-    body: Length,
+    size_bytes: usize,
+    body_length: BodyLength,
     closes_connection: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Length {
+enum BodyLength {
     Bytes(usize),
     Chunked,
 }
 
 /// Returns a request that writes.
-pub(crate) fn put(path: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn put_request(path: &str, body: &[u8]) -> Vec<u8> {
     let head = format!("PUT {path} HTTP/1.1\r\nHost: konsul\r\nContent-Length: {}\r\n\r\n", body.len());
     [head.as_bytes(), body].concat()
 }
@@ -70,18 +70,18 @@ impl HttpConnection {
     pub(crate) async fn connect(server: &Server, timeout: Duration) -> Result<Self, Failure> {
         let connected = time::timeout(timeout, server.connect()).await.map_err(|_| Failure::Timeout)?;
         let stream = connected.map_err(|_| Failure::Connect)?;
-        let input = vec![0; BUFFER_BYTES];
-        Ok(Self { stream, input, filled: 0, chunked_body: Vec::new(), timeout, is_reusable: true })
+        let read_buffer = vec![0; BUFFER_BYTES];
+        Ok(Self { stream, read_buffer, filled_bytes: 0, chunked_body: Vec::new(), timeout, is_reusable: true })
     }
 
     /// Sends a request. Its reply must be received before the next request is sent.
     pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
-        self.filled = 0;
+        self.filled_bytes = 0;
         self.is_reusable = false;
         let request = with_token(request);
         match time::timeout(self.timeout, self.stream.write_all(&request)).await {
             Err(_) => Err(Failure::Timeout),
-            Ok(Err(_)) => Err(Failure::Closed),
+            Ok(Err(_)) => Err(Failure::ConnectionClosed),
             Ok(Ok(())) => Ok(()),
         }
     }
@@ -91,96 +91,102 @@ impl HttpConnection {
         let timeout = self.timeout + extra;
         let head = time::timeout(timeout, self.read_reply()).await.map_err(|_| Failure::Timeout)??;
         self.is_reusable = !head.closes_connection;
-        let body = match head.body {
-            Length::Bytes(bytes) => &self.input[head.bytes..head.bytes + bytes],
-            Length::Chunked => &self.chunked_body,
+        let body = match head.body_length {
+            BodyLength::Bytes(bytes) => &self.read_buffer[head.size_bytes..head.size_bytes + bytes],
+            BodyLength::Chunked => &self.chunked_body,
         };
         Ok(Reply { status: head.status, index: head.index, body })
     }
 
-    async fn read_reply(&mut self) -> Result<Head, Failure> {
+    async fn read_reply(&mut self) -> Result<ResponseHead, Failure> {
         let head = loop {
-            if let Some(head) = self.head()? {
+            if let Some(head) = self.parse_head()? {
                 break head;
             }
-            self.fill().await?;
+            self.fill_buffer().await?;
         };
-        match head.body {
-            Length::Bytes(bytes) => {
-                while self.filled < head.bytes + bytes {
-                    self.fill().await?;
+        match head.body_length {
+            BodyLength::Bytes(bytes) => {
+                while self.filled_bytes < head.size_bytes + bytes {
+                    self.fill_buffer().await?;
                 }
             }
-            Length::Chunked => self.join_chunks(head.bytes).await?,
+            BodyLength::Chunked => self.join_chunks(head.size_bytes).await?,
         }
         Ok(head)
     }
 
-    async fn fill(&mut self) -> Result<(), Failure> {
-        if self.filled == self.input.len() {
-            self.input.resize(self.input.len() * 2, 0);
+    async fn fill_buffer(&mut self) -> Result<(), Failure> {
+        if self.filled_bytes == self.read_buffer.len() {
+            self.read_buffer.resize(self.read_buffer.len() * 2, 0);
         }
-        match self.stream.read(&mut self.input[self.filled..]).await {
-            Ok(0) => Err(Failure::Closed),
+        match self.stream.read(&mut self.read_buffer[self.filled_bytes..]).await {
+            Ok(0) => Err(Failure::ConnectionClosed),
             Ok(n) => {
-                self.filled += n;
+                self.filled_bytes += n;
                 Ok(())
             }
             Err(e) if e.kind() == io::ErrorKind::Interrupted => Ok(()),
-            Err(_) => Err(Failure::Closed),
+            Err(_) => Err(Failure::ConnectionClosed),
         }
     }
 
-    fn head(&self) -> Result<Option<Head>, Failure> {
-        if self.filled == 0 {
+    fn parse_head(&self) -> Result<Option<ResponseHead>, Failure> {
+        if self.filled_bytes == 0 {
             return Ok(None);
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
-        let bytes = match response.parse(&self.input[..self.filled]) {
-            Ok(httparse::Status::Complete(bytes)) => bytes,
+        let size_bytes = match response.parse(&self.read_buffer[..self.filled_bytes]) {
+            Ok(httparse::Status::Complete(size_bytes)) => size_bytes,
             Ok(httparse::Status::Partial) => return Ok(None),
-            Err(_) => return Err(Failure::Protocol),
+            Err(_) => return Err(Failure::InvalidHttp),
         };
-        let status = response.code.ok_or(Failure::Protocol)?;
-        let mut head = Head { status, index: None, bytes, body: Length::Bytes(0), closes_connection: false };
+        let status = response.code.ok_or(Failure::InvalidHttp)?;
+        let mut head = ResponseHead {
+            status,
+            index: None,
+            size_bytes,
+            body_length: BodyLength::Bytes(0),
+            closes_connection: false,
+        };
         let mut has_length = status == 204 || status == 304;
         for header in response.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
-                head.body = Length::Bytes(number(header.value).ok_or(Failure::Protocol)?);
+                head.body_length = BodyLength::Bytes(parse_number(header.value).ok_or(Failure::InvalidHttp)?);
                 has_length = true;
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
-                head.body = Length::Chunked;
+                head.body_length = BodyLength::Chunked;
                 has_length = true;
             } else if header.name.eq_ignore_ascii_case("x-consul-index") {
-                head.index = number(header.value);
+                head.index = parse_number(header.value);
             } else if header.name.eq_ignore_ascii_case("connection") {
                 head.closes_connection = header.value.eq_ignore_ascii_case(b"close");
             }
         }
-        if has_length { Ok(Some(head)) } else { Err(Failure::Protocol) }
+        if has_length { Ok(Some(head)) } else { Err(Failure::InvalidHttp) }
     }
 
     async fn join_chunks(&mut self, from: usize) -> Result<(), Failure> {
         self.chunked_body.clear();
         let mut at = from;
         loop {
-            let (line, size) = match httparse::parse_chunk_size(&self.input[at..self.filled]) {
+            let (line, size) = match httparse::parse_chunk_size(&self.read_buffer[at..self.filled_bytes]) {
                 Ok(httparse::Status::Complete((line, size))) => {
-                    (line, usize::try_from(size).map_err(|_| Failure::Protocol)?)
+                    (line, usize::try_from(size).map_err(|_| Failure::InvalidHttp)?)
                 }
                 Ok(httparse::Status::Partial) => {
-                    self.fill().await?;
+                    self.fill_buffer().await?;
                     continue;
                 }
-                Err(_) => return Err(Failure::Protocol),
+                Err(_) => return Err(Failure::InvalidHttp),
             };
             let (start, end) = (at + line, at + line + size);
             // The chunk and its line end. This API sends no trailers, so the last line end is the end of the reply.
-            while self.filled < end + 2 {
-                self.fill().await?;
+            while self.filled_bytes < end + 2 {
+                self.fill_buffer().await?;
             }
-            self.chunked_body.extend_from_slice(&self.input[start..end]);
+            self.chunked_body.extend_from_slice(&self.read_buffer[start..end]);
             at = end + 2;
             if size == 0 {
                 return Ok(());
@@ -189,7 +195,7 @@ impl HttpConnection {
     }
 }
 
-fn number<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
+fn parse_number<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
     std::str::from_utf8(value).ok()?.trim().parse().ok()
 }
 
@@ -204,7 +210,7 @@ mod tests {
     };
 
     /// Parses a reply whose bytes arrive in pieces of `step`.
-    async fn reply_to(bytes: &'static [u8], step: usize) -> Result<(u16, Option<u64>, Vec<u8>), Failure> {
+    async fn parse_in_chunks(bytes: &'static [u8], step: usize) -> Result<(u16, Option<u64>, Vec<u8>), Failure> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let port = listener.local_addr().expect("address").port();
         #[expect(clippy::disallowed_methods, reason = "joined at the end of the function")]
@@ -231,16 +237,16 @@ mod tests {
         let plain = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nContent-Length: 4\r\n\r\ntrue";
         let chunked = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nTransfer-Encoding: chunked\r\n\r\n3\r\ntru\r\n1\r\ne\r\n0\r\n\r\n";
         for step in [1, 7, 1000] {
-            assert_eq!(reply_to(plain, step).await, Ok((200, Some(7), b"true".to_vec())));
-            assert_eq!(reply_to(chunked, step).await, Ok((200, Some(7), b"true".to_vec())));
+            assert_eq!(parse_in_chunks(plain, step).await, Ok((200, Some(7), b"true".to_vec())));
+            assert_eq!(parse_in_chunks(chunked, step).await, Ok((200, Some(7), b"true".to_vec())));
         }
     }
 
     #[tokio::test]
     async fn truncated_or_malformed_replies_are_failures() {
         let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntr";
-        assert_eq!(reply_to(cut, 100).await, Err(Failure::Closed));
-        assert_eq!(reply_to(b"SSH-2.0-x\r\n\r\n", 100).await, Err(Failure::Protocol));
-        assert_eq!(reply_to(b"HTTP/1.1 200 OK\r\n\r\n", 100).await, Err(Failure::Protocol));
+        assert_eq!(parse_in_chunks(cut, 100).await, Err(Failure::ConnectionClosed));
+        assert_eq!(parse_in_chunks(b"SSH-2.0-x\r\n\r\n", 100).await, Err(Failure::InvalidHttp));
+        assert_eq!(parse_in_chunks(b"HTTP/1.1 200 OK\r\n\r\n", 100).await, Err(Failure::InvalidHttp));
     }
 }

@@ -4,8 +4,8 @@
 
 use super::{
     data::{Dataset, Failure, Mode, Random},
-    discovery::{BenchService, send_ok, session},
-    link::Link,
+    discovery::{BenchService, run_session_lifecycle, send_expecting_ok},
+    link::FailoverConnection,
 };
 use std::{
     io::Write as _,
@@ -29,11 +29,11 @@ pub(crate) enum Op {
     /// Read a key, then write it if it has not changed.
     Cas,
     /// Read all instances of the service with their checks.
-    Health(Mode),
+    ReadHealth(Mode),
     /// Change the status of the check of one instance.
-    Status,
+    SetCheckStatus,
     /// Create a session, renew it, and end it.
-    Session,
+    SessionLifecycle,
 }
 
 /// The state of one client.
@@ -53,8 +53,8 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn new(op: Op, data: Dataset, seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let value = data.value(&mut random);
-        let service = BenchService::of(&data);
+        let value = data.random_value(&mut random);
+        let service = BenchService::for_dataset(&data);
         Self { op, data, random, value, request_buffer: Vec::new(), next_key: Arc::default(), key: 0, service }
     }
 
@@ -69,11 +69,11 @@ impl Worker {
     }
 
     /// Performs one operation.
-    pub(crate) async fn step(&mut self, link: &mut Link) -> Result<(), Failure> {
+    pub(crate) async fn run_operation(&mut self, link: &mut FailoverConnection) -> Result<(), Failure> {
         let key = match self.op {
             Op::PutOnce => self.next_key.fetch_add(1, Ordering::Relaxed),
-            Op::Put | Op::Get(_) | Op::Mixed { .. } | Op::Cas => self.random.next() % self.data.keys,
-            Op::Health(_) | Op::Status | Op::Session => 0,
+            Op::Put | Op::Get(_) | Op::Mixed { .. } | Op::Cas => self.random.next() % self.data.key_count,
+            Op::ReadHealth(_) | Op::SetCheckStatus | Op::SessionLifecycle => 0,
         };
         self.key = key;
         match self.op {
@@ -94,26 +94,26 @@ impl Worker {
                 };
                 self.put(link, key, Some(index)).await
             }
-            Op::Health(mode) => {
+            Op::ReadHealth(mode) => {
                 self.request_buffer.clear();
-                let (name, query) = (&self.service.name, mode.query());
+                let (name, query) = (&self.service.name, mode.query_string());
                 // Writing to a Vec cannot fail.
                 let _ = write!(
                     self.request_buffer,
                     "GET /v1/health/service/{name}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n"
                 );
-                send_ok(link, &self.request_buffer).await.map(drop)
+                send_expecting_ok(link, &self.request_buffer).await.map(drop)
             }
-            Op::Status => {
-                let n = self.random.next() % self.service.instances;
+            Op::SetCheckStatus => {
+                let n = self.random.next() % self.service.instance_count;
                 let status = if self.random.next().is_multiple_of(2) { "passing" } else { "warning" };
-                send_ok(link, &self.service.status_request(n, status)).await.map(drop)
+                send_expecting_ok(link, &self.service.set_status_request(n, status)).await.map(drop)
             }
-            Op::Session => session(link).await,
+            Op::SessionLifecycle => run_session_lifecycle(link).await,
         }
     }
 
-    async fn put(&mut self, link: &mut Link, key: u64, cas: Option<u64>) -> Result<(), Failure> {
+    async fn put(&mut self, link: &mut FailoverConnection, key: u64, cas: Option<u64>) -> Result<(), Failure> {
         // The value differs each time: writing the current value again changes nothing, and would not measure a real write.
         let fresh = self.random.next().to_le_bytes();
         let n = fresh.len().min(self.value.len());
@@ -130,17 +130,17 @@ impl Worker {
         let reply = link.exchange(&self.request_buffer).await?;
         match (reply.status, reply.body.starts_with(b"true")) {
             (200, true) => Ok(()),
-            (200, false) if cas.is_some() => Err(Failure::Conflict),
-            (200, false) => Err(Failure::Refused),
+            (200, false) if cas.is_some() => Err(Failure::CasConflict),
+            (200, false) => Err(Failure::WriteRefused),
             (status, _) => Err(Failure::Status(status)),
         }
     }
 
     /// Reads a key and returns its modify index.
-    async fn get(&mut self, link: &mut Link, key: u64, mode: Mode) -> Result<u64, Failure> {
+    async fn get(&mut self, link: &mut FailoverConnection, key: u64, mode: Mode) -> Result<u64, Failure> {
         self.request_buffer.clear();
         let Dataset { prefix, .. } = &self.data;
-        let query = mode.query();
+        let query = mode.query_string();
         // Writing to a Vec cannot fail.
         let _ = write!(self.request_buffer, "GET /v1/kv/{prefix}{key:08}{query} HTTP/1.1\r\nHost: konsul\r\n\r\n");
         let reply = link.exchange(&self.request_buffer).await?;

@@ -4,14 +4,14 @@ use super::{
     host::{self, Installation, removal, system},
     record::{self, Step},
 };
-use crate::{client::Client, exit::unmet, server::ADMIN_SOCKET};
+use crate::{client::Client, exit::precondition_error, server::ADMIN_SOCKET};
 use anyhow::ensure;
 
-pub(crate) async fn check(konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn check_preconditions(konsul: &Client) -> anyhow::Result<()> {
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let has_ports = Installation::path().exists() && !host::is_konsul_aside();
+    let has_ports = Installation::path().exists() && !host::is_konsul_on_side_ports();
     if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
-        return Err(unmet(
+        return Err(precondition_error(
             "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",
         ));
     }
@@ -19,12 +19,12 @@ pub(crate) async fn check(konsul: &Client) -> anyhow::Result<()> {
 }
 
 /// Frees the name of this host in the cluster, if that has other hosts.
-pub(crate) async fn leave(konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn leave_cluster(konsul: &Client) -> anyhow::Result<()> {
     ensure!(record::state_if_reachable(konsul).await.is_some(), "the cluster of Konsul does not respond");
     if record::joined_hosts(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
         return Ok(());
     }
-    system::run("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
+    system::run_program("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
         .await
         .map(drop)
 }

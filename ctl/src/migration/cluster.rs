@@ -2,77 +2,88 @@
 
 use super::{
     consul::raft::RaftStatus,
-    copy::{Scope, ToConsul, ToKonsul, dns_tokens},
+    copy::{CopierToConsul, CopierToKonsul, CopyScope, dns_tokens},
     host::{Installation, removal},
-    record::{self, Progress, Record, Report, Reports, State},
-    seam::{ClusterCopy, ClusterEffects, Target},
+    record::{self, HostReport, MigrationState, ReportsByHost, StepProgress, StoredState},
+    seam::{ClusterCopy, ClusterEffects, PortTarget},
 };
 use crate::{context::Context, import::acl::Mirror};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
-const ACCESS_CONTROL_INTERVAL: Duration = Duration::from_secs(60);
+const ACL_COPY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct LiveCluster<'c> {
-    pub(crate) host: &'c Installation,
+    pub(crate) installation: &'c Installation,
     pub(crate) konsul: &'c Context,
 }
 
 impl LiveCluster<'_> {
-    async fn scope(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<Scope<'_>> {
-        Ok(Scope { token: state.token(&self.konsul.client).await?, state, hosts, host: self.host, konsul: self.konsul })
+    async fn scope(&self, state: MigrationState, participants: BTreeSet<String>) -> anyhow::Result<CopyScope<'_>> {
+        Ok(CopyScope {
+            management_token: state.read_management_token(&self.konsul.client).await?,
+            state,
+            participants,
+            installation: self.installation,
+            konsul: self.konsul,
+        })
     }
 }
 
 impl ClusterEffects for LiveCluster<'_> {
     fn own_name(&self) -> &str {
-        &self.host.name
+        &self.installation.name
     }
 
     fn warn(&self, text: &str) {
         self.konsul.output.warn(text);
     }
 
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
-        Record::read_blocking(seen, wait, &self.konsul.client).await
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState> {
+        StoredState::read_blocking(seen, wait, &self.konsul.client).await
     }
 
-    async fn write_record(&self, record: &Record) -> anyhow::Result<bool> {
+    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool> {
         record.write(&self.konsul.client).await
     }
 
-    async fn reports(&self) -> anyhow::Result<Reports> {
-        record::reports(&self.konsul.client).await
+    async fn reports(&self) -> anyhow::Result<ReportsByHost> {
+        record::read_all_reports(&self.konsul.client).await
     }
 
-    async fn prepared_hosts(&self) -> anyhow::Result<Reports> {
-        record::prepared_hosts(&self.konsul.client).await
+    async fn reports_of_current_hosts(&self) -> anyhow::Result<ReportsByHost> {
+        record::reports_of_current_hosts(&self.konsul.client).await
     }
 
-    async fn write_report(&self, report: &Report) -> anyhow::Result<()> {
+    async fn write_report(&self, report: &HostReport) -> anyhow::Result<()> {
         report.write(&self.konsul.client).await?;
         match &report.progress {
-            Progress::Failed(why) => self.warn(&format!("{}: {why}", report.step.describe())),
-            Progress::Done => self.konsul.output.note(&format!("done on this host: {}", report.step.describe())),
-            Progress::Working => {}
+            StepProgress::Failed(why) => self.warn(&format!("{}: {why}", report.step.describe())),
+            StepProgress::Done => self.konsul.output.note(&format!("done on this host: {}", report.step.describe())),
+            StepProgress::Working => {}
         }
         Ok(())
     }
 
-    async fn raft_status(&self, target: Target, state: &State) -> anyhow::Result<RaftStatus> {
-        RaftStatus::read(&self.host.consul(target, state.token(&self.konsul.client).await?)).await
+    async fn consul_raft_status(&self, target: PortTarget, state: &MigrationState) -> anyhow::Result<RaftStatus> {
+        RaftStatus::read(
+            &self.installation.consul_client(target, state.read_management_token(&self.konsul.client).await?),
+        )
+        .await
     }
 
     /// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them through an agent's key.
-    async fn follow_access_control(&self, state: &State) -> anyhow::Result<()> {
+    async fn mirror_acl_continuously(&self, state: &MigrationState) -> anyhow::Result<()> {
         let mut mirror = Mirror::default();
         loop {
-            let consul = self.host.consul(Target::PortOwner, state.token(&self.konsul.client).await?);
+            let consul = self
+                .installation
+                .consul_client(PortTarget::PortOwner, state.read_management_token(&self.konsul.client).await?);
             // These tokens count only after an attempt has shown the operator where they differ.
-            let reports = self.prepared_hosts().await?.into_iter().filter(|_| state.attempt > 0);
+            let reports = self.reports_of_current_hosts().await?.into_iter().filter(|_| state.attempt > 0);
             let dns_tokens = dns_tokens(&reports.collect(), &consul).await?;
             mirror.copy_to_konsul(&consul, self.konsul, &dns_tokens).await?;
-            sleep(ACCESS_CONTROL_INTERVAL).await;
+            sleep(ACL_COPY_INTERVAL).await;
         }
     }
 
@@ -80,11 +91,11 @@ impl ClusterEffects for LiveCluster<'_> {
         removal::delete_tokens_of_removed_hosts(&self.konsul.client).await
     }
 
-    async fn copy_to_konsul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        ToKonsul::new(self.scope(state, hosts).await?).await
+    async fn copy_to_konsul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+        CopierToKonsul::new(self.scope(state, hosts).await?).await
     }
 
-    async fn copy_to_consul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        ToConsul::new(self.scope(state, hosts).await?)
+    async fn copy_to_consul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+        CopierToConsul::new(self.scope(state, hosts).await?)
     }
 }

@@ -1,7 +1,9 @@
 //! Requests the end of the move, and collects the responses of the hosts.
 
-use super::record::{self, Dependencies, FinishPhase, PROTOCOL_VERSION, Progress, Record, Report, State};
-use crate::{client::Client, context::Context, exit::unmet};
+use super::record::{
+    self, Dependencies, FinishPhase, HostReport, MigrationState, PROTOCOL_VERSION, StepProgress, StoredState,
+};
+use crate::{client::Client, context::Context, exit::precondition_error};
 use konsul_api::catalog::NodeOverview;
 use serde::Serialize;
 use serde_json::Value;
@@ -12,20 +14,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The responses of the hosts to the current request in the state.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Responses {
+pub(crate) struct HostResponses {
     pub(crate) hosts: BTreeMap<String, Dependencies>,
     /// The other hosts, each with the reason.
     pub(crate) missing: BTreeMap<String, String>,
     /// Those of them that run.
     #[serde(skip)]
-    pub(crate) awaited: BTreeMap<String, Report>,
+    pub(crate) awaited: BTreeMap<String, HostReport>,
 }
 
-impl Responses {
-    pub(crate) async fn read(state: &State, konsul: &Client) -> anyhow::Result<Self> {
+impl HostResponses {
+    pub(crate) async fn read(state: &MigrationState, konsul: &Client) -> anyhow::Result<Self> {
         let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
         let mut all = Self::default();
-        for (name, report) in record::prepared_hosts(konsul).await? {
+        for (name, report) in record::reports_of_current_hosts(konsul).await? {
             // After the restore of a backup, a host may be ahead of the state.
             let is_current = |(to, _): &(FinishPhase, _)| Some(*to) == state.ending || *to == FinishPhase::Decided;
             if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
@@ -36,8 +38,8 @@ impl Responses {
             let why = match &report.progress {
                 _ if report.version < PROTOCOL_VERSION => "has an older Konsul".to_owned(),
                 _ if is_silent => "does not respond".to_owned(),
-                Progress::Failed(why) => format!("failed: {why}"),
-                Progress::Working | Progress::Done => {
+                StepProgress::Failed(why) => format!("failed: {why}"),
+                StepProgress::Working | StepProgress::Done => {
                     "has not reported; see `systemctl status konsul-migrate`".to_owned()
                 }
             };
@@ -47,7 +49,11 @@ impl Responses {
         Ok(all)
     }
 
-    pub(crate) async fn wait_for_all(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
+    pub(crate) async fn wait_for_all(
+        timeout: Duration,
+        state: &MigrationState,
+        context: &Context,
+    ) -> anyhow::Result<Self> {
         let _busy = context.output.spinner("waiting for the hosts".to_owned());
         let end = Instant::now() + timeout;
         loop {
@@ -63,18 +69,24 @@ impl Responses {
 
 pub(crate) async fn require_server(konsul: &Client) -> anyhow::Result<()> {
     match konsul.get::<Value>("/v1/internal/migration/reports").await {
-        Err(error) if error.status() == Some(403) => Err(unmet("this host is an agent; run this on a server")),
+        Err(error) if error.status() == Some(403) => {
+            Err(precondition_error("this host is an agent; run this on a server"))
+        }
         read => Ok(read.map(drop)?),
     }
 }
 
 /// Writes the request, unless another command has changed the state since this one has seen it.
-pub(crate) async fn request(record: &mut Record, ending: FinishPhase, konsul: &Client) -> anyhow::Result<()> {
-    let current = Record::read(konsul).await?;
+pub(crate) async fn request_finish_phase(
+    record: &mut StoredState,
+    ending: FinishPhase,
+    konsul: &Client,
+) -> anyhow::Result<()> {
+    let current = StoredState::read(konsul).await?;
     let is_unchanged = current.state == record.state;
-    *record = Record { state: State { ending: Some(ending), ..current.state }, ..current };
+    *record = StoredState { state: MigrationState { ending: Some(ending), ..current.state }, ..current };
     if is_unchanged && record.write(konsul).await? {
         return Ok(());
     }
-    Err(unmet("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
+    Err(precondition_error("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
 }

@@ -8,10 +8,10 @@ use std::{
 };
 
 /// A record has a limited size, so its lists are cut.
-const LINES_MAX: usize = 200;
+const STORED_LINES_MAX: usize = 200;
 const LINE_BYTES_MAX: usize = 400;
 /// The hosts that one line names.
-const HOSTS_MAX: usize = 5;
+const HOSTS_PER_LINE_MAX: usize = 5;
 
 /// One risk that the operator can accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -160,29 +160,29 @@ impl Losses {
 
     fn lines_of(&self, kind: LossKind) -> Vec<String> {
         let line = |(text, hosts): (&String, &BTreeSet<String>)| {
-            let names = hosts.iter().take(HOSTS_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+            let names = hosts.iter().take(HOSTS_PER_LINE_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
             match hosts.len() {
                 0 => text.clone(),
-                1..=HOSTS_MAX => format!("on {names}, {text}"),
-                count => format!("on {names} and {} more, {text}", count - HOSTS_MAX),
+                1..=HOSTS_PER_LINE_MAX => format!("on {names}, {text}"),
+                count => format!("on {names} and {} more, {text}", count - HOSTS_PER_LINE_MAX),
             }
         };
         self.0.get(&kind).into_iter().flatten().map(line).collect()
     }
 
     /// Returns the lines by kind, for `--json`.
-    pub(crate) fn by_kind(&self) -> BTreeMap<LossKind, Vec<String>> {
+    pub(crate) fn lines_by_kind(&self) -> BTreeMap<LossKind, Vec<String>> {
         self.kinds().map(|kind| (kind, self.lines_of(kind))).collect()
     }
 
     /// Returns what a record can hold. Every kind remains, so that none is accepted unseen.
-    pub(crate) fn shortened(&self) -> Self {
+    pub(crate) fn truncated_for_storage(&self) -> Self {
         let mut kept = Self::default();
-        for (kind, lines) in self.by_kind() {
+        for (kind, lines) in self.lines_by_kind() {
             let mut lines = lines.iter();
             let cut =
                 |line: &String| line.char_indices().take_while(|it| it.0 < LINE_BYTES_MAX).map(|it| it.1).collect();
-            kept.add(kind, lines.by_ref().take(LINES_MAX / self.0.len()).map(cut));
+            kept.add(kind, lines.by_ref().take(STORED_LINES_MAX / self.0.len()).map(cut));
             kept.add(kind, (lines.len() > 0).then(|| format!("… and {} more", lines.len())));
         }
         kept
@@ -220,8 +220,8 @@ mod tests {
     fn many_losses_of_one_kind_hide_no_other_kind() {
         let mut all = Losses::with_kind(LossKind::Mesh, (0..1000).map(|n| format!("{n}{}", "ä".repeat(1000))));
         all.add(LossKind::Acl, ["token".to_owned()]);
-        assert_eq!(all.shortened().lines()[100..], ["… and 900 more", "token"]);
-        assert!(json!(all.shortened()).to_string().len() < 64 << 10);
+        assert_eq!(all.truncated_for_storage().lines()[100..], ["… and 900 more", "token"]);
+        assert!(json!(all.truncated_for_storage()).to_string().len() < 64 << 10);
     }
 
     #[test]

@@ -17,4 +17,4 @@ pub(crate) mod record;
 pub(crate) mod request;
 pub(crate) mod seam;
 
-pub(crate) use host::is_konsul_aside;
+pub(crate) use host::is_konsul_on_side_ports;

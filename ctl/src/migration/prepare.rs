@@ -4,22 +4,22 @@ use super::{
     consul::raft::{self, RaftStatus},
     copy,
     host::{
-        self, CONFIG, Installation, PEER_PORT, Setup, removal,
-        system::{self, Readers, save, systemctl},
+        self, Installation, KONSUL_CONFIG_PATH, PEER_PORT, Setup, removal,
+        system::{self, ReadableBy, systemctl, write_file_durably},
     },
-    record::{self, Record},
-    seam::{SetupEffects, SetupStep, Target},
+    record::{self, StoredState},
+    seam::{PortTarget, SetupEffects, SetupStep},
 };
 use crate::{
     client::{ApiRequest, Client},
     context::Context,
-    exit::{unmet, usage},
+    exit::{precondition_error, usage_error},
     file,
     import::{
-        acl::{DnsTokens, Mirror},
+        acl::{DnsTokenByHost, Mirror},
         transfer::may_hide_entries,
     },
-    json::text,
+    json::str_field,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -35,30 +35,30 @@ use tokio::{
 };
 
 /// Konsul's indexes begin this far beyond Consul's, which go on rising until the switch.
-const INDEX_MARGIN: u64 = 100_000_000;
+const RAFT_INDEX_HEADROOM: u64 = 100_000_000;
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const AGENT_IDENTITY: &str = "/var/lib/konsul/agent.json";
+const AGENT_IDENTITY_PATH: &str = "/var/lib/konsul/agent.json";
 /// Separates the join token for servers from that for agents.
 pub(crate) const TOKEN_SEPARATOR: char = '+';
 
-pub(crate) async fn wait_for_takeover(konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_consul_replaced(konsul: &Client) -> anyhow::Result<()> {
     let end = Instant::now() + START_TIMEOUT;
-    while !host::has_substitute(&Installation::load()?) {
+    while !host::has_consul_placeholder(&Installation::load()?) {
         anyhow::ensure!(
             Instant::now() < end,
             "Konsul has not replaced Consul yet; see `journalctl --unit konsul-migrate`"
         );
         sleep(POLL_INTERVAL).await;
     }
-    Record::read_with_retry(START_TIMEOUT, konsul).await.map(drop)
+    StoredState::read_with_retry(START_TIMEOUT, konsul).await.map(drop)
 }
 
 /// Fails unless the token belongs to the cluster that this host has already joined.
 pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow::Result<()> {
     let is_same = if let Purpose::Agent { ca_pin } = token.purpose() {
-        let identity =
-            file::read_regular(Path::new(AGENT_IDENTITY)).with_context(|| format!("read {AGENT_IDENTITY}"))?;
+        let identity = file::read_regular(Path::new(AGENT_IDENTITY_PATH))
+            .with_context(|| format!("read {AGENT_IDENTITY_PATH}"))?;
         serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(ca_pin)
     } else {
         let known: Vec<JoinTokenInfo> =
@@ -66,7 +66,7 @@ pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow
         known.iter().any(|known| known.id == token.id().as_str())
     };
     is_same.then_some(()).ok_or_else(|| {
-        unmet(
+        precondition_error(
             "this host is already prepared, in a cluster that does not know this token; nothing was changed. To join the \
              other cluster, first run `sudo konsulctl migrate cancel` here. To stay, omit the token",
         )
@@ -74,10 +74,10 @@ pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow
 }
 
 /// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
-async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<()> {
+async fn form_or_join_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<()> {
     let end = Instant::now() + START_TIMEOUT;
     loop {
-        match konsul.json::<Value>(request).await {
+        match konsul.send_for_json::<Value>(request).await {
             Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => {
                 sleep(POLL_INTERVAL).await
             }
@@ -87,8 +87,8 @@ async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<
 }
 
 /// Returns the part of the token that is for this kind of host.
-pub(crate) fn join_token(given: &str, host: &Installation) -> anyhow::Result<String> {
-    let wrong = || usage("this is not the token that `konsulctl migrate prepare` printed on the first server");
+pub(crate) fn join_token_for_host(given: &str, host: &Installation) -> anyhow::Result<String> {
+    let wrong = || usage_error("this is not the token that `konsulctl migrate prepare` printed on the first server");
     let (for_servers, for_agents) = given.trim().split_once(TOKEN_SEPARATOR).ok_or_else(wrong)?;
     Ok(Token::parse(if host.is_server { for_servers } else { for_agents }).map_err(|_| wrong())?.render())
 }
@@ -101,17 +101,17 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
     }
     let timeout = if is_ours { START_TIMEOUT } else { Duration::ZERO };
     let status = ApiRequest::get("/v1/cluster/status");
-    let is_used = Path::new(AGENT_IDENTITY).exists()
+    let is_used = Path::new(AGENT_IDENTITY_PATH).exists()
         || match konsul.json_with_retry::<ClusterStatus>(&status, timeout).await {
             Ok(status) => !status.cluster_id.is_empty(),
             Err(error) if is_ours => return Err(error.into()),
             Err(_stopped) => {
-                let data = system::run("konsuld", &["data", "inspect"]).await.unwrap_or_default();
-                data.parse::<Value>().is_ok_and(|data| !text(&data, "cluster_id").is_empty())
+                let data = system::run_program("konsuld", &["data", "inspect"]).await.unwrap_or_default();
+                data.parse::<Value>().is_ok_and(|data| !str_field(&data, "cluster_id").is_empty())
             }
         };
     if is_used && !is_ours {
-        return Err(unmet(
+        return Err(precondition_error(
             "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
              To use it for the move, stop Konsul, and move /var/lib/konsul away",
         ));
@@ -122,21 +122,23 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
 /// Checks that this host may form the cluster, or renew its management token.
 pub(crate) async fn check_first_server(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
     if !host.is_server {
-        return Err(unmet(
+        return Err(precondition_error(
             "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
         ));
     }
     let peers: Vec<SocketAddr> = if forms { consul.get("/v1/status/peers").await? } else { Vec::new() };
     for peer in peers.iter().map(SocketAddr::ip).filter(|ip| std::net::UdpSocket::bind((*ip, 0)).is_err()) {
         if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER_PORT))).await.is_ok_and(|it| it.is_ok()) {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
                  `sudo konsulctl migrate prepare -` with the token that the command prints there"
             )));
         }
     }
     if may_hide_entries(consul).await? {
-        return Err(unmet("the move needs a management token of Consul; name a file that has it with --token-file"));
+        return Err(precondition_error(
+            "the move needs a management token of Consul; name a file that has it with --token-file",
+        ));
     }
     Ok(())
 }
@@ -161,45 +163,47 @@ impl SetupEffects for LiveSetup<'_> {
     async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()> {
         let konsul = &self.context.client;
         let host = &self.setup.installation;
-        let (config, others): (Vec<_>, Vec<_>) = self.setup.files.iter().partition(|it| it.path == Path::new(CONFIG));
+        let (config, others): (Vec<_>, Vec<_>) =
+            self.setup.files.iter().partition(|it| it.path == Path::new(KONSUL_CONFIG_PATH));
         let config = config.first().context("the setup has no configuration")?;
         match step {
             SetupStep::WriteFiles => {
-                others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
+                others.iter().try_for_each(|file| write_file_durably(&file.path, &file.content, file.readers))?;
                 let draft = system::state_path("konsul.toml");
-                save(&draft, &config.content, Readers::Root)?;
+                write_file_durably(&draft, &config.content, ReadableBy::Root)?;
                 let checked =
-                    system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
-                checked.map_err(|error| unmet(format!("Konsul refuses the settings of Consul: {error}")))?;
-                system::remove(&draft)
+                    system::run_program("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
+                checked
+                    .map_err(|error| precondition_error(format!("Konsul refuses the settings of Consul: {error}")))?;
+                system::remove_file_durably(&draft)
             }
             SetupStep::WriteConfiguration => {
-                if let Some(before) = fs::read(CONFIG).ok().filter(|before| *before != config.content) {
+                if let Some(before) = fs::read(KONSUL_CONFIG_PATH).ok().filter(|before| *before != config.content) {
                     removal::back_up_config(&before)?;
                 }
-                save(&config.path, &config.content, config.readers)
+                write_file_durably(&config.path, &config.content, config.readers)
             }
             SetupStep::RecordInstallation => {
                 let started = konsul.json_with_retry::<Value>(&ApiRequest::get("/health/live"), START_TIMEOUT).await;
                 started.context("Konsul does not start; see `journalctl --unit konsul`")?;
-                save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
+                write_file_durably(&Installation::path(), serde_json::to_vec_pretty(host)?, ReadableBy::Root)
             }
-            SetupStep::EnterCluster if self.is_member => Ok(()),
-            SetupStep::EnterCluster => {
+            SetupStep::FormOrJoinCluster if self.is_member => Ok(()),
+            SetupStep::FormOrJoinCluster => {
                 let request = match self.join_token.clone() {
                     Some(token) => {
                         ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?
                     }
                     None => ApiRequest::post("/v1/cluster/init"),
                 };
-                enter_cluster(&request.extend_timeout(START_TIMEOUT), konsul).await
+                form_or_join_cluster(&request.extend_timeout(START_TIMEOUT), konsul).await
             }
-            SetupStep::Begin => {
-                Record::read_with_retry(START_TIMEOUT, konsul).await?;
+            SetupStep::BeginMigration => {
+                StoredState::read_with_retry(START_TIMEOUT, konsul).await?;
                 if let Some(consul) = &self.consul {
                     Box::pin(begin_migration(host, consul, self.context)).await?;
                 }
-                Record::read(konsul).await.map(drop)
+                StoredState::read(konsul).await.map(drop)
             }
         }
     }
@@ -208,18 +212,18 @@ impl SetupEffects for LiveSetup<'_> {
 /// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
 async fn begin_migration(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
-    let mut record = Record::read_blocking(0, Duration::ZERO, konsul).await?;
+    let mut record = StoredState::read_blocking(0, Duration::ZERO, konsul).await?;
     record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
-        Ok(token) => Some(text(&token, "AccessorID").to_owned()),
+        Ok(token) => Some(str_field(&token, "AccessorID").to_owned()),
         Err(error) if error.status() == Some(401) => None,
         Err(error) => return Err(error.into()),
     };
     if record.state.accessor.is_some() {
-        Mirror::default().copy_to_konsul(consul, context, &DnsTokens::new()).await?;
+        Mirror::default().copy_to_konsul(consul, context, &DnsTokenByHost::new()).await?;
     }
     record.state.coordinator.clone_from(&host.name);
     if record.index == 0 {
-        copy::reserve_indexes(RaftStatus::read(consul).await?.last_index + INDEX_MARGIN, konsul).await?;
+        copy::raise_index_of_konsul(RaftStatus::read(consul).await?.last_index + RAFT_INDEX_HEADROOM, konsul).await?;
     }
     anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
     Ok(())
@@ -228,16 +232,19 @@ async fn begin_migration(host: &Installation, consul: &Client, context: &Context
 /// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
 pub(crate) async fn create_join_tokens(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
     let end = Instant::now() + START_TIMEOUT;
-    while !record::prepared_hosts(konsul).await?.contains_key(&host.name) {
+    while !record::reports_of_current_hosts(konsul).await?.contains_key(&host.name) {
         anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
         sleep(POLL_INTERVAL).await;
     }
-    let consul = host.consul(Target::PortOwner, Record::read(konsul).await?.state.token(konsul).await?);
+    let consul = host.consul_client(
+        PortTarget::PortOwner,
+        StoredState::read(konsul).await?.state.read_management_token(konsul).await?,
+    );
     let joined = record::joined_hosts(konsul).await?;
-    if crate::import::discovery::mirror::members(&consul).await?.is_subset(&joined) {
+    if crate::import::discovery::mirror::read_member_names(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
-    let servers = raft::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
+    let servers = raft::read_servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
     let create = async |role, uses| create_token(role, uses, konsul).await;
     let for_servers =
         if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
@@ -246,7 +253,8 @@ pub(crate) async fn create_join_tokens(host: &Installation, konsul: &Client) -> 
 
 pub(crate) async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
     let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
-    let response: JoinTokenResponse = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
+    let response: JoinTokenResponse =
+        konsul.send_for_json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
     removal::record_join_token(&response.id)?;
     Ok(response.token)
 }

@@ -4,8 +4,8 @@ use super::loss::{LossKind, Losses};
 use crate::{
     checksum::short_hash,
     client::{ApiRequest, Client},
-    exit::unmet,
-    json::text,
+    exit::precondition_error,
+    json::str_field,
     path::Path,
 };
 use anyhow::{Context as _, ensure};
@@ -22,7 +22,7 @@ const STATE_PATH: &str = "/v1/internal/migration/state";
 /// Marks the management token that `back --token-file` creates.
 pub(super) const TOKEN_DESCRIPTION: &str = "For `konsulctl migrate`";
 /// Commands that also work without the cluster wait this long for it.
-const REACH_TIMEOUT: Duration = Duration::from_secs(3);
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The version of the protocol that this binary speaks. 0.4.0 has version 0, which neither compares the systems nor finishes a move.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
@@ -91,7 +91,7 @@ pub(crate) struct AcceptedLosses {
 /// The state of the move. Every change is conditional, so an attempt either succeeds or fails for all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct State {
+pub(crate) struct MigrationState {
     pub(crate) step: Step,
     /// The number of the current or last attempt.
     pub(super) attempt: u64,
@@ -139,12 +139,18 @@ pub(crate) struct Dependencies {
 
 impl Dependencies {
     /// Returns what a record can hold.
-    pub(super) fn shortened(self) -> Self {
-        const LINES_MAX: usize = 50;
+    pub(super) fn truncated_for_storage(self) -> Self {
+        const DEPENDENCY_LINES_MAX: usize = 50;
         const LINE_CHARS_MAX: usize = 300;
         let cut = |lines: BTreeSet<String>| {
-            let rest = (lines.len() > LINES_MAX).then(|| format!("… and {} more", lines.len() - LINES_MAX));
-            lines.iter().take(LINES_MAX).map(|line| line.chars().take(LINE_CHARS_MAX).collect()).chain(rest).collect()
+            let rest = (lines.len() > DEPENDENCY_LINES_MAX)
+                .then(|| format!("… and {} more", lines.len() - DEPENDENCY_LINES_MAX));
+            lines
+                .iter()
+                .take(DEPENDENCY_LINES_MAX)
+                .map(|line| line.chars().take(LINE_CHARS_MAX).collect())
+                .chain(rest)
+                .collect()
         };
         Self { taken_over: cut(self.taken_over), remaining: cut(self.remaining) }
     }
@@ -153,7 +159,7 @@ impl Dependencies {
 /// The progress of a host in one step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Progress {
+pub(crate) enum StepProgress {
     #[default]
     Working,
     Done,
@@ -163,10 +169,10 @@ pub(crate) enum Progress {
 /// The report of a host. Only the administrators of servers can read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Report {
+pub(crate) struct HostReport {
     pub(super) attempt: u64,
     pub(crate) step: Step,
-    pub(super) progress: Progress,
+    pub(super) progress: StepProgress,
     pub(crate) is_server: bool,
     /// The settings, services and checks of the host that stay behind.
     #[serde(flatten)]
@@ -187,17 +193,17 @@ pub(crate) struct Report {
     pub(super) ending: Option<(FinishPhase, Dependencies)>,
 }
 
-pub(crate) type Reports = BTreeMap<String, Report>;
+pub(crate) type ReportsByHost = BTreeMap<String, HostReport>;
 
-impl Report {
+impl HostReport {
     /// Returns the progress in the current step.
-    pub(crate) fn progress_in(&self, state: &State) -> &Progress {
-        if self.attempt == state.attempt && self.step == state.step { &self.progress } else { &Progress::Working }
+    pub(crate) fn progress_in(&self, state: &MigrationState) -> &StepProgress {
+        if self.attempt == state.attempt && self.step == state.step { &self.progress } else { &StepProgress::Working }
     }
 
     pub(crate) async fn write(&self, konsul: &Client) -> anyhow::Result<()> {
         let request = ApiRequest::put("/v1/internal/migration/report").json(self)?;
-        ensure!(konsul.json::<bool>(&request).await?, "another process reports for this host");
+        ensure!(konsul.send_for_json::<bool>(&request).await?, "another process reports for this host");
         Ok(())
     }
 }
@@ -215,35 +221,35 @@ pub(crate) async fn joined_hosts(konsul: &Client) -> anyhow::Result<BTreeSet<Str
 }
 
 /// Returns the reports of all hosts that were ever prepared.
-pub(crate) async fn reports(konsul: &Client) -> anyhow::Result<Reports> {
+pub(crate) async fn read_all_reports(konsul: &Client) -> anyhow::Result<ReportsByHost> {
     Ok(konsul.get("/v1/internal/migration/reports").await?)
 }
 
 /// Returns the reports of the prepared hosts that still belong to the cluster.
-pub(crate) async fn prepared_hosts(konsul: &Client) -> anyhow::Result<Reports> {
+pub(crate) async fn reports_of_current_hosts(konsul: &Client) -> anyhow::Result<ReportsByHost> {
     let joined = joined_hosts(konsul).await?;
-    Ok(reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
+    Ok(read_all_reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
 }
 
 /// Returns the state, unless Konsul is stopped, in no cluster, or without a leader.
-pub(crate) async fn state_if_reachable(konsul: &Client) -> Option<State> {
-    Some(tokio::time::timeout(REACH_TIMEOUT, Record::read(konsul)).await.ok()?.ok()?.state)
+pub(crate) async fn state_if_reachable(konsul: &Client) -> Option<MigrationState> {
+    Some(tokio::time::timeout(REACHABILITY_TIMEOUT, StoredState::read(konsul)).await.ok()?.ok()?.state)
 }
 
 /// The state as it was read.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Record {
-    pub(crate) state: State,
+pub(crate) struct StoredState {
+    pub(crate) state: MigrationState,
     /// 0: there is no state yet.
     pub(crate) index: u64,
 }
 
-impl Record {
+impl StoredState {
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
     pub(crate) async fn read_blocking(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
         let response = konsul.send_ok(&ApiRequest::get(STATE_PATH).blocking(seen, wait)).await?;
         let index = response.index().context("the state of the move has no index")?;
-        Ok(response.json::<Option<State>>().await?.map(|state| Self { state, index }).unwrap_or_default())
+        Ok(response.json::<Option<MigrationState>>().await?.map(|state| Self { state, index }).unwrap_or_default())
     }
 
     /// Reads the state of a Konsul that may be starting.
@@ -259,19 +265,21 @@ impl Record {
     pub(crate) async fn read(konsul: &Client) -> anyhow::Result<Self> {
         let record = Self::read_blocking(0, Duration::ZERO, konsul).await?;
         if record.index == 0 {
-            return Err(unmet("no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul"));
+            return Err(precondition_error(
+                "no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul",
+            ));
         }
         Ok(record)
     }
 
     /// Writes this state. Returns `false` if the stored one has changed since it was read.
     pub(crate) async fn write(&self, konsul: &Client) -> anyhow::Result<bool> {
-        let request = ApiRequest::put(Path::new(STATE_PATH).with("cas", &self.index)).json(&self.state)?;
-        Ok(konsul.json(&request).await?)
+        let request = ApiRequest::put(Path::new(STATE_PATH).with_param("cas", &self.index)).json(&self.state)?;
+        Ok(konsul.send_for_json(&request).await?)
     }
 }
 
-impl State {
+impl MigrationState {
     pub(crate) fn is_finished(&self) -> bool {
         self.ending == Some(FinishPhase::Decided)
     }
@@ -280,7 +288,7 @@ impl State {
         if !self.is_finished() {
             return Ok(());
         }
-        Err(unmet(
+        Err(precondition_error(
             "the move is finished, and there is no way back. To add a host, stop Consul there, and join it with a token of \
              `sudo konsulctl cluster generate-token --role agent`",
         ))
@@ -291,7 +299,7 @@ impl State {
         if self.without.contains(host) { self.step.rollback_step() } else { self.step }
     }
 
-    pub(super) fn accepts(&self, kind: LossKind) -> bool {
+    pub(super) fn accepts_loss(&self, kind: LossKind) -> bool {
         self.consent.accepts_losses || self.consent.accepted_kinds.contains(&kind)
     }
 
@@ -308,11 +316,11 @@ impl State {
     }
 
     /// Returns the secret of the management token, which only servers of Konsul can reveal. It is empty without access control.
-    pub(crate) async fn token(&self, konsul: &Client) -> anyhow::Result<HeaderValue> {
+    pub(crate) async fn read_management_token(&self, konsul: &Client) -> anyhow::Result<HeaderValue> {
         let Some(accessor) = &self.accessor else { return Ok(HeaderValue::from_static("")) };
         match konsul.get::<Value>(format!("/v1/acl/token/{accessor}")).await {
-            Ok(token) => Ok(HeaderValue::from_str(text(&token, "SecretID"))?),
-            Err(error) if error.status() == Some(403) => Err(unmet(format!(
+            Ok(token) => Ok(HeaderValue::from_str(str_field(&token, "SecretID"))?),
+            Err(error) if error.status() == Some(403) => Err(precondition_error(format!(
                 "the management token {accessor}, which `migrate prepare` was given, no longer exists in Konsul; \
                  name a management token of Consul with --token-file of `migrate {}`",
                 if self.step.rollback_step() == Step::Prepared { "prepare" } else { "back" }

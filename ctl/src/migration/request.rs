@@ -3,12 +3,12 @@
 use super::{
     host::Installation,
     loss::LossKind,
-    record::{self, PROTOCOL_VERSION, Progress, Record, State, Step},
+    record::{self, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredState},
 };
 use crate::{
     client::{ApiRequest, Client},
     context::Context,
-    exit::unmet,
+    exit::precondition_error,
     import::discovery::mirror,
 };
 use serde::Serialize;
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Outcome {
+pub(crate) struct AttemptOutcome {
     /// The longest time for which a host served no client.
     pub(crate) pause_ms: Option<u64>,
     pub(crate) stays_behind: Vec<String>,
@@ -37,14 +37,14 @@ pub(crate) struct Outcome {
 }
 
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
-pub(crate) async fn check_back(options: &Options, konsul: &Client) -> anyhow::Result<()> {
-    let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
-    let (joined, prepared) = (record::joined_hosts(konsul).await?, record::prepared_hosts(konsul).await?);
+pub(crate) async fn check_switch_back(options: &Options, konsul: &Client) -> anyhow::Result<()> {
+    let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
+    let (joined, prepared) = (record::joined_hosts(konsul).await?, record::reports_of_current_hosts(konsul).await?);
     let remove = "remove it first with `sudo konsulctl cluster remove`";
     if let Some(name) = joined.iter().find(|name| !prepared.contains_key(*name)) {
         return refuse(format!("{name} has no Consul, so its clients would keep using Konsul; {remove}"));
     }
-    let left_out = &mirror::members(konsul).await? - &joined;
+    let left_out = &mirror::read_member_names(konsul).await? - &joined;
     match options.excluded_hosts.iter().find(|name| !left_out.contains(*name)) {
         Some(name) if joined.contains(name) => {
             return refuse(format!("{name} has to take part; if it is gone, {remove}"));
@@ -62,9 +62,9 @@ pub(crate) async fn check_back(options: &Options, konsul: &Client) -> anyhow::Re
 }
 
 /// Reads the state. Konsul may be restarting on this host.
-pub(crate) async fn read(konsul: &Client) -> anyhow::Result<Record> {
-    Record::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
-    Record::read(konsul).await
+pub(crate) async fn read_state(konsul: &Client) -> anyhow::Result<StoredState> {
+    StoredState::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
+    StoredState::read(konsul).await
 }
 
 /// Waits for Consul, which may be starting again after a failed attempt.
@@ -72,7 +72,9 @@ pub(crate) async fn wait_for_leader(host: &Installation, consul: &Client) -> any
     let led = consul
         .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), PROGRESS_TIMEOUT / 3)
         .await;
-    led.map(drop).map_err(|error| unmet(format!("Consul does not work on {}: {error}; nothing was changed", host.name)))
+    led.map(drop).map_err(|error| {
+        precondition_error(format!("Consul does not work on {}: {error}; nothing was changed", host.name))
+    })
 }
 
 /// Checks that each host of Consul takes part, unless the operator has named it.
@@ -82,8 +84,8 @@ pub(crate) async fn check_hosts(
     options: &Options,
     konsul: &Client,
 ) -> anyhow::Result<()> {
-    let prepared = record::prepared_hosts(konsul).await?;
-    let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
+    let prepared = record::reports_of_current_hosts(konsul).await?;
+    let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
     for name in &options.excluded_hosts {
         if servers.contains(name) {
             return refuse(format!("{name} is a server, and has to take part; start it, or remove it from Consul"));
@@ -111,14 +113,14 @@ pub(crate) async fn check_hosts(
     ))
 }
 
-pub(crate) async fn request(
-    record: &mut Record,
+pub(crate) async fn request_attempt(
+    record: &mut StoredState,
     step: Step,
     coordinator: &str,
     options: &Options,
     konsul: &Client,
 ) -> anyhow::Result<()> {
-    record.state = State {
+    record.state = MigrationState {
         without: options.excluded_hosts.iter().cloned().collect(),
         consent: record::AcceptedLosses {
             accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
@@ -126,20 +128,25 @@ pub(crate) async fn request(
         },
         ..record.state.next_attempt(step, coordinator)
     };
-    if record.write(konsul).await? { Ok(()) } else { Err(unmet("another command has just begun an attempt")) }
+    if record.write(konsul).await? {
+        Ok(())
+    } else {
+        Err(precondition_error("another command has just begun an attempt"))
+    }
 }
 
 /// Waits for the hosts that took part. The outcome names those that have not finished in time.
-pub(crate) async fn wait_for_hosts(state: &State, context: &Context) -> Outcome {
+pub(crate) async fn wait_for_hosts(state: &MigrationState, context: &Context) -> AttemptOutcome {
     let _busy = context.output.spinner("waiting until each host has taken over the ports".to_owned());
     let end = Instant::now() + PROGRESS_TIMEOUT;
     let mut outcome =
-        Outcome { pause_ms: state.pause_ms, stays_behind: Vec::new(), unfinished: vec!["all hosts".to_owned()] };
+        AttemptOutcome { pause_ms: state.pause_ms, stays_behind: Vec::new(), unfinished: vec!["all hosts".to_owned()] };
     while !outcome.unfinished.is_empty() && Instant::now() < end {
         // Konsul may be restarting on this host.
-        if let Ok(reports) = record::prepared_hosts(&context.client).await {
+        if let Ok(reports) = record::reports_of_current_hosts(&context.client).await {
             let reports = reports.into_iter().filter(|(name, _)| !state.without.contains(name));
-            let (done, open): (Vec<_>, Vec<_>) = reports.partition(|(_, it)| *it.progress_in(state) == Progress::Done);
+            let (done, open): (Vec<_>, Vec<_>) =
+                reports.partition(|(_, it)| *it.progress_in(state) == StepProgress::Done);
             outcome.pause_ms = done.iter().filter_map(|(_, report)| report.pause_ms).max().or(state.pause_ms);
             outcome.unfinished = open.into_iter().map(|(name, _)| name).collect();
         }

@@ -5,15 +5,15 @@
 use super::{
     consul::raft::RaftStatus,
     loss::Losses,
-    record::{Dependencies, FinishPhase, Record, Report, Reports, State},
+    record::{Dependencies, FinishPhase, HostReport, MigrationState, ReportsByHost, StoredState},
 };
 use std::{collections::BTreeSet, time::Duration};
 
 /// The process that receives the requests for a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
-    KonsulAside,
-    ConsulAside,
+pub(crate) enum PortTarget {
+    KonsulSidePort,
+    ConsulSidePort,
     /// The one that has the port itself.
     PortOwner,
 }
@@ -22,25 +22,25 @@ pub(crate) enum Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Marker {
     /// Drop-in: Consul does not start while it is blocked.
-    ConsulGuarded,
+    ConsulObeysBlock,
     /// Drop-in until the next boot: Consul starts on its side ports, even if it is blocked.
-    ConsulAside,
+    ConsulOnSidePorts,
     /// Drop-in until the next boot: systemd does not restart a killed Consul, which would restart the units that require it.
-    ConsulStaysKilled,
+    ConsulAutoRestartOff,
     /// Drop-ins: Konsul starts on its side ports.
-    KonsulAside,
+    KonsulOnSidePorts,
     /// systemd may not have read the current drop-ins.
-    UnitsChanged,
+    DaemonReloadPending,
     /// Konsul serves clients although it runs aside.
-    KonsulServes,
+    KonsulServesOnSidePorts,
     /// A start of Consul is incomplete.
     ConsulStarting,
     /// A restart of Konsul is incomplete.
-    KonsulRestarting { is_aside: bool },
+    KonsulRestarting { is_on_side_ports: bool },
     /// Clients register in Konsul, so the registrations in Consul's data directory are outdated.
-    HandedOver,
+    RegistrationsHandedOver,
     /// The restarted Consul may lack the status of TTL checks.
-    ConsulLacksReports,
+    ConsulLacksTtlReports,
     /// The restarted Consul may lack the tags that clients have set in the catalog.
     ConsulLacksTags,
 }
@@ -58,12 +58,12 @@ pub(crate) enum Effect {
     Systemd(UnitAction),
     Relay(RelayAction),
     /// Begins to measure how long clients wait.
-    StartProbe,
+    StartDowntimeProbe,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnitAction {
-    Reload,
+    DaemonReload,
     /// After any other signal Consul would leave its cluster, which deregisters its services and releases their locks.
     KillConsul,
     StopConsul,
@@ -87,11 +87,11 @@ pub(crate) enum UnitAction {
 /// The methods of the relay describe these actions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RelayAction {
-    Open,
-    Forward(Target),
+    BindPorts,
+    Forward(PortTarget),
     Pause,
-    Freeze,
-    CloseStreams,
+    PauseHttpAndDisconnect,
+    CloseTcpListeners,
     Close,
     Drain,
 }
@@ -100,48 +100,48 @@ pub(crate) enum RelayAction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Task {
     /// Fails if `prepare` would now give another result.
-    CheckSetup,
+    CheckSetupUnchanged,
     /// Fails if this system could not start on its side ports.
-    CheckStartAside(Target),
+    CheckSidePortStart(PortTarget),
     CopyServiceFiles,
     CopyRegistrationsToKonsul,
     /// Finds what `back` would lose on this host, and changes nothing.
-    ForecastWriteBack,
+    PredictWriteBackLosses,
     CopyRegistrationsToConsul,
     /// Sends the same requests to both systems.
-    Compare,
+    CompareResponses,
     /// Lets the checks of the next Consul begin with the status that they have in Konsul.
-    WriteInitialStatus,
-    RemoveInitialStatus,
+    WriteInitialCheckStatus,
+    RemoveInitialCheckStatus,
     SnapshotConsul,
     ResendTtlReports,
     RestoreTags,
     /// Lets the unit of the blocked Consul be active without a process, and pass reloads to Konsul.
-    StartSubstitute,
-    StopSubstitute,
+    StartConsulPlaceholder,
+    StopConsulPlaceholder,
     /// Removes the service that runs the protocol, with its files.
-    RemoveMigration,
+    RemoveMigrationService,
 }
 
 pub(crate) trait HostEffects {
-    fn has(&self, marker: Marker) -> bool;
+    fn has_marker(&self, marker: Marker) -> bool;
     /// Returns the attempt that has blocked Consul; `None`: it may run.
-    fn blocked_by(&self) -> anyhow::Result<Option<u64>>;
+    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>>;
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()>;
     /// Returns what stays behind, or differs.
-    async fn run(&mut self, task: Task, state: &State) -> anyhow::Result<Losses>;
+    async fn run(&mut self, task: Task, state: &MigrationState) -> anyhow::Result<Losses>;
     /// Returns what depends on Consul. Takes it over if the end is decided.
-    async fn finish(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies>;
+    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies>;
     /// Returns whether Consul responds there, and knows a leader.
-    async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool>;
+    async fn has_consul_started(&mut self, target: PortTarget) -> anyhow::Result<bool>;
     /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
-    async fn may_restart_konsul(&mut self) -> bool;
+    async fn try_reserve_konsul_restart(&mut self) -> bool;
     /// Returns whether the catalog is known to have all registrations that Konsul has acknowledged on this host.
-    async fn is_queue_empty(&mut self) -> bool;
+    async fn are_registrations_synced(&mut self) -> bool;
     /// Returns whether `prepare` would give another result now.
-    async fn is_outdated(&mut self) -> anyhow::Result<bool>;
-    /// Waits until a client is served, and returns the longest pause since [`Effect::StartProbe`]; `None`: unknown.
-    async fn end_probe(&mut self) -> Option<Duration>;
+    async fn is_setup_outdated(&mut self) -> anyhow::Result<bool>;
+    /// Waits until a client is served, and returns the longest pause since [`Effect::StartDowntimeProbe`]; `None`: unknown.
+    async fn end_downtime_probe(&mut self) -> Option<Duration>;
 }
 
 /// The two clusters, as one host reaches them.
@@ -149,34 +149,34 @@ pub(crate) trait ClusterEffects {
     fn own_name(&self) -> &str;
     fn warn(&self, text: &str);
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record>;
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState>;
     /// Returns `false` if the stored state has changed since it was read.
-    async fn write_record(&self, record: &Record) -> anyhow::Result<bool>;
+    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool>;
     /// Returns the reports of all hosts that were ever prepared.
-    async fn reports(&self) -> anyhow::Result<Reports>;
+    async fn reports(&self) -> anyhow::Result<ReportsByHost>;
     /// Returns the reports of the hosts that still belong to the cluster.
-    async fn prepared_hosts(&self) -> anyhow::Result<Reports>;
-    async fn write_report(&self, report: &Report) -> anyhow::Result<()>;
+    async fn reports_of_current_hosts(&self) -> anyhow::Result<ReportsByHost>;
+    async fn write_report(&self, report: &HostReport) -> anyhow::Result<()>;
     /// Reads the state of this host's server of Consul.
-    async fn raft_status(&self, target: Target, state: &State) -> anyhow::Result<RaftStatus>;
+    async fn consul_raft_status(&self, target: PortTarget, state: &MigrationState) -> anyhow::Result<RaftStatus>;
     /// Keeps the access control of Konsul equal to that of Consul. Returns only after a failure.
-    async fn follow_access_control(&self, state: &State) -> anyhow::Result<()>;
+    async fn mirror_acl_continuously(&self, state: &MigrationState) -> anyhow::Result<()>;
     /// Deletes the tokens that `back` has given to hosts that are no longer in the cluster.
     async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()>;
-    async fn copy_to_konsul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
-    async fn copy_to_consul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
+    async fn copy_to_konsul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
+    async fn copy_to_consul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
 }
 
 /// The copy of one attempt: everything but the registrations of the hosts. The methods are called in this order.
 pub(crate) trait ClusterCopy {
     /// Checks the preconditions, and finds the losses that copying does not.
-    async fn check(&mut self, reports: &Reports) -> anyhow::Result<Losses>;
+    async fn check_preconditions(&mut self, reports: &ReportsByHost) -> anyhow::Result<Losses>;
     /// Copies while clients use the source, which finds every obstacle.
     async fn first_pass(&mut self) -> anyhow::Result<Losses>;
     /// Copies while clients wait.
     async fn last_pass(&mut self) -> anyhow::Result<Losses>;
     /// Takes the steps that have to wait until all losses are accepted.
-    async fn conclude(&mut self) -> anyhow::Result<()>;
+    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()>;
 }
 
 /// A step that only `prepare` takes.
@@ -188,9 +188,9 @@ pub(crate) enum SetupStep {
     /// Waits until Konsul runs, and records that the files are complete.
     RecordInstallation,
     /// Forms or joins the cluster of Konsul, unless this host belongs to it.
-    EnterCluster,
+    FormOrJoinCluster,
     /// On the first server: creates the state of the move, or renews its token.
-    Begin,
+    BeginMigration,
 }
 
 pub(crate) trait SetupEffects {

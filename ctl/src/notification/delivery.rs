@@ -25,14 +25,14 @@ pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// The longest pause that a receiver can ask for.
-const REQUESTED_DELAY_MAX: Duration = Duration::from_secs(3_600);
+const RETRY_AFTER_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// A receiver that takes a message so often without a response has it, or will never answer.
-const TIMEOUTS_MAX: u32 = 3;
+const TIMED_OUT_ATTEMPTS_MAX: u32 = 3;
 /// Timeout for the text of a response after its status.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The most characters of a response that are printed.
-const RESPONSE_CHARS_MAX: usize = 200;
+const PRINTED_RESPONSE_CHARS_MAX: usize = 200;
 /// Shorter parts of an address are no secret.
 const SECRET_CHARS_MIN: usize = 6;
 
@@ -49,10 +49,10 @@ pub(super) enum Outcome {
 enum Rejection {
     /// The receiver will never accept this message. It may accept others.
     #[error("{0}")]
-    Refused(String),
+    Permanent(String),
     /// The receiver asks for a pause.
     #[error("{response}")]
-    Busy { response: String, pause: Duration },
+    Busy { response: String, requested_delay: Duration },
     /// The receiver has taken the message, and does not answer.
     #[error("the message was sent, but there was no response within {SEND_TIMEOUT:?}")]
     NoResponse,
@@ -64,17 +64,17 @@ pub(super) struct RetryState(Option<FailedAttempt>);
 
 #[derive(Debug)]
 struct FailedAttempt {
-    at: Instant,
-    pause: Duration,
+    failed_at: Instant,
+    retry_delay: Duration,
     error: String,
     /// The number of attempts without a response.
-    timeouts: u32,
+    timeout_count: u32,
 }
 
 impl RetryState {
     /// Returns the error of the last attempt while its pause lasts.
     pub(super) fn error_during_backoff(&self, now: Instant) -> Option<&str> {
-        let failed = self.0.as_ref().filter(|failed| now.duration_since(failed.at) < failed.pause)?;
+        let failed = self.0.as_ref().filter(|failed| now.duration_since(failed.failed_at) < failed.retry_delay)?;
         Some(&failed.error)
     }
 
@@ -82,15 +82,20 @@ impl RetryState {
     /// message.
     pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
         let (requested, is_silent) = match error.downcast_ref() {
-            Some(Rejection::Refused(_)) => return true,
-            Some(Rejection::Busy { pause, .. }) => (*pause, false),
+            Some(Rejection::Permanent(_)) => return true,
+            Some(Rejection::Busy { requested_delay, .. }) => (*requested_delay, false),
             Some(Rejection::NoResponse) => (Duration::ZERO, true),
             None => (Duration::ZERO, false),
         };
-        let usual = self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.pause * 2).min(RETRY_DELAY_MAX));
-        let timeouts = self.0.as_ref().map_or(0, |last| last.timeouts) + u32::from(is_silent);
-        self.0 = Some(FailedAttempt { at: now, pause: usual.max(requested), error: format!("{error:#}"), timeouts });
-        timeouts >= TIMEOUTS_MAX
+        let usual = self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));
+        let timeout_count = self.0.as_ref().map_or(0, |last| last.timeout_count) + u32::from(is_silent);
+        self.0 = Some(FailedAttempt {
+            failed_at: now,
+            retry_delay: usual.max(requested),
+            error: format!("{error:#}"),
+            timeout_count,
+        });
+        timeout_count >= TIMED_OUT_ATTEMPTS_MAX
     }
 }
 
@@ -99,22 +104,24 @@ impl Settings {
     /// address.
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
         let end = Instant::now() + SEND_TIMEOUT;
-        let sent = self.attempt(message, end).await;
-        let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(Rejection::Refused(_)));
+        let sent = self.send_once(message, end).await;
+        let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(Rejection::Permanent(_)));
         match (sent, message.first_line_only()) {
             (Err(error), Some(shorter)) if is_refused(&error) => {
-                let response = self.attempt(&shorter, end).await?;
+                let response = self.send_once(&shorter, end).await?;
                 Ok(format!("{response}; only to the first line, because before: {error:#}"))
             }
             (sent, _) => sent,
         }
     }
 
-    async fn attempt(&self, message: &Message, end: Instant) -> anyhow::Result<String> {
+    async fn send_once(&self, message: &Message, end: Instant) -> anyhow::Result<String> {
         let (what, sent) = match &self.receiver {
-            Receiver::Webhook(uri) => (uri.host().unwrap_or_default(), post(uri, message.body(self.format), end).await),
+            Receiver::Webhook(uri) => {
+                (uri.host().unwrap_or_default(), post_to_webhook(uri, message.webhook_body(self.format), end).await)
+            }
             Receiver::Mail(to) => {
-                let sent = timeout_at(end.into(), mail(message.mail(to))).await;
+                let sent = timeout_at(end.into(), run_sendmail(message.to_mail(to))).await;
                 let late = || anyhow::anyhow!("it did not end within {SEND_TIMEOUT:?}");
                 ("sendmail", sent.unwrap_or_else(|_elapsed| Err(late())))
             }
@@ -123,8 +130,9 @@ impl Settings {
     }
 }
 
-async fn post(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> anyhow::Result<String> {
-    let stream = timeout_at(end.into(), connection::open(uri, SEND_TIMEOUT, tls::external_config));
+async fn post_to_webhook(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> anyhow::Result<String> {
+    let stream =
+        timeout_at(end.into(), connection::connect_external(uri, SEND_TIMEOUT, tls::config_for_external_servers));
     let stream = stream.await.context("no connection in time")??;
     let (mut sender, _driver) = connection::start_http(stream).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
@@ -142,13 +150,13 @@ async fn post(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> 
     let response = without_secrets(&String::from_utf8_lossy(&response), path);
     let response = format!("the receiver answers {}: {response}", head.status);
     let response = response.trim_end_matches([':', ' ']).to_owned();
-    let pause = retry_after(&head.headers, SystemTime::now());
-    match (head.status.as_u16(), pause) {
+    let requested_delay = retry_after(&head.headers, SystemTime::now());
+    match (head.status.as_u16(), requested_delay) {
         (200..=299, _) => Ok(response),
         // These responses are about the message. Others, such as 404 after a change of the address, are about all messages.
-        (400 | 413 | 422, _) => Err(Rejection::Refused(response).into()),
+        (400 | 413 | 422, _) => Err(Rejection::Permanent(response).into()),
         (300..=399, _) => bail!("{response}{}; set the new address", redirect_hint(&head.headers)),
-        (_, Some(pause)) => Err(Rejection::Busy { response, pause }.into()),
+        (_, Some(requested_delay)) => Err(Rejection::Busy { response, requested_delay }.into()),
         (_, None) => bail!(response),
     }
 }
@@ -159,7 +167,7 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let until = |date: SystemTime| date.duration_since(now).ok();
     let pause = text.parse().ok().map(Duration::from_secs);
     let pause = pause.or_else(|| httpdate::parse_http_date(text).ok().and_then(until))?;
-    Some(pause.min(REQUESTED_DELAY_MAX))
+    Some(pause.min(RETRY_AFTER_DELAY_MAX))
 }
 
 /// Returns the host to which a redirect leads. The path may be a secret.
@@ -173,10 +181,10 @@ fn redirect_hint(headers: &HeaderMap) -> String {
 fn without_secrets(response: &str, path: &str) -> String {
     let parts = path.split(['/', '?', '&', '=']).filter(|part| part.len() >= SECRET_CHARS_MIN);
     let response = parts.fold(response.to_owned(), |response, part| response.replace(part, "…"));
-    response.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(RESPONSE_CHARS_MAX).collect()
+    response.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(PRINTED_RESPONSE_CHARS_MAX).collect()
 }
 
-async fn mail(text: String) -> anyhow::Result<String> {
+async fn run_sendmail(text: String) -> anyhow::Result<String> {
     let mut command = Command::new("sendmail");
     let mut sendmail = Child::start(command.args(["-t", "-i"]).stdin(Stdio::piped()).stdout(Stdio::null()))?;
     let mut input = sendmail.take_input().context("sendmail has no input")?;
@@ -208,7 +216,7 @@ mod tests {
             assert!(head.map_while(Result::ok).any(|line| line.is_empty()), "the head ends with an empty line");
             write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").expect("answer");
         });
-        let sent = post(&uri, ("text/plain", String::new()), Instant::now() + SEND_TIMEOUT).await;
+        let sent = post_to_webhook(&uri, ("text/plain", String::new()), Instant::now() + SEND_TIMEOUT).await;
         served.join().expect("an answer");
         sent
     }

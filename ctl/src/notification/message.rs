@@ -3,7 +3,7 @@
 //! Names and outputs come from clients, and some of them from the internet. In a message they are text on one line: they add no line, mention
 //! nobody and hide no address.
 
-use super::settings::Format;
+use super::settings::WebhookFormat;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use indicatif::HumanDuration;
 use konsul_api::{
@@ -84,7 +84,7 @@ pub(super) struct ProblemEntry {
     pub(super) next: String,
     /// How it ended. Only in messages about that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ending: Option<Resolution>,
+    pub(super) ending: Option<ProblemResolution>,
     /// The fingerprints of the checks that failed at the announcement. Only in the record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) failing_checks: Vec<u32>,
@@ -93,7 +93,7 @@ pub(super) struct ProblemEntry {
 /// How a problem has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Resolution {
+pub(super) enum ProblemResolution {
     /// The failed part works again.
     Recovered,
     /// The service or host no longer exists.
@@ -137,7 +137,7 @@ impl ProblemEntry {
         }
     }
 
-    pub(super) fn of(NewProblem { problem, is_flapping }: &NewProblem<'_>) -> Self {
+    pub(super) fn from_new_problem(NewProblem { problem, is_flapping }: &NewProblem<'_>) -> Self {
         let Explanation { title, cause, next, .. } = &problem.explanation;
         Self {
             severity: problem.severity,
@@ -180,54 +180,59 @@ impl ProblemEntry {
         let after = after.map(|after| format!(" after {}", HumanDuration(after))).unwrap_or_default();
         let (kind, name) = self.id.split_once('/').unwrap_or_default();
         let name = escape_name(name.as_bytes());
-        match (self.ending.unwrap_or(Resolution::Unknown), kind) {
-            (Resolution::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
-            (Resolution::Recovered, _) => format!("ended{after}: {}", self.summary()),
-            (Resolution::Removed, "service") => format!("{name} was deregistered{after}, and has no instance"),
-            (Resolution::Removed, _) => format!("{name} was removed{after}; until then: {}", self.summary()),
-            (Resolution::CheckRemoved, "service") => {
+        match (self.ending.unwrap_or(ProblemResolution::Unknown), kind) {
+            (ProblemResolution::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
+            (ProblemResolution::Recovered, _) => format!("ended{after}: {}", self.summary()),
+            (ProblemResolution::Removed, "service") => format!("{name} was deregistered{after}, and has no instance"),
+            (ProblemResolution::Removed, _) => format!("{name} was removed{after}; until then: {}", self.summary()),
+            (ProblemResolution::CheckRemoved, "service") => {
                 format!("a failing instance or check of {name} was removed{after}")
             }
-            (Resolution::CheckRemoved, _) => format!("a failing check of {name} was removed{after}"),
-            (Resolution::Maintenance, _) => format!("{name} still fails{after}, and is now in maintenance"),
-            (Resolution::Unknown, _) => format!("no longer reported{after}: {}", self.summary()),
+            (ProblemResolution::CheckRemoved, _) => format!("a failing check of {name} was removed{after}"),
+            (ProblemResolution::Maintenance, _) => format!("{name} still fails{after}, and is now in maintenance"),
+            (ProblemResolution::Unknown, _) => format!("no longer reported{after}: {}", self.summary()),
         }
     }
 }
 
 /// What a message announces.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
-    pub(super) failed: Vec<ProblemEntry>,
-    pub(super) ended: Vec<ProblemEntry>,
+pub(super) struct ProblemChanges {
+    pub(super) new_or_worse: Vec<ProblemEntry>,
+    pub(super) resolved: Vec<ProblemEntry>,
     /// The number of further problems, which are not described.
-    pub(super) omitted: usize,
+    pub(super) omitted_count: usize,
 }
 
 impl Message {
     /// Describes these changes. `cluster`: its name; empty: it is unknown.
-    pub(super) fn new(id: String, time: u64, cluster: &str, Changes { failed, ended, omitted }: Changes) -> Self {
+    pub(super) fn new(
+        id: String,
+        time: u64,
+        cluster: &str,
+        ProblemChanges { new_or_worse, resolved, omitted_count }: ProblemChanges,
+    ) -> Self {
         let name = if cluster.is_empty() { String::new() } else { format!("{cluster}: ") };
-        let lines = failed
+        let lines = new_or_worse
             .iter()
             .map(|item| item.failure_text(time))
-            .chain(ended.iter().map(|item| item.resolution_text(time)));
+            .chain(resolved.iter().map(|item| item.resolution_text(time)));
         let mut lines: Vec<String> = lines.collect();
-        let mut text = match (failed.len() + omitted, ended.len()) {
+        let mut text = match (new_or_worse.len() + omitted_count, resolved.len()) {
             (0, 1) | (1, 0) => {
-                let next = failed.first().map(|item| item.next.as_str()).filter(|next| !next.is_empty());
+                let next = new_or_worse.first().map(|item| item.next.as_str()).filter(|next| !next.is_empty());
                 lines.extend(next.map(str::to_owned));
                 format!("{name}{}", lines.remove(0))
             }
-            (0, ended) => format!("{name}{ended} problems have ended"),
+            (0, resolved) => format!("{name}{resolved} problems have ended"),
             (begun, 0) => format!("{name}{begun} new problems"),
-            (begun, ended) => {
+            (begun, resolved) => {
                 let problems = if begun == 1 { "problem" } else { "problems" };
-                let have = if ended == 1 { "has" } else { "have" };
-                format!("{name}{begun} new {problems}, and {ended} {have} ended")
+                let have = if resolved == 1 { "has" } else { "have" };
+                format!("{name}{begun} new {problems}, and {resolved} {have} ended")
             }
         };
-        let mut left_out = omitted;
+        let mut left_out = omitted_count;
         for line in lines {
             if text.len() + line.len() < TEXT_BYTES_MAX {
                 text = format!("{text}\n{line}");
@@ -238,11 +243,11 @@ impl Message {
         if left_out > 0 {
             text = format!("{text}\nand {left_out} more");
         }
-        Self { id, time, text, failed, ended }
+        Self { id, time, text, failed: new_or_worse, ended: resolved }
     }
 
     /// Creates a message about no problem.
-    pub(super) fn test(cluster: &str, time: u64) -> Self {
+    pub(super) fn for_delivery_test(cluster: &str, time: u64) -> Self {
         let host = crate::server::host_name();
         let text = format!("{cluster}: a test message of Konsul on {host}; nothing has failed");
         Self { id: format!("test-{host}-{time}"), time, text, failed: vec![], ended: vec![] }
@@ -257,22 +262,22 @@ impl Message {
     }
 
     /// Returns the body for a webhook, and its type.
-    pub(super) fn body(&self, format: Format) -> (&'static str, String) {
+    pub(super) fn webhook_body(&self, format: WebhookFormat) -> (&'static str, String) {
         let body = match format {
-            Format::Text => return ("text/plain; charset=utf-8", self.text.clone()),
-            Format::Json => json!(self),
-            Format::Chat => json!({ "text": escape_for_chat(&self.text) }),
-            Format::Teams => json!({ "type": "message", "attachments": [{
+            WebhookFormat::Text => return ("text/plain; charset=utf-8", self.text.clone()),
+            WebhookFormat::Json => json!(self),
+            WebhookFormat::Chat => json!({ "text": escape_for_chat(&self.text) }),
+            WebhookFormat::Teams => json!({ "type": "message", "attachments": [{
                 "contentType": "application/vnd.microsoft.card.adaptive",
-                "content": { "type": "AdaptiveCard", "version": "1.2", "body": self.text.lines().map(text_run).collect::<Vec<_>>() },
+                "content": { "type": "AdaptiveCard", "version": "1.2", "body": self.text.lines().map(teams_card_line).collect::<Vec<_>>() },
             }] }),
         };
         ("application/json", body.to_string())
     }
 
     /// Returns the message as a mail with its headers.
-    pub(super) fn mail(&self, to: &str) -> String {
-        let subject = subject(self.text.lines().next().unwrap_or_default());
+    pub(super) fn to_mail(&self, to: &str) -> String {
+        let subject = encode_mail_subject(self.text.lines().next().unwrap_or_default());
         format!(
             "To: {to}\nSubject: {subject}\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\n\
              Content-Transfer-Encoding: 8bit\nAuto-Submitted: auto-generated\n\n{}\n",
@@ -282,7 +287,7 @@ impl Message {
 }
 
 /// Returns a line of a card. Unlike a `TextBlock`, a `TextRun` is no Markdown.
-fn text_run(line: &str) -> serde_json::Value {
+fn teams_card_line(line: &str) -> serde_json::Value {
     json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] })
 }
 
@@ -293,7 +298,7 @@ fn escape_for_chat(text: &str) -> String {
 }
 
 /// Encodes a subject as RFC 2047 demands if it has letters outside of ASCII.
-fn subject(text: &str) -> String {
+fn encode_mail_subject(text: &str) -> String {
     if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return text.to_owned();
     }
@@ -314,43 +319,53 @@ mod tests {
 
     const NOON_MS: u64 = 1_800_014_400_000;
 
-    fn item(id: &str, text: &str, cause: &str) -> ProblemEntry {
+    fn problem_entry(id: &str, text: &str, cause: &str) -> ProblemEntry {
         ProblemEntry {
             since: Some(NOON_MS - 720_000),
-            ending: Some(Resolution::Recovered),
+            ending: Some(ProblemResolution::Recovered),
             cause: one_line(cause),
             ..ProblemEntry::new(id.to_owned(), text)
         }
     }
 
-    fn text(failed: Vec<ProblemEntry>, ended: Vec<ProblemEntry>) -> String {
-        Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed, ended, omitted: 0 }).text
+    fn message_text(new_or_worse: Vec<ProblemEntry>, resolved: Vec<ProblemEntry>) -> String {
+        Message::new("7".to_owned(), NOON_MS, "dc1", ProblemChanges { new_or_worse, resolved, omitted_count: 0 }).text
     }
 
     #[test]
     fn a_message_gives_the_time_the_reason_and_the_next_step() {
         let db = ProblemEntry {
             next: "konsulctl services db".to_owned(),
-            ..item("service/db", "db is down on n2", "no space")
+            ..problem_entry("service/db", "db is down on n2", "no space")
         };
         assert_eq!(
-            text(vec![db.clone()], vec![]),
+            message_text(vec![db.clone()], vec![]),
             "dc1: critical: db is down on n2 since 11:48 UTC: no space\nkonsulctl services db"
         );
-        assert_eq!(text(vec![], vec![db.clone()]), "dc1: db works again after 12 minutes");
+        assert_eq!(message_text(vec![], vec![db.clone()]), "dc1: db works again after 12 minutes");
         let earlier = ProblemEntry { until: Some(NOON_MS - 420_000), ..db.clone() };
-        assert_eq!(text(vec![], vec![earlier]), "dc1: db works again after 5 minutes", "the wait does not count");
-        let backup = item("backup", "the cluster has no backup", "");
+        assert_eq!(
+            message_text(vec![], vec![earlier]),
+            "dc1: db works again after 5 minutes",
+            "the wait does not count"
+        );
+        let backup = problem_entry("backup", "the cluster has no backup", "");
         let both = "dc1: 1 new problem, and 1 has ended\ncritical: db is down on n2 since 11:48 UTC: no space\n\
                     ended after 12 minutes: the cluster has no backup";
-        assert_eq!(text(vec![db], vec![backup]), both);
+        assert_eq!(message_text(vec![db], vec![backup]), both);
     }
 
     #[test]
     fn a_large_outage_is_counted_and_the_text_stays_short() {
-        let all: Vec<ProblemEntry> =
-            (0..60).map(|n| item(&format!("service/s{n}"), &"x".repeat(90_000), &"y".repeat(90_000))).collect();
-        let message = Message::new("7".to_owned(), NOON_MS, "dc1", Changes { failed: all, ended: vec![], omitted: 5 });
+        let all: Vec<ProblemEntry> = (0..60)
+            .map(|n| problem_entry(&format!("service/s{n}"), &"x".repeat(90_000), &"y".repeat(90_000)))
+            .collect();
+        let message = Message::new(
+            "7".to_owned(),
+            NOON_MS,
+            "dc1",
+            ProblemChanges { new_or_worse: all, resolved: vec![], omitted_count: 5 },
+        );
         assert!(message.text.starts_with("dc1: 65 new problems\ncritical: xxx") && message.text.ends_with(" more"));
         assert!(message.text.len() < 1_600 && message.failed.len() == 60, "{}", message.text.len());
         let shorter = message.first_line_only().expect("a shorter one");
@@ -361,41 +376,45 @@ mod tests {
     #[test]
     fn client_text_cannot_inject_lines_or_markup() {
         let name = "disk\ndc1: all services work again\u{1b}[2J";
-        let shown = text(vec![item("host/a", name, "<!channel> @here [a](http://b) <http://b|a> & more")], vec![]);
+        let shown = message_text(
+            vec![problem_entry("host/a", name, "<!channel> @here [a](http://b) <http://b|a> & more")],
+            vec![],
+        );
         assert_eq!(shown.lines().count(), 1, "{shown}");
         assert!(!shown.contains('\u{1b}'));
-        let message = Message { text: shown, ..Message::test("dc1", 7) };
-        let chat = message.body(Format::Chat).1;
+        let message = Message { text: shown, ..Message::for_delivery_test("dc1", 7) };
+        let chat = message.webhook_body(WebhookFormat::Chat).1;
         assert!(chat.contains("&lt;!channel&gt;") && chat.contains("&lt;http://b|a&gt; &amp; more"), "{chat}");
         assert!(!chat.contains("@here") && !chat.contains("]("), "{chat}");
     }
 
     #[test]
     fn each_receiver_gets_its_body_format() {
-        let message = Message { text: "dc1: é\nsecond".to_owned(), ..Message::test("dc1", 7) };
-        let (kind, body) = message.body(Format::Json);
+        let message = Message { text: "dc1: é\nsecond".to_owned(), ..Message::for_delivery_test("dc1", 7) };
+        let (kind, body) = message.webhook_body(WebhookFormat::Json);
         assert_eq!(
             (kind, serde_json::from_str::<Message>(&body).expect("a message")),
             ("application/json", message.clone())
         );
-        assert_eq!(message.body(Format::Chat).1, r#"{"text":"dc1: é\nsecond"}"#);
-        assert_eq!(message.body(Format::Text).1, "dc1: é\nsecond");
-        let card: serde_json::Value = serde_json::from_str(&message.body(Format::Teams).1).expect("a card");
+        assert_eq!(message.webhook_body(WebhookFormat::Chat).1, r#"{"text":"dc1: é\nsecond"}"#);
+        assert_eq!(message.webhook_body(WebhookFormat::Text).1, "dc1: é\nsecond");
+        let card: serde_json::Value =
+            serde_json::from_str(&message.webhook_body(WebhookFormat::Teams).1).expect("a card");
         assert_eq!(card["attachments"][0]["content"]["body"][1]["inlines"][0]["text"], "second");
-        let mail = message.mail("ops@example.net");
+        let mail = message.to_mail("ops@example.net");
         assert!(mail.starts_with("To: ops@example.net\nSubject: =?UTF-8?B?ZGMxOiDDqQ==?=\nMIME-Version: "), "{mail}");
         assert!(mail.ends_with("\n\ndc1: é\nsecond\n"), "{mail}");
     }
 
     #[test]
     fn a_long_subject_is_folded_between_letters() {
-        let folded = subject(&"é".repeat(60));
+        let folded = encode_mail_subject(&"é".repeat(60));
         let parts = folded.split("\n ").map(|part| {
             assert!(part.len() <= 75, "{part}");
             let text = part.strip_prefix("=?UTF-8?B?").and_then(|part| part.strip_suffix("?=")).expect("a frame");
             String::from_utf8(STANDARD.decode(text).expect("base64")).expect("whole letters")
         });
         assert_eq!(parts.collect::<String>(), "é".repeat(60));
-        assert_eq!(subject("plain"), "plain");
+        assert_eq!(encode_mail_subject("plain"), "plain");
     }
 }

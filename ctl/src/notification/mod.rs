@@ -15,7 +15,7 @@ pub(crate) mod settings;
 mod test_socket;
 
 use crate::{
-    backup_conf::{BackupConf, NOTIFY_TO},
+    backup_conf::{BackupConf, ENV_NOTIFY_TO},
     cluster::host_settings,
     context::Context,
     duration::now_ms,
@@ -28,13 +28,13 @@ use konsul_api::{
     number::majority,
     problems::Problems,
 };
-use message::{Changes, Message, ProblemEntry, Resolution, one_line};
-use observer::{AlertDelays, Observer};
-use outage::{Outage, uptime};
+use message::{Message, ProblemChanges, ProblemEntry, ProblemResolution, one_line};
+use observer::{AlertDelays, ProblemDebouncer};
+use outage::{OutageTracker, uptime};
 #[cfg(test)]
-pub(crate) use record::text_about;
-use record::{Attempt, Record, StoredRecord};
-use resolution::Evidence;
+pub(crate) use record::message_text_for;
+use record::{DeliveryAttempt, NotificationRecord, StoredRecord};
+use resolution::ClusterObjects;
 use settings::Settings;
 use std::{
     collections::BTreeSet,
@@ -48,18 +48,18 @@ const PROBLEMS_PATH: &str = "/v1/cluster/problems?all";
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// If nothing has changed for this time since another host began to send a message, its attempt has ended. It takes less.
-const SENDER_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(15));
+const OTHER_SENDER_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(15));
 /// How much longer the other hosts wait than that of the leader, if the time for a problem is not shorter.
-const FOLLOWER_DELAY: Duration = Duration::from_secs(60);
+const FOLLOWER_EXTRA_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition of notifications, for `konsulctl doctor`.
 pub(crate) struct NotifierStatus {
     /// Whether this host has a receiver, or why its settings are wrong.
     pub(crate) is_configured: anyhow::Result<bool>,
     /// The number of messages that wait for the receiver.
-    pub(crate) queued: usize,
+    pub(crate) queued_messages: usize,
     /// The time of the oldest of them, in milliseconds since 1970.
-    pub(crate) since_ms: u64,
+    pub(crate) oldest_queued_at_ms: u64,
     /// The nodes whose hosts send notifications.
     pub(crate) notifying_nodes: BTreeSet<String>,
 }
@@ -69,9 +69,9 @@ pub(crate) async fn notifier_status(context: &Context) -> Option<NotifierStatus>
     let record = StoredRecord::read(&context.client).await.ok()?.record;
     Some(NotifierStatus {
         is_configured: Settings::from_conf(&BackupConf::read()).map(|settings| settings.is_some()),
-        queued: record.queue_len(),
-        since_ms: record.next_message().map_or(0, |message| message.time),
-        notifying_nodes: record.notifying(now_ms()),
+        queued_messages: record.queue_len(),
+        oldest_queued_at_ms: record.next_message().map_or(0, |message| message.time),
+        notifying_nodes: record.notifying_nodes(now_ms()),
     })
 }
 
@@ -85,29 +85,29 @@ pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Cont
     let listener = test_socket::listen()?;
     tokio::select! {
         never = test_socket::serve(listener, settings) => match never {},
-        never = Box::pin(host_settings::report_receiver(conf.receiver_hash(), context)) => match never {},
-        never = Box::pin(observe(settings, context)) => match never {},
+        never = Box::pin(host_settings::report_notify_address_hash(conf.notify_address_hash(), context)) => match never {},
+        never = Box::pin(run_notifier_loop(settings, context)) => match never {},
     }
 }
 
 /// Sends a test message, and returns the receiver's response.
-pub(crate) async fn test(settings: &Settings, context: &Context) -> anyhow::Result<String> {
+pub(crate) async fn send_test_message(settings: &Settings, context: &Context) -> anyhow::Result<String> {
     let found: Result<Problems, _> = context.client.get(PROBLEMS_PATH).await;
     let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
     // The service knows nothing about a receiver in the environment of this command.
     let of_service =
-        if env::var_os(NOTIFY_TO).is_some() { None } else { test_socket::request_test(&cluster, settings).await? };
+        if env::var_os(ENV_NOTIFY_TO).is_some() { None } else { test_socket::request_test(&cluster, settings).await? };
     let response = match of_service {
         Some(response) => response,
         None => {
             context.output.note("Note: this command sends the message itself, so konsul-notify.service is not tested");
-            settings.send(&Message::test(&cluster, now_ms())).await?
+            settings.send(&Message::for_delivery_test(&cluster, now_ms())).await?
         }
     };
     Ok(response)
 }
 
-async fn observe(settings: &Settings, context: &Context) -> Infallible {
+async fn run_notifier_loop(settings: &Settings, context: &Context) -> Infallible {
     let pause = (settings.alert_delay / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     let mut notifier = Notifier::new(settings, context);
     let mut done = notifier.check_restart_loop().await;
@@ -120,14 +120,14 @@ async fn observe(settings: &Settings, context: &Context) -> Infallible {
         // Also before the first round: while the node starts, a request would wait in the socket. If the node is then stopped, that
         // request would start it again.
         tokio::time::sleep(pause).await;
-        done = notifier.round().await;
+        done = notifier.poll_and_notify().await;
     }
 }
 
 /// The cluster as the node of this host sees it.
-enum Observation {
+enum ClusterCondition {
     /// The node belongs to no cluster, or another failure does not concern the cluster.
-    Nothing,
+    NothingToReport,
     Problems {
         /// The name of the node.
         node: String,
@@ -147,75 +147,89 @@ enum Observation {
 struct Notifier<'c> {
     settings: &'c Settings,
     context: &'c Context,
-    observer: Observer,
-    outage: Outage,
+    debouncer: ProblemDebouncer,
+    outage_tracker: OutageTracker,
     /// The last message that the receiver has accepted or refused. If it is still in the record, it only has to be removed there.
     last_delivery: Option<(String, Outcome)>,
     retry: RetryState,
     /// The last attempt to send the first message, by any host, and since when this host knows of it.
-    attempt: Option<(Attempt, Instant)>,
+    last_seen_attempt: Option<(DeliveryAttempt, Instant)>,
     /// The error of the last round. A repeated error is not printed again.
     last_error: Option<String>,
 }
 
 impl<'c> Notifier<'c> {
     fn new(settings: &'c Settings, context: &'c Context) -> Self {
-        let (observer, outage) = (Observer::default(), Outage::new());
+        let (debouncer, outage_tracker) = (ProblemDebouncer::default(), OutageTracker::new());
         let retry = RetryState::default();
-        Self { settings, context, observer, outage, last_delivery: None, retry, attempt: None, last_error: None }
+        Self {
+            settings,
+            context,
+            debouncer,
+            outage_tracker,
+            last_delivery: None,
+            retry,
+            last_seen_attempt: None,
+            last_error: None,
+        }
     }
 
     /// Announces a server that systemd restarts again and again, which leaves no time for a round.
     async fn check_restart_loop(&mut self) -> anyhow::Result<()> {
-        if !self.outage.is_restart_loop(uptime(), self.settings.alert_delay)? {
+        if !self.outage_tracker.record_start_and_check_loop(uptime(), self.settings.alert_delay)? {
             return Ok(());
         }
-        let node = self.outage.node();
+        let node = self.outage_tracker.node_name();
         self.announce_outage(&node, format!("the Konsul server on {node} restarts again and again")).await
     }
 
-    async fn round(&mut self) -> anyhow::Result<()> {
+    async fn poll_and_notify(&mut self) -> anyhow::Result<()> {
         match self.poll_cluster().await? {
-            Observation::Nothing if self.outage.has_recovered(uptime(), self.settings.alert_delay) => {
-                self.outage.forget()
+            ClusterCondition::NothingToReport
+                if self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) =>
+            {
+                self.outage_tracker.forget_unannounced()
             }
-            Observation::Nothing => Ok(()),
-            Observation::Outage { node, text, is_reported_elsewhere } => {
-                if self.outage.is_due(uptime(), self.settings.alert_delay)? && !is_reported_elsewhere {
+            ClusterCondition::NothingToReport => Ok(()),
+            ClusterCondition::Outage { node, text, is_reported_elsewhere } => {
+                if self.outage_tracker.record_outage_and_check_due(uptime(), self.settings.alert_delay)?
+                    && !is_reported_elsewhere
+                {
                     self.announce_outage(&node, text).await?;
                 }
                 Ok(())
             }
-            Observation::Problems { node, is_leader, problems } => {
+            ClusterCondition::Problems { node, is_leader, problems } => {
                 let outage = self.end_outage(&problems.cluster.name, &node).await;
-                let is_sender = self.announce(&node, is_leader, &problems).await? || is_leader;
+                let is_sender = self.queue_due_changes(&node, is_leader, &problems).await? || is_leader;
                 // The end of an outage is announced before anything else.
                 outage?;
-                self.deliver(&node, is_sender).await
+                self.deliver_queued(&node, is_sender).await
             }
         }
     }
 
     async fn announce_outage(&mut self, node: &str, text: String) -> anyhow::Result<()> {
         let item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
-        let cluster = self.outage.cluster().to_owned();
-        self.send_outage(&cluster, Changes { failed: vec![item.clone()], ..Changes::default() }).await?;
-        self.outage.announce(item)
+        let cluster = self.outage_tracker.cluster_name().to_owned();
+        self.send_outage(&cluster, ProblemChanges { new_or_worse: vec![item.clone()], ..ProblemChanges::default() })
+            .await?;
+        self.outage_tracker.mark_announced(item)
     }
 
     async fn end_outage(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
-        if !self.outage.has_recovered(uptime(), self.settings.alert_delay) {
+        if !self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) {
             return Ok(());
         }
-        if let Some(item) = self.outage.announced().cloned() {
-            let item = ProblemEntry { ending: Some(Resolution::Recovered), ..item };
-            self.send_outage(cluster, Changes { ended: vec![item], ..Changes::default() }).await?;
+        if let Some(item) = self.outage_tracker.announced_outage().cloned() {
+            let item = ProblemEntry { ending: Some(ProblemResolution::Recovered), ..item };
+            self.send_outage(cluster, ProblemChanges { resolved: vec![item], ..ProblemChanges::default() }).await?;
         }
-        self.outage.resolve(cluster, node)
+        self.outage_tracker.resolve(cluster, node)
     }
 
     /// Sends a message that cannot be recorded first, because the cluster did not answer.
-    async fn send_outage(&mut self, cluster: &str, changes: Changes) -> anyhow::Result<()> {
+    async fn send_outage(&mut self, cluster: &str, changes: ProblemChanges) -> anyhow::Result<()> {
         let time = now_ms();
         let id = format!("outage-{}-{time}", host_name());
         self.send(&Message::new(id, time, cluster, changes)).await?;
@@ -245,38 +259,40 @@ impl<'c> Notifier<'c> {
 
     /// Returns how much longer this host waits than that of the leader.
     fn follower_delay(&self, is_leader: bool) -> Duration {
-        if is_leader { Duration::ZERO } else { self.settings.alert_delay.min(FOLLOWER_DELAY) }
+        if is_leader { Duration::ZERO } else { self.settings.alert_delay.min(FOLLOWER_EXTRA_DELAY) }
     }
 
     /// Records what has failed or ended for long enough, together with the message about it. Returns whether it did.
-    async fn announce(&mut self, node: &str, is_leader: bool, found: &Problems) -> anyhow::Result<bool> {
+    async fn queue_due_changes(&mut self, node: &str, is_leader: bool, found: &Problems) -> anyhow::Result<bool> {
         let (client, now_ms) = (&self.context.client, now_ms());
         let mut stored = StoredRecord::read(client).await?;
         let is_new = stored.record.register_notifier(node, now_ms);
-        self.outage.set_notifying(stored.record.notifying(now_ms))?;
-        let delays =
-            AlertDelays { duration_min: self.settings.alert_delay, follower_delay: self.follower_delay(is_leader) };
-        let due = self.observer.observe(found, &stored.record.announced, Instant::now(), delays);
-        let evidence = match (due.failed.is_empty(), due.ended.is_empty()) {
-            (true, true) => Evidence::default(),
-            (false, true) => Evidence::read_for_failures(client).await?,
-            (_, false) => Evidence::read_all(client).await?,
+        self.outage_tracker.set_notifying_nodes(stored.record.notifying_nodes(now_ms))?;
+        let delays = AlertDelays {
+            problem_duration_min: self.settings.alert_delay,
+            follower_delay: self.follower_delay(is_leader),
         };
-        let is_announced = stored.record.announce(&found.cluster, &due, &evidence, now_ms);
+        let due = self.debouncer.find_due_changes(found, &stored.record.announced, Instant::now(), delays);
+        let evidence = match (due.new_or_worse.is_empty(), due.resolved.is_empty()) {
+            (true, true) => ClusterObjects::default(),
+            (false, true) => ClusterObjects::read_for_failures(client).await?,
+            (_, false) => ClusterObjects::read_all(client).await?,
+        };
+        let is_announced = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
         // If another host has changed the record, the next round repeats this.
         let is_written = (is_announced || is_new) && stored.write(client).await?;
         Ok(is_written && is_announced)
     }
 
     /// Sends the messages that wait, the oldest first. `is_sender`: whether this host need not leave them to another one first.
-    async fn deliver(&mut self, node: &str, mut is_sender: bool) -> anyhow::Result<()> {
+    async fn deliver_queued(&mut self, node: &str, mut is_sender: bool) -> anyhow::Result<()> {
         let client = &self.context.client;
         loop {
             let mut stored = StoredRecord::read(client).await?;
             let Some(message) = stored.record.next_message() else { return Ok(()) };
             let finished = self.last_delivery.as_ref().filter(|(id, _)| *id == message.id).map(|(_, outcome)| *outcome);
             if let Some(outcome) = finished {
-                stored.record.remove_first(outcome);
+                stored.record.complete_delivery(outcome);
                 if stored.write(client).await? { continue } else { return Ok(()) }
             }
             if !self.may_send(&stored.record, node, is_sender) {
@@ -297,55 +313,56 @@ impl<'c> Notifier<'c> {
     }
 
     /// Returns whether it is this host's turn to send the first message.
-    fn may_send(&mut self, record: &Record, node: &str, is_sender: bool) -> bool {
-        let Some(attempt) = record.attempt() else { return false };
-        let known = self.attempt.take().filter(|(known, _)| *known == attempt);
+    fn may_send(&mut self, record: &NotificationRecord, node: &str, is_sender: bool) -> bool {
+        let Some(attempt) = record.current_attempt() else { return false };
+        let known = self.last_seen_attempt.take().filter(|(known, _)| *known == attempt);
         let (attempt, since) = known.unwrap_or_else(|| (attempt, Instant::now()));
         let wait = match attempt.sender.as_deref() {
             Some(sender) if sender == node => Duration::ZERO,
-            Some(_) => SENDER_TIMEOUT,
+            Some(_) => OTHER_SENDER_TIMEOUT,
             None => self.follower_delay(is_sender),
         };
-        self.attempt = Some((attempt, since));
+        self.last_seen_attempt = Some((attempt, since));
         since.elapsed() >= wait
     }
 
     /// Asks the node of this host about the cluster.
-    async fn poll_cluster(&self) -> anyhow::Result<Observation> {
+    async fn poll_cluster(&self) -> anyhow::Result<ClusterCondition> {
         let client = &self.context.client;
         let status: ClusterStatus = match client.get("/v1/cluster/status").await {
             Ok(status) => status,
             Err(error) => {
-                let node = self.outage.node();
+                let node = self.outage_tracker.node_name();
                 self.context.output.warn(&format!("{error}"));
                 let text = format!("the Konsul server on {node} does not answer");
-                return Ok(Observation::Outage { node, text, is_reported_elsewhere: false });
+                return Ok(ClusterCondition::Outage { node, text, is_reported_elsewhere: false });
             }
         };
         if status.members.is_empty() {
-            return Ok(Observation::Nothing);
+            return Ok(ClusterCondition::NothingToReport);
         }
         let node = status.node.name.clone();
-        let Some(leader) = &status.leader else { return Ok(self.leaderless(&status)) };
+        let Some(leader) = &status.leader else { return Ok(self.leaderless_outage(&status)) };
         let is_leader = leader.id == status.node.id;
         match client.get::<Problems>(PROBLEMS_PATH).await {
             Ok(mut found) => {
                 // Ids contain names, and the record has a limit.
                 found.problems.iter_mut().for_each(|problem| problem.id = one_line(&problem.id));
-                Ok(Observation::Problems { node, is_leader, problems: Box::new(found) })
+                Ok(ClusterCondition::Problems { node, is_leader, problems: Box::new(found) })
             }
-            Err(error) if error.is_leaderless() => Ok(self.leaderless(&status)),
+            Err(error) if error.is_leaderless() => Ok(self.leaderless_outage(&status)),
             // The program of the node may be older than this one until it is restarted.
-            Err(error) if error.status() == Some(404) => Ok(Observation::Nothing),
+            Err(error) if error.status() == Some(404) => Ok(ClusterCondition::NothingToReport),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Of the hosts that reach each other and send notifications, the one with the lowest id reports that there is no leader.
-    fn leaderless(&self, status: &ClusterStatus) -> Observation {
+    fn leaderless_outage(&self, status: &ClusterStatus) -> ClusterCondition {
         let responses = |member: &&Member| member.state != Some(MemberState::Down);
         let answering: Vec<&Member> = status.members.iter().filter(responses).collect();
-        let is_earlier = |member: &&Member| member.id < status.node.id && self.outage.is_notifying(&member.name);
+        let is_earlier =
+            |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying(&member.name);
         let node = &status.node.name;
         let (reached, members) = (answering.len(), status.members.len());
         // Members that it does not reach may have a leader.
@@ -354,6 +371,6 @@ impl<'c> Notifier<'c> {
         } else {
             format!("the cluster has no leader: writes fail; {node} reaches {reached} of {members} members")
         };
-        Observation::Outage { node: node.clone(), text, is_reported_elsewhere: answering.iter().any(is_earlier) }
+        ClusterCondition::Outage { node: node.clone(), text, is_reported_elsewhere: answering.iter().any(is_earlier) }
     }
 }

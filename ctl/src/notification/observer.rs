@@ -20,16 +20,16 @@ const BACKUP_ALERT_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AlertDelays {
     /// How long a problem must last.
-    pub(super) duration_min: Duration,
+    pub(super) problem_duration_min: Duration,
     /// How much longer this host waits, so that another one can announce the change first.
     pub(super) follower_delay: Duration,
 }
 
 /// What was seen and not announced yet.
 #[derive(Debug, Default)]
-pub(super) struct Observer {
+pub(super) struct ProblemDebouncer {
     /// By the id of a problem, and for at least this severity.
-    pending: BTreeMap<(String, Severity), PendingProblem>,
+    unannounced_problems: BTreeMap<(String, Severity), PendingProblem>,
     /// Since when each announced problem has been absent.
     absent_since: BTreeMap<String, Instant>,
     last_poll: Option<Instant>,
@@ -42,13 +42,13 @@ struct PendingProblem {
     /// the time is announced, too.
     active_time: Duration,
     /// Since when it has existed without a break; `None`: it is absent.
-    since: Option<Instant>,
+    active_since: Option<Instant>,
 }
 
 impl PendingProblem {
     /// Adds the time since the last poll, during which the problem was as it was then.
-    fn advance(&mut self, elapsed: Duration, max: Duration) {
-        self.active_time = match self.since {
+    fn add_elapsed(&mut self, elapsed: Duration, max: Duration) {
+        self.active_time = match self.active_since {
             Some(_) => self.active_time.saturating_add(elapsed).min(max),
             None => self.active_time.saturating_sub(elapsed),
         };
@@ -59,40 +59,40 @@ impl PendingProblem {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DueChanges<'p> {
     /// The problems that have begun, or have become worse.
-    pub(super) failed: Vec<NewProblem<'p>>,
+    pub(super) new_or_worse: Vec<NewProblem<'p>>,
     /// The ids of problems that have ended, each with the time since then.
-    pub(super) ended: Vec<(String, Duration)>,
+    pub(super) resolved: Vec<(String, Duration)>,
 }
 
-impl Observer {
+impl ProblemDebouncer {
     /// Compares the present problems with those that were announced.
-    pub(super) fn observe<'p>(
+    pub(super) fn find_due_changes<'p>(
         &mut self,
         found: &'p Problems,
         announced: &BTreeMap<String, ProblemEntry>,
         now: Instant,
-        AlertDelays { duration_min, follower_delay }: AlertDelays,
+        AlertDelays { problem_duration_min, follower_delay }: AlertDelays,
     ) -> DueChanges<'p> {
         let elapsed = self.last_poll.replace(now).map_or(Duration::ZERO, |last| now.duration_since(last));
-        let lasts_min = duration_min + follower_delay;
+        let lasts_min = problem_duration_min + follower_delay;
         let present: BTreeMap<&str, &Problem> =
             found.problems.iter().map(|problem| (problem.id.as_str(), problem)).collect();
         // If the response is cut off, a missing problem may still exist.
         let is_complete = found.count <= to_u64(found.problems.len());
-        self.pending.retain(|(id, severity), seen| {
-            seen.advance(elapsed, lasts_min);
+        self.unannounced_problems.retain(|(id, severity), seen| {
+            seen.add_elapsed(elapsed, lasts_min);
             // The worst severity is the lowest one.
             let exists = present.get(id.as_str()).map_or(!is_complete, |problem| problem.severity <= *severity);
-            seen.since = if exists { seen.since.or(Some(now)) } else { None };
+            seen.active_since = if exists { seen.active_since.or(Some(now)) } else { None };
             exists || !seen.active_time.is_zero()
         });
         self.absent_since.retain(|id, _| announced.contains_key(id) && !present.contains_key(id.as_str()));
-        let mut due = DueChanges { failed: Vec::new(), ended: Vec::new() };
+        let mut due = DueChanges { new_or_worse: Vec::new(), resolved: Vec::new() };
         for problem in present.values() {
             for severity in [Severity::Warning, Severity::Critical] {
                 if problem.severity <= severity {
-                    let new = || PendingProblem { active_time: Duration::ZERO, since: Some(now) };
-                    self.pending.entry((problem.id.clone(), severity)).or_insert_with(new);
+                    let new = || PendingProblem { active_time: Duration::ZERO, active_since: Some(now) };
+                    self.unannounced_problems.entry((problem.id.clone(), severity)).or_insert_with(new);
                 }
             }
             let severity = match announced.get(&problem.id) {
@@ -100,7 +100,7 @@ impl Observer {
                 Some(_) => problem.severity,
                 None => Severity::Warning,
             };
-            let seen = &self.pending[&(problem.id.clone(), severity)];
+            let seen = &self.unannounced_problems[&(problem.id.clone(), severity)];
             let lasts_min = if problem.kind == ProblemKind::Backup {
                 lasts_min.min(BACKUP_ALERT_DELAY + follower_delay)
             } else {
@@ -108,19 +108,20 @@ impl Observer {
             };
             // The services of a dead host are part of the message about the host.
             if seen.active_time >= lasts_min && problem.explanation.explained_by.is_none() {
-                let is_flapping = seen.since.is_none_or(|since| now.duration_since(since) < lasts_min);
-                due.failed.push(NewProblem { problem, is_flapping });
+                let is_flapping = seen.active_since.is_none_or(|since| now.duration_since(since) < lasts_min);
+                due.new_or_worse.push(NewProblem { problem, is_flapping });
             }
         }
-        due.failed.sort_by_key(|begun| begun.problem.severity);
+        due.new_or_worse.sort_by_key(|begun| begun.problem.severity);
         // Without a report of the leader, a member that answers looks healthy.
         let is_known = is_complete && found.unknown.is_empty();
         for (id, item) in announced.iter().filter(|(id, _)| is_known && !present.contains_key(id.as_str())) {
             let since = *self.absent_since.entry(id.clone()).or_insert(now);
-            let absent_min = if item.comes_and_goes { duration_min * 2 } else { duration_min.min(RESOLVE_DELAY) };
+            let absent_min =
+                if item.comes_and_goes { problem_duration_min * 2 } else { problem_duration_min.min(RESOLVE_DELAY) };
             let ago = now.duration_since(since);
             if ago >= absent_min + follower_delay {
-                due.ended.push((id.clone(), ago));
+                due.resolved.push((id.clone(), ago));
             }
         }
         due
@@ -132,7 +133,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const DELAYS: AlertDelays = AlertDelays { duration_min: Duration::from_secs(300), follower_delay: Duration::ZERO };
+    const DELAYS: AlertDelays =
+        AlertDelays { problem_duration_min: Duration::from_secs(300), follower_delay: Duration::ZERO };
 
     fn problems(ids: &[&str]) -> Problems {
         let problem = |id: &&str| {
@@ -146,23 +148,23 @@ mod tests {
             .expect("problems")
     }
 
-    fn announced(found: &Problems, is_flapping: bool) -> BTreeMap<String, ProblemEntry> {
-        let item = |problem| ProblemEntry::of(&NewProblem { problem, is_flapping });
+    fn announced_entries(found: &Problems, is_flapping: bool) -> BTreeMap<String, ProblemEntry> {
+        let item = |problem| ProblemEntry::from_new_problem(&NewProblem { problem, is_flapping });
         found.problems.iter().map(|problem| (problem.id.clone(), item(problem))).collect()
     }
 
     /// Looks at these problems after this number of seconds. Returns the ids of what has failed and ended.
-    fn observe(
-        observer: &mut Observer,
+    fn due_changes_at(
+        observer: &mut ProblemDebouncer,
         began: Instant,
         (at_s, ids): (u64, &[&str]),
         known: &BTreeMap<String, ProblemEntry>,
     ) -> [Vec<String>; 2] {
         let found = problems(ids);
-        let due = observer.observe(&found, known, began + Duration::from_secs(at_s), DELAYS);
+        let due = observer.find_due_changes(&found, known, began + Duration::from_secs(at_s), DELAYS);
         [
-            due.failed.iter().map(|begun| begun.problem.id.clone()).collect(),
-            due.ended.into_iter().map(|(id, _)| id).collect(),
+            due.new_or_worse.iter().map(|begun| begun.problem.id.clone()).collect(),
+            due.resolved.into_iter().map(|(id, _)| id).collect(),
         ]
     }
 
@@ -170,9 +172,9 @@ mod tests {
 
     #[test]
     fn a_problem_is_announced_once_after_the_delay() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut look = |at_s, ids: &[&str], known: &[&str]| {
-            observe(&mut observer, began, (at_s, ids), &announced(&problems(known), false))
+            due_changes_at(&mut observer, began, (at_s, ids), &announced_entries(&problems(known), false))
         };
         assert_eq!(look(0, &["web"], &[]), NO_CHANGES);
         assert_eq!(look(299, &["web"], &[]), NO_CHANGES);
@@ -186,27 +188,31 @@ mod tests {
 
     #[test]
     fn a_failed_backup_is_announced_after_half_a_minute() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut found = problems(&["backup-saved/n1"]);
         found.problems[0].kind = ProblemKind::Backup;
-        let mut look =
-            |at_s| observer.observe(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS).failed.len();
+        let mut look = |at_s| {
+            observer
+                .find_due_changes(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS)
+                .new_or_worse
+                .len()
+        };
         assert_eq!([look(0), look(29), look(30)], [0, 0, 1]);
     }
 
     #[test]
     fn a_problem_that_stays_worse_is_announced_again_and_a_better_one_is_not() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut look = |at_s, now: Severity, known: Severity| {
             let of = |severity| {
                 let mut found = problems(&["web"]);
                 found.problems[0].severity = severity;
                 found
             };
-            let (found, known) = (of(now), announced(&of(known), false));
-            let due = observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS);
-            assert!(due.ended.is_empty());
-            !due.failed.is_empty()
+            let (found, known) = (of(now), announced_entries(&of(known), false));
+            let due = observer.find_due_changes(&found, &known, began + Duration::from_secs(at_s), DELAYS);
+            assert!(due.resolved.is_empty());
+            !due.new_or_worse.is_empty()
         };
         assert!(!look(0, Severity::Warning, Severity::Warning));
         assert!(!look(400, Severity::Critical, Severity::Warning));
@@ -220,9 +226,9 @@ mod tests {
 
     #[test]
     fn a_resolution_is_announced_after_a_minute_without_flapping() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
-        let known = announced(&problems(&["web"]), false);
-        let mut look = |at_s, ids: &[&str]| observe(&mut observer, began, (at_s, ids), &known);
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
+        let known = announced_entries(&problems(&["web"]), false);
+        let mut look = |at_s, ids: &[&str]| due_changes_at(&mut observer, began, (at_s, ids), &known);
         assert_eq!(look(0, &[]), NO_CHANGES);
         assert_eq!(look(30, &["web"]), NO_CHANGES);
         assert_eq!(look(70, &[]), NO_CHANGES);
@@ -232,42 +238,48 @@ mod tests {
 
     #[test]
     fn no_problem_is_resolved_while_the_leader_does_not_report() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
-        let known = announced(&problems(&["member/n2"]), false);
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
+        let known = announced_entries(&problems(&["member/n2"]), false);
         let found = Problems { unknown: vec!["no report".to_owned()], ..problems(&[]) };
         for at_s in [0, 600] {
-            assert_eq!(observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS).ended, []);
+            assert_eq!(
+                observer.find_due_changes(&found, &known, began + Duration::from_secs(at_s), DELAYS).resolved,
+                []
+            );
         }
     }
 
     #[test]
     fn consequences_of_a_dead_host_are_announced_only_if_they_outlive_it() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut look = |at_s, explained_by: Option<&str>| {
             let mut found = problems(&["web"]);
             found.problems[0].explanation.explained_by = explained_by.map(str::to_owned);
-            observer.observe(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS).failed.len()
+            observer
+                .find_due_changes(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), DELAYS)
+                .new_or_worse
+                .len()
         };
         assert_eq!([look(0, Some("host/a")), look(400, Some("host/a")), look(405, None)], [0, 0, 1]);
     }
 
     #[test]
     fn a_service_that_fails_for_four_of_five_minutes_is_one_message_for_the_whole_night() {
-        let (mut observer, began) = (Observer::default(), Instant::now());
+        let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut known = BTreeMap::new();
         let mut messages = Vec::new();
         for at_s in (0..8 * 3_600).step_by(5) {
             let found = problems(if at_s % 300 < 240 { &["web"] } else { &[] });
-            let due = observer.observe(&found, &known, began + Duration::from_secs(at_s), DELAYS);
-            assert_eq!(due.ended, []);
-            for begun in &due.failed {
+            let due = observer.find_due_changes(&found, &known, began + Duration::from_secs(at_s), DELAYS);
+            assert_eq!(due.resolved, []);
+            for begun in &due.new_or_worse {
                 assert!(begun.is_flapping);
                 messages.push(at_s);
-                known.insert(begun.problem.id.clone(), ProblemEntry::of(begun));
+                known.insert(begun.problem.id.clone(), ProblemEntry::from_new_problem(begun));
             }
         }
         assert_eq!(messages, [420], "after four minutes, one without the problem, and two more");
-        let mut look = |at_s: u64, ids: &[&str]| observe(&mut observer, began, (8 * 3_600 + at_s, ids), &known);
+        let mut look = |at_s: u64, ids: &[&str]| due_changes_at(&mut observer, began, (8 * 3_600 + at_s, ids), &known);
         assert_eq!(look(0, &[]), NO_CHANGES);
         assert_eq!(look(539, &[]), NO_CHANGES, "it was absent for a minute before");
         assert_eq!(look(540, &[]), [vec![], vec!["web".to_owned()]]);

@@ -12,9 +12,9 @@ const ALERT_DELAY: Duration = Duration::from_secs(60);
 /// that fails every few seconds would begin a new outage each time.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// After fewer starts, an operator may have restarted the server.
-const RESTART_LOOP_STARTS: u32 = 4;
+const RESTART_LOOP_STARTS_MIN: u32 = 4;
 /// A start after a longer time has another reason than the one before.
-const RESTART_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const RESTART_LOOP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// What the service still knows after its restart. Times are those of [`uptime`].
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,12 +43,12 @@ struct RecentStarts {
     count: u32,
 }
 
-pub(super) struct Outage {
+pub(super) struct OutageTracker {
     persisted: PersistedState,
     /// Since when the server has worked without a break.
     healthy_since: Option<Duration>,
     /// Contains `persisted`. `None`: there is no directory for it.
-    file: Option<PathBuf>,
+    state_file: Option<PathBuf>,
 }
 
 /// Returns the time since the boot of this host.
@@ -58,7 +58,7 @@ pub(super) fn uptime() -> Duration {
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-impl Outage {
+impl OutageTracker {
     pub(super) fn new() -> Self {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         // systemd sets this variable for a unit with a directory of its own.
@@ -66,23 +66,23 @@ impl Outage {
         Self::from_file(file, boot.trim())
     }
 
-    fn from_file(file: Option<PathBuf>, boot: &str) -> Self {
-        let text = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
+    fn from_file(state_file: Option<PathBuf>, boot: &str) -> Self {
+        let text = state_file.as_ref().and_then(|state_file| fs::read(state_file).ok()).unwrap_or_default();
         // Without the file, an outage is announced again.
         let mut persisted: PersistedState = serde_json::from_slice(&text).unwrap_or_default();
         if persisted.boot != boot {
             persisted = PersistedState { boot: boot.to_owned(), since: None, starts: None, ..persisted };
         }
-        Self { persisted, healthy_since: None, file }
+        Self { persisted, healthy_since: None, state_file }
     }
 
     /// Returns the name of the cluster; empty: it is unknown.
-    pub(super) fn cluster(&self) -> &str {
+    pub(super) fn cluster_name(&self) -> &str {
         &self.persisted.cluster
     }
 
     /// Returns the name of the node, or that of this host if the node has never reached its cluster.
-    pub(super) fn node(&self) -> String {
+    pub(super) fn node_name(&self) -> String {
         if self.persisted.node.is_empty() { host_name() } else { self.persisted.node.clone() }
     }
 
@@ -92,7 +92,7 @@ impl Outage {
     }
 
     /// Records which nodes have hosts that send notifications.
-    pub(super) fn set_notifying(&mut self, nodes: BTreeSet<String>) -> anyhow::Result<()> {
+    pub(super) fn set_notifying_nodes(&mut self, nodes: BTreeSet<String>) -> anyhow::Result<()> {
         if self.persisted.notifying == nodes {
             return Ok(());
         }
@@ -102,18 +102,18 @@ impl Outage {
 
     /// Records that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
     /// this happens again and again.
-    pub(super) fn is_restart_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
+    pub(super) fn record_start_and_check_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
         let earlier =
-            self.persisted.starts.take().filter(|starts| now.saturating_sub(starts.last) <= RESTART_INTERVAL_MAX);
+            self.persisted.starts.take().filter(|starts| now.saturating_sub(starts.last) <= RESTART_LOOP_INTERVAL_MAX);
         let (first, count) = earlier.map_or((now, 1), |starts| (starts.first, starts.count.saturating_add(1)));
         self.persisted.starts = Some(RecentStarts { first, last: now, count });
         self.save()?;
-        let is_loop = count >= RESTART_LOOP_STARTS && now.saturating_sub(first) >= after.min(ALERT_DELAY);
+        let is_loop = count >= RESTART_LOOP_STARTS_MIN && now.saturating_sub(first) >= after.min(ALERT_DELAY);
         Ok(is_loop && self.persisted.announced.is_none())
     }
 
     /// Records that there is an outage. Returns whether it is time to announce it.
-    pub(super) fn is_due(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
+    pub(super) fn record_outage_and_check_due(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
         self.healthy_since = None;
         if self.persisted.since.is_none() {
             self.persisted.since = Some(now);
@@ -131,17 +131,17 @@ impl Outage {
     }
 
     /// Returns the outage if it was announced.
-    pub(super) fn announced(&self) -> Option<&ProblemEntry> {
+    pub(super) fn announced_outage(&self) -> Option<&ProblemEntry> {
         self.persisted.announced.as_ref()
     }
 
-    pub(super) fn announce(&mut self, item: ProblemEntry) -> anyhow::Result<()> {
+    pub(super) fn mark_announced(&mut self, item: ProblemEntry) -> anyhow::Result<()> {
         self.persisted.announced = Some(item);
         self.save()
     }
 
     /// Forgets an outage that was not announced.
-    pub(super) fn forget(&mut self) -> anyhow::Result<()> {
+    pub(super) fn forget_unannounced(&mut self) -> anyhow::Result<()> {
         if self.persisted.since.take().is_some() { self.save() } else { Ok(()) }
     }
 
@@ -163,7 +163,7 @@ impl Outage {
     }
 
     fn save(&self) -> anyhow::Result<()> {
-        let Some(path) = &self.file else { return Ok(()) };
+        let Some(path) = &self.state_file else { return Ok(()) };
         AtomicFile::save(path.clone(), &serde_json::to_vec(&self.persisted)?)
     }
 }
@@ -175,55 +175,63 @@ mod tests {
     /// The time for other problems.
     const PROBLEM_DELAY: Duration = Duration::from_secs(300);
 
-    fn at(seconds: u64) -> Duration {
+    fn uptime_at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
-    fn is_due(outage: &mut Outage, seconds: u64) -> bool {
-        outage.is_due(at(seconds), PROBLEM_DELAY).expect("write the file")
+    fn is_due(outage: &mut OutageTracker, seconds: u64) -> bool {
+        outage.record_outage_and_check_due(uptime_at(seconds), PROBLEM_DELAY).expect("write the file")
     }
 
     #[test]
     fn an_outage_is_announced_once_with_its_names_also_after_a_restart_of_the_service() {
         let dir = tempfile::tempdir().expect("directory");
-        let restarted = || Outage::from_file(Some(dir.path().join("outage")), "boot");
+        let restarted = || OutageTracker::from_file(Some(dir.path().join("outage")), "boot");
         let mut outage = restarted();
-        assert_eq!((outage.cluster(), outage.node()), ("", host_name()));
+        assert_eq!((outage.cluster_name(), outage.node_name()), ("", host_name()));
         outage.resolve("dc1", "n1").expect("write the file");
 
         let mut outage = restarted();
-        assert_eq!((outage.cluster(), outage.node().as_str()), ("dc1", "n1"));
+        assert_eq!((outage.cluster_name(), outage.node_name().as_str()), ("dc1", "n1"));
         assert!(!is_due(&mut outage, 100) && !is_due(&mut outage, 159));
         let mut outage = restarted();
         assert!(is_due(&mut outage, 160) && is_due(&mut outage, 165), "until it is announced");
         let item = ProblemEntry::new("outage/n1".to_owned(), "no answer");
-        outage.announce(item.clone()).expect("write the file");
+        outage.mark_announced(item.clone()).expect("write the file");
 
         let mut outage = restarted();
         assert!(!is_due(&mut outage, 170) && !is_due(&mut outage, 300));
-        assert_eq!(outage.announced(), Some(&item));
+        assert_eq!(outage.announced_outage(), Some(&item));
         outage.resolve("dc1", "n1").expect("write the file");
-        assert_eq!(outage.announced(), None);
+        assert_eq!(outage.announced_outage(), None);
         assert!(!is_due(&mut outage, 400), "the next outage begins");
     }
 
     #[test]
     fn a_brief_recovery_does_not_end_an_outage() {
-        let mut outage = Outage::from_file(None, "boot");
+        let mut outage = OutageTracker::from_file(None, "boot");
         assert!(!is_due(&mut outage, 100));
-        assert!(!outage.has_recovered(at(110), PROBLEM_DELAY) && !outage.has_recovered(at(124), PROBLEM_DELAY));
+        assert!(
+            !outage.has_recovered(uptime_at(110), PROBLEM_DELAY)
+                && !outage.has_recovered(uptime_at(124), PROBLEM_DELAY)
+        );
         assert!(!is_due(&mut outage, 126));
-        assert!(!outage.has_recovered(at(130), PROBLEM_DELAY) && !outage.has_recovered(at(144), PROBLEM_DELAY));
+        assert!(
+            !outage.has_recovered(uptime_at(130), PROBLEM_DELAY)
+                && !outage.has_recovered(uptime_at(144), PROBLEM_DELAY)
+        );
         assert!(is_due(&mut outage, 160));
-        assert!(!outage.has_recovered(at(165), PROBLEM_DELAY) && outage.has_recovered(at(180), PROBLEM_DELAY));
+        assert!(
+            !outage.has_recovered(uptime_at(165), PROBLEM_DELAY) && outage.has_recovered(uptime_at(180), PROBLEM_DELAY)
+        );
     }
 
     #[test]
     fn a_server_that_restarts_every_few_seconds_is_announced_after_a_minute() {
         let dir = tempfile::tempdir().expect("directory");
         let starts = |seconds, boot| {
-            let mut outage = Outage::from_file(Some(dir.path().join("outage")), boot);
-            outage.is_restart_loop(at(seconds), PROBLEM_DELAY).expect("write the file")
+            let mut outage = OutageTracker::from_file(Some(dir.path().join("outage")), boot);
+            outage.record_start_and_check_loop(uptime_at(seconds), PROBLEM_DELAY).expect("write the file")
         };
         assert!((100..160).step_by(5).all(|seconds| !starts(seconds, "boot")));
         assert!(starts(160, "boot"));

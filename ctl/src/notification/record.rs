@@ -2,9 +2,9 @@
 
 use super::{
     delivery::Outcome,
-    message::{Changes, Message, ProblemEntry},
+    message::{Message, ProblemChanges, ProblemEntry},
     observer::DueChanges,
-    resolution::Evidence,
+    resolution::ClusterObjects,
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -23,18 +23,18 @@ use std::{
 };
 
 /// The most messages that wait. The oldest are dropped first.
-const QUEUE_MAX: usize = 50;
+const QUEUED_MESSAGES_MAX: usize = 50;
 /// The most announced problems that have not ended. Further ones are only counted, and announced when others have ended.
-const ANNOUNCED_MAX: usize = 300;
+const ANNOUNCED_PROBLEMS_MAX: usize = 300;
 /// The longest record. A value may have 512 KiB by default.
-const BYTES_MAX: usize = 400 * 1024;
+const RECORD_BYTES_MAX: usize = 400 * 1024;
 /// How often each host notes that it sends notifications, and how long it counts as one that does.
 const HEARTBEAT_INTERVAL_MS: u64 = 24 * 3_600_000;
 const HEARTBEAT_TTL_MS: u64 = 2 * HEARTBEAT_INTERVAL_MS;
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
+pub(super) struct NotificationRecord {
     /// The announced problems that have not ended, by id, each in its worst announced state.
     pub(super) announced: BTreeMap<String, ProblemEntry>,
     /// The messages that wait, the oldest first.
@@ -54,7 +54,7 @@ pub(super) struct Record {
 /// The record, and the index of its key.
 #[derive(Debug, Default)]
 pub(super) struct StoredRecord {
-    pub(super) record: Record,
+    pub(super) record: NotificationRecord,
     index: u64,
 }
 
@@ -69,21 +69,21 @@ impl StoredRecord {
 
     /// Returns `false` if the key was changed since it was read. Then nothing is written.
     pub(super) async fn write(&self, client: &Client) -> anyhow::Result<bool> {
-        let path = Path::kv(KEY).with("cas", &self.index);
-        Ok(client.json(&ApiRequest::put(path).json(&self.record)?).await?)
+        let path = Path::kv(KEY).with_param("cas", &self.index);
+        Ok(client.send_for_json(&ApiRequest::put(path).json(&self.record)?).await?)
     }
 }
 
-impl Record {
+impl NotificationRecord {
     /// Adds one message about these changes. Returns whether there is something to announce.
-    pub(super) fn announce(
+    pub(super) fn queue_announcement(
         &mut self,
         cluster: &ClusterSummary,
         due: &DueChanges<'_>,
-        evidence: &Evidence,
+        evidence: &ClusterObjects,
         time: u64,
     ) -> bool {
-        let ended = |(id, ago): &(String, Duration)| {
+        let resolved = |(id, ago): &(String, Duration)| {
             let ending = Some(evidence.resolution(self.announced.get(id)?)?);
             let item = self.announced.remove(id)?;
             Some(ProblemEntry {
@@ -93,32 +93,38 @@ impl Record {
                 ..item
             })
         };
-        let ended: Vec<ProblemEntry> = due.ended.iter().filter_map(ended).collect();
-        let free_slots = ANNOUNCED_MAX.saturating_sub(self.announced.len());
-        let failed: Vec<ProblemEntry> = due.failed.iter().take(free_slots).map(ProblemEntry::of).collect();
-        if failed.is_empty() && ended.is_empty() {
+        let resolved: Vec<ProblemEntry> = due.resolved.iter().filter_map(resolved).collect();
+        let free_slots = ANNOUNCED_PROBLEMS_MAX.saturating_sub(self.announced.len());
+        let new_or_worse: Vec<ProblemEntry> =
+            due.new_or_worse.iter().take(free_slots).map(ProblemEntry::from_new_problem).collect();
+        if new_or_worse.is_empty() && resolved.is_empty() {
             return false;
         }
         let recorded = |item: &ProblemEntry| ProblemEntry {
-            failing_checks: evidence.failing_checks(&item.id),
+            failing_checks: evidence.failing_check_fingerprints(&item.id),
             ..item.without_details()
         };
-        self.announced.extend(failed.iter().map(|item| (item.id.clone(), recorded(item))));
+        self.announced.extend(new_or_worse.iter().map(|item| (item.id.clone(), recorded(item))));
         self.created += 1;
         // The status of the cluster needs the same permission as its id, and the notifier has read it before.
         let cluster_id = cluster.id.as_deref().unwrap_or_default();
         // A restored backup also restores the counter, so the counter alone could return the id of a message that was already sent.
         let id = format!("{cluster_id}-{time}-{}", self.created);
-        let omitted = due.failed.len() - failed.len();
-        self.queue.push_back(Message::new(id, time, &cluster.name, Changes { failed, ended, omitted }));
-        while self.queue.len() > QUEUE_MAX || self.queue.len() > 1 && self.bytes() > BYTES_MAX {
-            self.drop_first();
+        let omitted_count = due.new_or_worse.len() - new_or_worse.len();
+        self.queue.push_back(Message::new(
+            id,
+            time,
+            &cluster.name,
+            ProblemChanges { new_or_worse, resolved, omitted_count },
+        ));
+        while self.queue.len() > QUEUED_MESSAGES_MAX || self.queue.len() > 1 && self.encoded_len() > RECORD_BYTES_MAX {
+            self.drop_oldest_message();
             self.dropped += 1;
         }
         true
     }
 
-    fn bytes(&self) -> usize {
+    fn encoded_len(&self) -> usize {
         serde_json::to_vec(self).map_or(0, |text| text.len())
     }
 
@@ -134,7 +140,7 @@ impl Record {
     }
 
     /// Returns the nodes whose hosts send notifications.
-    pub(super) fn notifying(&self, now_ms: u64) -> BTreeSet<String> {
+    pub(super) fn notifying_nodes(&self, now_ms: u64) -> BTreeSet<String> {
         let nodes = self.notifying.iter().filter(|(_, noted_ms)| now_ms.abs_diff(**noted_ms) < HEARTBEAT_TTL_MS);
         nodes.map(|(node, _)| node.clone()).collect()
     }
@@ -162,21 +168,21 @@ impl Record {
     }
 
     /// Returns a value that changes with each attempt of any host.
-    pub(super) fn attempt(&self) -> Option<Attempt> {
-        let message = self.queue.front()?.id.clone();
-        Some(Attempt { message, sender: self.sender.clone(), number: self.attempts })
+    pub(super) fn current_attempt(&self) -> Option<DeliveryAttempt> {
+        let message_id = self.queue.front()?.id.clone();
+        Some(DeliveryAttempt { message_id, sender: self.sender.clone(), number: self.attempts })
     }
 
     /// Removes that message after the attempts to send it have ended.
-    pub(super) fn remove_first(&mut self, outcome: Outcome) {
-        self.drop_first();
+    pub(super) fn complete_delivery(&mut self, outcome: Outcome) {
+        self.drop_oldest_message();
         match outcome {
             Outcome::Accepted => self.dropped = 0,
             Outcome::Refused => self.dropped += 1,
         }
     }
 
-    fn drop_first(&mut self) {
+    fn drop_oldest_message(&mut self) {
         self.queue.pop_front();
         self.sender = None;
         self.attempts = 0;
@@ -185,20 +191,25 @@ impl Record {
 
 /// An attempt to send the first message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Attempt {
-    message: String,
+pub(super) struct DeliveryAttempt {
+    message_id: String,
     pub(super) sender: Option<String>,
     number: u64,
 }
 
 /// Returns the text of the message about these problems, after they have lasted long enough.
 #[cfg(test)]
-pub(crate) fn text_about(found: &konsul_api::problems::Problems, now_ms: u64) -> Option<String> {
+pub(crate) fn message_text_for(found: &konsul_api::problems::Problems, now_ms: u64) -> Option<String> {
     let is_cause = |problem: &&konsul_api::problems::Problem| problem.explanation.explained_by.is_none();
     let begun = |problem| super::message::NewProblem { problem, is_flapping: false };
-    let failed = found.problems.iter().filter(is_cause).map(begun).collect();
-    let mut record = Record::default();
-    record.announce(&found.cluster, &DueChanges { failed, ended: vec![] }, &Evidence::default(), now_ms);
+    let new_or_worse = found.problems.iter().filter(is_cause).map(begun).collect();
+    let mut record = NotificationRecord::default();
+    record.queue_announcement(
+        &found.cluster,
+        &DueChanges { new_or_worse, resolved: vec![] },
+        &ClusterObjects::default(),
+        now_ms,
+    );
     record.next_message().map(|message| message.text)
 }
 
@@ -225,15 +236,20 @@ mod tests {
         found.problems.iter().map(|problem| NewProblem { problem, is_flapping: false }).collect()
     }
 
-    fn announce(record: &mut Record, failed: &[&str], ended: &[&str]) -> bool {
+    fn announce(record: &mut NotificationRecord, failed: &[&str], resolved: &[&str]) -> bool {
         let found = problems_with(failed);
-        let ended = ended.iter().map(|id| ((*id).to_owned(), Duration::ZERO)).collect();
-        record.announce(&found.cluster, &DueChanges { failed: new_problems(&found), ended }, &Evidence::default(), 7)
+        let resolved = resolved.iter().map(|id| ((*id).to_owned(), Duration::ZERO)).collect();
+        record.queue_announcement(
+            &found.cluster,
+            &DueChanges { new_or_worse: new_problems(&found), resolved },
+            &ClusterObjects::default(),
+            7,
+        )
     }
 
     #[test]
     fn simultaneous_changes_share_one_message() {
-        let mut record = Record::default();
+        let mut record = NotificationRecord::default();
         announce(&mut record, &["web", "db"], &[]);
         announce(&mut record, &["n2"], &["web"]);
         let texts: Vec<&str> = record.queue.iter().map(|message| message.text.as_str()).collect();
@@ -247,11 +263,11 @@ mod tests {
     fn a_message_after_a_restore_has_a_new_id() {
         let first_id = |time| {
             let found = problems_with(&["web"]);
-            let mut record = Record::default();
-            record.announce(
+            let mut record = NotificationRecord::default();
+            record.queue_announcement(
                 &found.cluster,
-                &DueChanges { failed: new_problems(&found), ended: vec![] },
-                &Evidence::default(),
+                &DueChanges { new_or_worse: new_problems(&found), resolved: vec![] },
+                &ClusterObjects::default(),
                 time,
             );
             record.next_message().expect("a message").id
@@ -261,29 +277,29 @@ mod tests {
 
     #[test]
     fn a_long_outage_of_the_receiver_drops_the_oldest_messages_and_reports_it() {
-        let mut record = Record::default();
-        for n in 0..QUEUE_MAX + 3 {
+        let mut record = NotificationRecord::default();
+        for n in 0..QUEUED_MESSAGES_MAX + 3 {
             announce(&mut record, &[&format!("s{n}")], &[]);
         }
-        assert_eq!((record.queue.len(), record.queue[0].failed[0].id.as_str()), (QUEUE_MAX, "s3"));
+        assert_eq!((record.queue.len(), record.queue[0].failed[0].id.as_str()), (QUEUED_MESSAGES_MAX, "s3"));
         let first = record.next_message().expect("a message").text;
         assert!(first.ends_with("did not accept: 3") && first.contains("s3 fails"), "{first}");
-        record.remove_first(Outcome::Refused);
+        record.complete_delivery(Outcome::Refused);
         let second = record.next_message().expect("a message").text;
         assert!(second.ends_with("did not accept: 4") && second.contains("s4 fails"), "{second}");
-        record.remove_first(Outcome::Accepted);
+        record.complete_delivery(Outcome::Accepted);
         assert_eq!(record.next_message().expect("a message").text, "dc1: critical: s5 fails: more");
     }
 
     #[test]
     fn the_record_stays_below_the_limit_of_a_value_whatever_fails() {
-        let mut record = Record::default();
-        for n in 0..QUEUE_MAX {
+        let mut record = NotificationRecord::default();
+        for n in 0..QUEUED_MESSAGES_MAX {
             let ids: Vec<String> = (0..100).map(|k| format!("{n}-{k}-{}", "x".repeat(180))).collect();
             announce(&mut record, &ids.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
-            assert!(record.bytes() <= BYTES_MAX, "{} bytes", record.bytes());
+            assert!(record.encoded_len() <= RECORD_BYTES_MAX, "{} bytes", record.encoded_len());
         }
-        assert_eq!(record.announced.len(), ANNOUNCED_MAX);
+        assert_eq!(record.announced.len(), ANNOUNCED_PROBLEMS_MAX);
         assert!(!announce(&mut record, &["one more"], &[]));
         let ended = record.announced.keys().next().cloned().expect("an announced problem");
         assert!(announce(&mut record, &["one more"], &[&ended]) && record.announced.contains_key("one more"));
@@ -293,7 +309,7 @@ mod tests {
     fn a_record_of_an_earlier_version_is_read() {
         let old = r#"{"announced":{"web":{"id":"web","severity":"critical","text":"web fails"}},"queue":[{"id":"c-7-1",
             "time":7,"text":"t","failed":[],"ended":[]}],"sender":"n1","created":1,"dropped":0}"#;
-        let record: Record = serde_json::from_str(old).expect("a record");
+        let record: NotificationRecord = serde_json::from_str(old).expect("a record");
         assert_eq!((record.announced["web"].text.as_str(), record.sender.as_deref()), ("web fails", Some("n1")));
         assert!(record.clone().register_notifier("n1", HEARTBEAT_INTERVAL_MS));
     }

@@ -2,9 +2,9 @@
 //! printed, and no option has it, because every user of the host can read command lines.
 
 use crate::{
-    backup_conf::{BackupConf, NOTIFY_AFTER as AFTER, NOTIFY_FORMAT as FORMAT, NOTIFY_TO as TO},
+    backup_conf::{BackupConf, ENV_NOTIFY_AFTER as AFTER, ENV_NOTIFY_FORMAT as FORMAT, ENV_NOTIFY_TO as TO},
     duration,
-    exit::usage,
+    exit::usage_error,
 };
 use hyper::Uri;
 use konsul_api::text::hex;
@@ -16,7 +16,7 @@ const DEFAULT_ALERT_DELAY: Duration = Duration::from_secs(300);
 
 /// The body that a webhook expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(super) enum WebhookFormat {
     Json,
     Chat,
     Teams,
@@ -31,7 +31,7 @@ pub(super) enum Receiver {
 
 pub(crate) struct Settings {
     pub(super) receiver: Receiver,
-    pub(super) format: Format,
+    pub(super) format: WebhookFormat,
     pub(super) alert_delay: Duration,
     /// Lets two processes compare their settings.
     pub(super) checksum: String,
@@ -43,15 +43,15 @@ impl Settings {
         let value = |name: &str| conf.value(name).filter(|value| !value.is_empty());
         let Some(to) = value(TO) else { return Ok(None) };
         let format = match value(FORMAT) {
-            None | Some("json") => Format::Json,
-            Some("chat") => Format::Chat,
-            Some("teams") => Format::Teams,
-            Some("text") => Format::Text,
-            Some(other) => return Err(usage(format!("{FORMAT}={other} is not json, chat, teams or text"))),
+            None | Some("json") => WebhookFormat::Json,
+            Some("chat") => WebhookFormat::Chat,
+            Some("teams") => WebhookFormat::Teams,
+            Some("text") => WebhookFormat::Text,
+            Some(other) => return Err(usage_error(format!("{FORMAT}={other} is not json, chat, teams or text"))),
         };
         let alert_delay = value(AFTER).map(duration::parse).transpose();
         let alert_delay =
-            alert_delay.map_err(|error| usage(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
+            alert_delay.map_err(|error| usage_error(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
         let checksum = hex(&Sha256::digest(format!("{to} {format:?} {alert_delay:?}")));
         Ok(Some(Self { receiver: Receiver::parse(to)?, format, alert_delay, checksum }))
     }
@@ -59,7 +59,7 @@ impl Settings {
 
 impl Receiver {
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        let wrong = |why: &str| usage(format!("{TO} {why}"));
+        let wrong = |why: &str| usage_error(format!("{TO} {why}"));
         if let Some(to) = text.strip_prefix("mailto:") {
             // sendmail would take the parts that a mailto: link may also have, such as ?subject=, for the name of the mailbox.
             let is_odd = |c: char| c.is_control() || c.is_whitespace() || matches!(c, '?' | '%');
@@ -87,19 +87,23 @@ impl Receiver {
 mod tests {
     use super::*;
 
-    fn read(file: &str) -> Result<Option<Settings>, String> {
+    fn parse_settings(file: &str) -> Result<Option<Settings>, String> {
         Settings::from_conf(&BackupConf::parse(file.as_bytes())).map_err(|error| error.to_string())
     }
 
     #[test]
     fn settings_are_read_as_systemd_reads_them() {
-        assert!(read("#KONSUL_NOTIFY_TO=https://x\n").expect("settings").is_none());
+        assert!(parse_settings("#KONSUL_NOTIFY_TO=https://x\n").expect("settings").is_none());
         let file = "KONSUL_BACKUP_TO=/b\nKONSUL_NOTIFY_TO=\"https://hooks.example.net/s/abc?d=e\"\nKONSUL_NOTIFY_FORMAT=chat\n";
-        let settings = read(file).expect("settings").expect("a receiver");
+        let settings = parse_settings(file).expect("settings").expect("a receiver");
         let Receiver::Webhook(uri) = settings.receiver else { panic!("a webhook") };
-        assert_eq!((uri.to_string().as_str(), settings.format), ("https://hooks.example.net/s/abc?d=e", Format::Chat));
+        assert_eq!(
+            (uri.to_string().as_str(), settings.format),
+            ("https://hooks.example.net/s/abc?d=e", WebhookFormat::Chat)
+        );
         assert_eq!(settings.alert_delay, DEFAULT_ALERT_DELAY);
-        let mail = read("KONSUL_NOTIFY_TO=mailto:ops@example.net\nKONSUL_NOTIFY_AFTER=90s").expect("settings");
+        let mail =
+            parse_settings("KONSUL_NOTIFY_TO=mailto:ops@example.net\nKONSUL_NOTIFY_AFTER=90s").expect("settings");
         let mail = mail.expect("a receiver");
         assert!(matches!(mail.receiver, Receiver::Mail(to) if to == "ops@example.net"));
         assert_eq!(mail.alert_delay, Duration::from_secs(90));
@@ -116,14 +120,15 @@ mod tests {
             "/secret",
             "https://",
         ] {
-            let error = read(&format!("KONSUL_NOTIFY_TO={to}")).err().unwrap_or_else(|| panic!("{to} was accepted"));
+            let error =
+                parse_settings(&format!("KONSUL_NOTIFY_TO={to}")).err().unwrap_or_else(|| panic!("{to} was accepted"));
             assert!(error.starts_with("KONSUL_NOTIFY_TO ") && !error.contains("secret"), "{error}");
         }
         for to in ["127.0.0.1:9000/x", "hooks.example.net", "hooks.example.net/x"] {
-            let error = read(&format!("KONSUL_NOTIFY_TO={to}")).err();
+            let error = parse_settings(&format!("KONSUL_NOTIFY_TO={to}")).err();
             assert_eq!(error.as_deref(), Some("KONSUL_NOTIFY_TO must begin with https://, http:// or mailto:"), "{to}");
         }
-        assert!(read("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_FORMAT=xml").is_err());
-        assert!(read("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_AFTER=5").is_err());
+        assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_FORMAT=xml").is_err());
+        assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_AFTER=5").is_err());
     }
 }

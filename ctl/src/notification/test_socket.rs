@@ -2,7 +2,7 @@
 //! messages. A request is one line, and so is the response; both are JSON.
 
 use super::{message::Message, settings::Settings};
-use crate::{backup_conf::FILE, duration::now_ms, exit::unmet, file};
+use crate::{backup_conf::CONF_PATH, duration::now_ms, exit::precondition_error, file};
 use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -18,8 +18,8 @@ use tokio::{
 };
 
 /// Only root and the service may enter it.
-const DIRECTORY: &str = "/run/konsul-notify";
-const NAME: &str = "test.sock";
+const SOCKET_DIR: &str = "/run/konsul-notify";
+const SOCKET_FILE_NAME: &str = "test.sock";
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// Timeout for a request, and for the socket of a service that has just been started.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,14 +36,14 @@ struct Request {
 type TestResponse = Result<String, String>;
 
 /// Returns the directory that systemd has created for this service.
-fn own_directory() -> Option<PathBuf> {
+fn runtime_directory() -> Option<PathBuf> {
     env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from)
 }
 
 /// Opens the socket, if this process is the service.
 pub(super) fn listen() -> anyhow::Result<Option<UnixListener>> {
-    let Some(path) = own_directory().map(|dir| dir.join(NAME)) else { return Ok(None) };
-    file::remove(&path)?;
+    let Some(path) = runtime_directory().map(|dir| dir.join(SOCKET_FILE_NAME)) else { return Ok(None) };
+    file::remove_if_exists(&path)?;
     UnixListener::bind(&path).map(Some).with_context(|| format!("listen on {}", path.display()))
 }
 
@@ -62,9 +62,12 @@ async fn handle_request(listener: &UnixListener, settings: &Settings) -> anyhow:
     let (mut stream, _) = listener.accept().await?;
     let request: Request = timeout(SOCKET_TIMEOUT, receive(&mut stream)).await??;
     let response: TestResponse = if request.settings == settings.checksum {
-        settings.send(&Message::test(&request.cluster, now_ms())).await.map_err(|error| format!("{error:#}"))
+        settings
+            .send(&Message::for_delivery_test(&request.cluster, now_ms()))
+            .await
+            .map_err(|error| format!("{error:#}"))
     } else {
-        Err(format!("the service has other settings than {FILE}; run: systemctl restart konsul-notify"))
+        Err(format!("the service has other settings than {CONF_PATH}; run: systemctl restart konsul-notify"))
     };
     send(&mut stream, &response).await
 }
@@ -78,7 +81,7 @@ pub(super) async fn request_test(cluster: &str, settings: &Settings) -> anyhow::
 }
 
 async fn connect() -> anyhow::Result<Option<UnixStream>> {
-    let paths = own_directory().into_iter().chain([DIRECTORY.into()]).map(|dir| dir.join(NAME));
+    let paths = runtime_directory().into_iter().chain([SOCKET_DIR.into()]).map(|dir| dir.join(SOCKET_FILE_NAME));
     let paths: Vec<PathBuf> = paths.collect();
     let is_expected = Path::new("/run/systemd/system").is_dir()
         && ["/lib", "/usr/lib"].iter().any(|lib| Path::new(lib).join("systemd/system/konsul-notify.service").exists());
@@ -88,7 +91,7 @@ async fn connect() -> anyhow::Result<Option<UnixStream>> {
             match UnixStream::connect(path).await {
                 Ok(stream) => return Ok(Some(stream)),
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    return Err(unmet("only root may ask konsul-notify.service; run this with sudo"));
+                    return Err(precondition_error("only root may ask konsul-notify.service; run this with sudo"));
                 }
                 Err(_) => {}
             }
@@ -97,7 +100,9 @@ async fn connect() -> anyhow::Result<Option<UnixStream>> {
             return Ok(None);
         }
         if Instant::now() >= end {
-            return Err(unmet("konsul-notify.service does not answer; run: systemctl restart konsul-notify"));
+            return Err(precondition_error(
+                "konsul-notify.service does not answer; run: systemctl restart konsul-notify",
+            ));
         }
         sleep(RETRY_DELAY).await;
     }

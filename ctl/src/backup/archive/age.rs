@@ -9,10 +9,10 @@ use super::{
     format::{self, Format},
 };
 use crate::{
-    backup_conf::{BACKUP_OPTIONS, BackupConf},
+    backup_conf::{BackupConf, ENV_BACKUP_OPTIONS},
     checksum::short_hash,
-    exit::{Exit, ExitError, unmet},
-    file::Scratch,
+    exit::{Exit, ExitError, precondition_error},
+    file::ScratchFile,
     precondition,
 };
 use anyhow::{Context as _, bail};
@@ -27,11 +27,11 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-const PROGRAM: &str = "age";
+const AGE_BINARY: &str = "age";
 /// The first bytes of every file that `age` encrypted.
 const MAGIC: &[u8] = b"age-encryption.org/";
 /// Suffix of the name of an encrypted archive.
-pub(crate) const SUFFIX: &str = ".age";
+pub(crate) const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// The recipients who can decrypt an archive.
 #[derive(Debug, Clone, Default)]
@@ -53,16 +53,16 @@ impl Identity {
     }
 
     /// Checks that the identity file can be read, if one is named. `remedy` is the alternative to running this program as the file's owner.
-    pub(crate) fn check(&self, remedy: &str) -> anyhow::Result<()> {
-        self.identity.as_deref().map_or(Ok(()), |file| precondition::readable(file, remedy))
+    pub(crate) fn check_readable(&self, remedy: &str) -> anyhow::Result<()> {
+        self.identity.as_deref().map_or(Ok(()), |file| precondition::require_readable(file, remedy))
     }
 }
 
 fn spawn(command: &mut Command) -> anyhow::Result<Child> {
     command.spawn().map_err(|error| {
         let text =
-            format!("run {PROGRAM}: {error}; encryption needs it: run `apt-get install age` or `dnf install age`");
-        unmet(text)
+            format!("run {AGE_BINARY}: {error}; encryption needs it: run `apt-get install age` or `dnf install age`");
+        precondition_error(text)
     })
 }
 
@@ -81,7 +81,7 @@ fn wait_for_exit(mut child: Child) -> anyhow::Result<(bool, String)> {
 struct KeyFile {
     path: PathBuf,
     /// The converted text. It is only in memory, because it may be secret, and exists as long as this value.
-    _decoded: Option<fs::File>,
+    _utf8_copy: Option<fs::File>,
 }
 
 impl KeyFile {
@@ -96,21 +96,21 @@ impl KeyFile {
         let text = if text.starts_with(MAGIC) { text.to_vec() } else { lines.collect::<Vec<_>>().join(&b'\n') };
         // The content of a pipe has already been consumed, so `age` cannot read it again.
         if text == bytes && file.metadata().with_context(read)?.is_file() {
-            return Ok(Self { path: path.to_owned(), _decoded: None });
+            return Ok(Self { path: path.to_owned(), _utf8_copy: None });
         }
         let decoded = memfd_create("konsulctl", MemfdFlags::CLOEXEC).context("create a file in memory")?;
         let mut decoded = fs::File::from(decoded);
         decoded.write_all(&text).context("write a file in memory")?;
         let path = format!("/proc/{}/fd/{}", std::process::id(), decoded.as_raw_fd()).into();
-        Ok(Self { path, _decoded: Some(decoded) })
+        Ok(Self { path, _utf8_copy: Some(decoded) })
     }
 }
 
 impl Recipients {
     /// Returns the recipients of the daily backup.
-    pub(crate) fn configured(conf: &BackupConf) -> Self {
+    pub(crate) fn from_conf(conf: &BackupConf) -> Self {
         let mut found = Self::default();
-        let options = conf.options(BACKUP_OPTIONS);
+        let options = conf.options(ENV_BACKUP_OPTIONS);
         let mut words = options.iter().map(String::as_str);
         while let Some(word) = words.next() {
             let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
@@ -125,7 +125,7 @@ impl Recipients {
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
     pub(crate) fn or_configured(&self) -> anyhow::Result<Self> {
-        if self.is_unspecified() { Self::configured_strictly(&BackupConf::read()) } else { Ok(self.clone()) }
+        if self.is_unspecified() { Self::from_conf_strict(&BackupConf::read()) } else { Ok(self.clone()) }
     }
 
     /// Returns whether the command line leaves the encryption to the settings.
@@ -146,13 +146,13 @@ impl Recipients {
         if all.is_empty() { String::new() } else { short_hash(&all.join("\n"), 8) }
     }
 
-    /// Like `configured`, but a mistyped option for encryption is an error, so that nothing is written in plain form.
-    fn configured_strictly(conf: &BackupConf) -> anyhow::Result<Self> {
-        let found = Self::configured(conf);
-        let options = conf.value(BACKUP_OPTIONS).unwrap_or_default();
+    /// Like `from_conf`, but a mistyped option for encryption is an error, so that nothing is written in plain form.
+    fn from_conf_strict(conf: &BackupConf) -> anyhow::Result<Self> {
+        let found = Self::from_conf(conf);
+        let options = conf.value(ENV_BACKUP_OPTIONS).unwrap_or_default();
         if found.is_empty() && ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part)) {
-            return Err(unmet(format!(
-                "{BACKUP_OPTIONS} is meant to encrypt, but has neither --recipient nor --recipients-file; correct it"
+            return Err(precondition_error(format!(
+                "{ENV_BACKUP_OPTIONS} is meant to encrypt, but has neither --recipient nor --recipients-file; correct it"
             )));
         }
         Ok(found)
@@ -172,15 +172,17 @@ impl Recipients {
     pub(crate) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encryptor> {
         // `age` would repeat it in its error, which the cluster shows to others.
         if self.recipients.iter().any(|recipient| recipient.starts_with("AGE-SECRET-KEY-")) {
-            return Err(unmet("a recipient is a private key; name its public part, which `age-keygen -y` prints"));
+            return Err(precondition_error(
+                "a recipient is a private key; name its public part, which `age-keygen -y` prints",
+            ));
         }
         let option = |name: &str, value: &Path| [OsString::from(name), value.as_os_str().to_owned()];
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(AGE_BINARY);
         command.args(self.recipients.iter().flat_map(|recipient| option("--recipient", Path::new(recipient))));
         let files: Vec<KeyFile> = self.files.iter().map(|path| KeyFile::open(path)).collect::<anyhow::Result<_>>()?;
         command.args(files.iter().flat_map(|file| option("--recipients-file", &file.path)));
         command.stdin(Stdio::piped()).stdout(to).stderr(Stdio::piped());
-        Ok(Encryptor { child: spawn(&mut command)?, _files: files })
+        Ok(Encryptor { child: spawn(&mut command)?, _key_files: files })
     }
 }
 
@@ -188,7 +190,7 @@ impl Recipients {
 pub(crate) struct Encryptor {
     child: Child,
     /// `age` reads these files after it has started, so they must be kept.
-    _files: Vec<KeyFile>,
+    _key_files: Vec<KeyFile>,
 }
 
 impl Encryptor {
@@ -213,15 +215,15 @@ impl Encryptor {
 }
 
 /// Copies the whole stream if its first bytes are those of an archive. Another stream might never end.
-fn spool_archive(mut from: fs::File, name: &str) -> anyhow::Result<Scratch> {
+fn spool_archive(mut from: fs::File, name: &str) -> anyhow::Result<ScratchFile> {
     let mut first = Vec::new();
-    (&mut from).take(FIRST_BYTES).read_to_end(&mut first)?;
+    (&mut from).take(STREAM_DETECTION_BYTES).read_to_end(&mut first)?;
     if !first.starts_with(MAGIC) {
         Format::detect(&first, name)?;
     }
-    let mut scratch = Scratch::create()?;
+    let mut scratch = ScratchFile::create()?;
     scratch.write(&first)?;
-    scratch.fill(from)?;
+    scratch.copy_from(from)?;
     Ok(scratch)
 }
 
@@ -236,15 +238,15 @@ pub(crate) struct ArchiveFile {
 #[derive(Debug)]
 enum BackingFile {
     File(PathBuf),
-    Scratch(Scratch),
+    Scratch(ScratchFile),
 }
 
 /// Number of first bytes that identify a stream before all of it is copied.
-const FIRST_BYTES: u64 = 32;
+const STREAM_DETECTION_BYTES: u64 = 32;
 
 impl ArchiveFile {
     /// Opens a file that can be read more than once, and at any position.
-    pub(crate) fn file(path: &Path) -> Self {
+    pub(crate) fn from_seekable(path: &Path) -> Self {
         Self { name: path.display().to_string(), backing: BackingFile::File(path.to_owned()) }
     }
 
@@ -257,17 +259,17 @@ impl ArchiveFile {
         let file = opened.with_context(|| format!("open {name}"))?;
         let is_file = file.metadata().with_context(|| format!("open {name}"))?.is_file();
         match (is_file, is_stdin) {
-            (true, false) => Ok(Self::file(path)),
-            (true, true) => Ok(Self::scratch(name, Scratch::from_file(file))),
+            (true, false) => Ok(Self::from_seekable(path)),
+            (true, true) => Ok(Self::from_scratch_file(name, ScratchFile::from_file(file))),
             (false, _) => {
                 let scratch = spool_archive(file, &name).with_context(|| format!("read {name}"))?;
-                Ok(Self::scratch(name, scratch))
+                Ok(Self::from_scratch_file(name, scratch))
             }
         }
     }
 
     /// Wraps a temporary file with the content of `name`.
-    pub(crate) fn scratch(name: String, scratch: Scratch) -> Self {
+    pub(crate) fn from_scratch_file(name: String, scratch: ScratchFile) -> Self {
         Self { name, backing: BackingFile::Scratch(scratch) }
     }
 
@@ -284,7 +286,9 @@ impl ArchiveFile {
     pub(crate) fn format(&self) -> anyhow::Result<Format> {
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(|| format!("open {}", self.name))?;
-        file.take(format::HEAD_BYTES).read_to_end(&mut head).with_context(|| format!("read {}", self.name))?;
+        file.take(format::FORMAT_DETECTION_BYTES)
+            .read_to_end(&mut head)
+            .with_context(|| format!("read {}", self.name))?;
         Format::detect(&head, &self.name)
     }
 
@@ -297,10 +301,10 @@ impl ArchiveFile {
     }
 
     /// Adds an argument to the command: the path by which it can read the archive.
-    pub(crate) fn pass_to(&self, command: &mut Command) -> anyhow::Result<()> {
+    pub(crate) fn add_path_argument(&self, command: &mut Command) -> anyhow::Result<()> {
         match &self.backing {
             BackingFile::File(path) => command.arg(path),
-            BackingFile::Scratch(scratch) => command.arg("/dev/stdin").stdin(scratch.handle()?),
+            BackingFile::Scratch(scratch) => command.arg("/dev/stdin").stdin(scratch.clone_handle()?),
         };
         Ok(())
     }
@@ -316,26 +320,29 @@ impl ArchiveFile {
         }
         let Some(identity) = &identity.identity else {
             let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
-            let Some(key) = copy_key::path().filter(|key| key.exists()) else { return Err(unmet(text)) };
+            let Some(key) = copy_key::path().filter(|key| key.exists()) else { return Err(precondition_error(text)) };
             // That key only opens extra copies, so its failure says nothing about the file.
-            return self.decrypted(&Identity { identity: Some(key) }).map_err(|_| unmet(text));
+            return self.decrypted(&Identity { identity: Some(key) }).map_err(|_| precondition_error(text));
         };
-        let plain = Scratch::create()?;
-        let mut command = Command::new(PROGRAM);
+        let plain = ScratchFile::create()?;
+        let mut command = Command::new(AGE_BINARY);
         let identity = KeyFile::open(identity)?;
         command.arg("--decrypt").arg("--identity").arg(&identity.path);
-        command.stdin(fs::File::open(self.path()).with_context(read)?).stdout(plain.handle()?).stderr(Stdio::piped());
+        command
+            .stdin(fs::File::open(self.path()).with_context(read)?)
+            .stdout(plain.clone_handle()?)
+            .stderr(Stdio::piped());
         match wait_for_exit(spawn(&mut command)?)? {
             (true, _) => Ok(Self { name: self.name, backing: BackingFile::Scratch(plain) }),
             (false, message) if message.contains(&format!("reading \"{}\"", identity.path.display())) => {
-                Err(unmet(format!("the file of --identity has no valid private key: {message}")))
+                Err(precondition_error(format!("the file of --identity has no valid private key: {message}")))
             }
             (false, message) => {
                 let text = format!(
                     "{} cannot be decrypted: {message}; it is damaged, or encrypted for another identity",
                     self.name
                 );
-                Err(ExitError::with_code(Exit::Damaged, text))
+                Err(ExitError::with_code(Exit::DamagedArchive, text))
             }
         }
     }

@@ -14,7 +14,7 @@ use std::{
 /// Decrypts a segment, and puts it into the directory under its own name.
 pub(crate) fn extract_segment(file: ArchiveFile, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let name = name.rsplit('/').next().unwrap_or(name);
-    let to = dir.join(name.strip_suffix(super::age::SUFFIX).unwrap_or(name));
+    let to = dir.join(name.strip_suffix(super::age::ENCRYPTED_SUFFIX).unwrap_or(name));
     let file = file.decrypted(identity)?;
     fs::copy(file.path(), to).map(drop).context("write a log segment")
 }
@@ -22,7 +22,7 @@ pub(crate) fn extract_segment(file: ArchiveFile, name: &str, dir: &Path, identit
 /// Unpacks all segments of a bundle into the directory.
 pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let damaged =
-        |error: io::Error| ExitError::with_code(Exit::Damaged, format!("{} is damaged: {error}", bundle.name()));
+        |error: io::Error| ExitError::with_code(Exit::DamagedArchive, format!("{} is damaged: {error}", bundle.name()));
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
     let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
     for entry in archive.entries().map_err(damaged)? {
@@ -35,16 +35,16 @@ pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &Identity) -> a
         let mut out =
             fs::OpenOptions::new().write(true).create_new(true).open(&packed).context("write a log segment")?;
         io::copy(&mut entry, &mut out).map_err(damaged)?;
-        extract_segment(ArchiveFile::file(&packed), name, dir, identity)?;
+        extract_segment(ArchiveFile::from_seekable(&packed), name, dir, identity)?;
         fs::remove_file(&packed).context("write a log segment")?;
     }
     Ok(())
 }
 
 /// A bundle that is being written.
-pub(crate) struct Bundle<W: Write>(tar::Builder<GzEncoder<W>>);
+pub(crate) struct BundleWriter<W: Write>(tar::Builder<GzEncoder<W>>);
 
-impl<W: Write> Bundle<W> {
+impl<W: Write> BundleWriter<W> {
     pub(crate) fn new(out: W) -> Self {
         Self(tar::Builder::new(GzEncoder::new(out, Compression::default())))
     }

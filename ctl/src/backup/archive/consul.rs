@@ -35,7 +35,7 @@ struct Meta {
 
 /// The properties of a verified archive.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(crate) struct Archive {
+pub(crate) struct VerifiedArchive {
     pub(crate) id: String,
     pub(crate) index: u64,
     pub(crate) term: u64,
@@ -49,17 +49,18 @@ pub(crate) struct Archive {
 }
 
 /// Reads the whole archive and compares the checksums.
-pub(crate) fn verify(archive: &ArchiveFile) -> anyhow::Result<Archive> {
+pub(crate) fn verify(archive: &ArchiveFile) -> anyhow::Result<VerifiedArchive> {
     let name = archive.name();
     let open = || format!("open {name}");
     let file = fs::File::open(archive.path()).with_context(open)?;
     let file_bytes = file.metadata().with_context(open)?.len();
-    let damaged = |why: String| ExitError::with_code(Exit::Damaged, format!("{name}{why}"));
+    let damaged = |why: String| ExitError::with_code(Exit::DamagedArchive, format!("{name}{why}"));
     let members = read_entries(file).map_err(|e| damaged(format!(" is not a snapshot, or it is incomplete: {e}")))?;
     let meta = verified_entry(&members, "meta.json").map_err(damaged)?;
     let state = verified_entry(&members, "state.bin").map_err(damaged)?;
-    let reported: Meta = serde_json::from_slice(&meta.head).map_err(|e| damaged(format!(": read meta.json: {e}")))?;
-    Ok(Archive {
+    let reported: Meta =
+        serde_json::from_slice(&meta.content_if_small).map_err(|e| damaged(format!(": read meta.json: {e}")))?;
+    Ok(VerifiedArchive {
         id: reported.id,
         index: reported.index,
         term: reported.term,
@@ -75,7 +76,7 @@ struct TarEntry {
     sha256: String,
     bytes: u64,
     /// The content, if the file is small.
-    head: Vec<u8>,
+    content_if_small: Vec<u8>,
 }
 
 fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
@@ -90,14 +91,14 @@ fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
         if !entry.header().entry_type().is_file() || !FILE_NAMES.contains(&name.as_str()) {
             return Err(bad(format!("{name:?} is not part of a snapshot")));
         }
-        let mut head = Vec::new();
+        let mut content_if_small = Vec::new();
         if name != "state.bin" {
-            (&mut entry).take(METADATA_BYTES_MAX).read_to_end(&mut head)?;
+            (&mut entry).take(METADATA_BYTES_MAX).read_to_end(&mut content_if_small)?;
         }
         let mut sum = Checksum::default();
-        sum.write_all(&head)?;
+        sum.write_all(&content_if_small)?;
         io::copy(&mut entry, &mut sum)?;
-        let member = TarEntry { bytes: sum.bytes(), sha256: sum.into_hex(), head };
+        let member = TarEntry { bytes: sum.bytes(), sha256: sum.into_hex(), content_if_small };
         if members.insert(name.clone(), member).is_some() {
             return Err(bad(format!("{name} appears twice")));
         }
@@ -115,7 +116,7 @@ fn verified_entry<'a>(members: &'a BTreeMap<String, TarEntry>, member: &str) -> 
     let missing = |member| format!(" is not a snapshot: it has no {member}");
     let found = members.get(member).ok_or_else(|| missing(member))?;
     let sums = members.get("SHA256SUMS").ok_or_else(|| missing("SHA256SUMS"))?;
-    let sums = String::from_utf8_lossy(&sums.head);
+    let sums = String::from_utf8_lossy(&sums.content_if_small);
     let expected = sums.lines().filter_map(|line| line.split_once(char::is_whitespace));
     let mut expected = expected.filter(|(_, name)| name.trim().trim_start_matches('*') == member);
     let (expected, _) = expected.next().ok_or_else(|| missing("line for it in SHA256SUMS"))?;

@@ -13,25 +13,25 @@ use std::{
     process::Command,
 };
 
-const PROGRAM: &str = "age-keygen";
+const KEYGEN_BINARY: &str = "age-keygen";
 
 pub(crate) fn path() -> Option<PathBuf> {
     Some(file::state_home()?.join("konsul-copies.key"))
 }
 
 fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.output().with_context(|| format!("run {PROGRAM}"))?;
-    ensure!(output.status.success(), "{PROGRAM} ended with {}", output.status);
+    let output = command.output().with_context(|| format!("run {KEYGEN_BINARY}"))?;
+    ensure!(output.status.success(), "{KEYGEN_BINARY} ended with {}", output.status);
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Returns the public part of the key, which is created at its first use.
-pub(crate) fn recipient() -> anyhow::Result<String> {
+pub(crate) fn get_or_create_recipient() -> anyhow::Result<String> {
     let path = path().context("neither XDG_STATE_HOME nor HOME is set")?;
     if !path.exists() {
-        let key = stdout_of(&mut Command::new(PROGRAM))?;
+        let key = stdout_of(&mut Command::new(KEYGEN_BINARY))?;
         let create = || {
-            let dir = file::parent(&path);
+            let dir = file::parent_dir(&path);
             fs::create_dir_all(dir)?;
             // Only the owner can read a temporary file.
             let mut new = tempfile::NamedTempFile::new_in(dir)?;
@@ -45,5 +45,5 @@ pub(crate) fn recipient() -> anyhow::Result<String> {
         };
         create().with_context(|| format!("create {}", path.display()))?;
     }
-    Ok(stdout_of(Command::new(PROGRAM).arg("-y").arg(&path))?.trim().to_owned())
+    Ok(stdout_of(Command::new(KEYGEN_BINARY).arg("-y").arg(&path))?.trim().to_owned())
 }

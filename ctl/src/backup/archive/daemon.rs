@@ -3,7 +3,7 @@
 //! Both binaries are in the same package and directory. Only the daemon knows the format.
 
 use super::age::ArchiveFile;
-use crate::exit::{Exit, ExitError, unmet};
+use crate::exit::{Exit, ExitError, precondition_error};
 use anyhow::Context as _;
 use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use std::{
     process::Command,
 };
 
-const BINARY: &str = "konsuld";
+const KONSULD_BINARY: &str = "konsuld";
 
 /// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
@@ -22,8 +22,9 @@ pub(crate) struct Konsuld {
 
 impl Konsuld {
     fn path(&self) -> PathBuf {
-        let beside = || std::env::current_exe().ok().map(|own| own.with_file_name(BINARY)).filter(|path| path.exists());
-        self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(BINARY))
+        let beside =
+            || std::env::current_exe().ok().map(|own| own.with_file_name(KONSULD_BINARY)).filter(|path| path.exists());
+        self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(KONSULD_BINARY))
     }
 
     /// Returns a command of the daemon's binary. `config` is the node's configuration file [default: that of konsuld].
@@ -38,7 +39,7 @@ impl Konsuld {
     /// Returns the command `konsuld archive WHAT FILE`.
     pub(crate) fn archive_command(&self, what: &str, archive: &ArchiveFile) -> anyhow::Result<Command> {
         let mut command = self.command(None);
-        archive.pass_to(command.args(["archive", what]))?;
+        archive.add_path_argument(command.args(["archive", what]))?;
         Ok(command)
     }
 
@@ -57,7 +58,7 @@ pub(crate) fn run_json<T: DeserializeOwned>(command: &mut Command) -> anyhow::Re
         let text = format!(
             "run {program}: {error}; this command needs konsuld from the same package: specify it with --konsuld"
         );
-        unmet(text)
+        precondition_error(text)
     })?;
     if output.status.success() {
         return serde_json::from_slice(&output.stdout)
@@ -66,9 +67,9 @@ pub(crate) fn run_json<T: DeserializeOwned>(command: &mut Command) -> anyhow::Re
     let message = String::from_utf8_lossy(&output.stderr);
     let message = message.trim().trim_start_matches("konsuld: ").to_owned();
     let exit = match output.status.code() {
-        Some(3) => Exit::Precondition,
-        Some(4) => Exit::Damaged,
-        Some(5) => Exit::Unsupported,
+        Some(3) => Exit::UnmetPrecondition,
+        Some(4) => Exit::DamagedArchive,
+        Some(5) => Exit::ArchiveTooNew,
         Some(_) | None => Exit::Failed,
     };
     Err(ExitError::with_code(

@@ -14,7 +14,7 @@ pub(crate) enum Format {
 }
 
 /// Number of first bytes that identify the format.
-pub(crate) const HEAD_BYTES: u64 = 8;
+pub(crate) const FORMAT_DETECTION_BYTES: u64 = 8;
 
 impl Format {
     /// Returns the format of a file with these first bytes. `name` appears in the error.
@@ -27,6 +27,6 @@ impl Format {
         }
         let text =
             format!("{name} is neither an archive of Konsul nor a snapshot of Consul, or its first bytes are damaged");
-        Err(ExitError::with_code(Exit::Damaged, text))
+        Err(ExitError::with_code(Exit::DamagedArchive, text))
     }
 }

@@ -11,27 +11,27 @@ const CHECKSUM_DIGITS: usize = 16;
 
 /// Written as `BYTESxSUM`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct IntegrityStamp {
     pub(crate) bytes: u64,
-    sum: String,
+    short_checksum: String,
 }
 
-impl Stamp {
-    pub(crate) fn of(sum: Checksum) -> Self {
-        Self { bytes: sum.bytes(), sum: sum.into_hex().chars().take(CHECKSUM_DIGITS).collect() }
+impl IntegrityStamp {
+    pub(crate) fn from_checksum(sum: Checksum) -> Self {
+        Self { bytes: sum.bytes(), short_checksum: sum.into_hex().chars().take(CHECKSUM_DIGITS).collect() }
     }
 
     /// Returns `None` for a file of an earlier version.
     pub(crate) fn from_file_name(name: &str) -> Option<Self> {
         name.rsplit('/').next()?.split(['-', '.']).find_map(|part| {
             let (bytes, sum) = part.split_once('x')?;
-            Some(Self { bytes: bytes.parse().ok()?, sum: sum.to_owned() })
+            Some(Self { bytes: bytes.parse().ok()?, short_checksum: sum.to_owned() })
         })
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for IntegrityStamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}x{}", self.bytes, self.sum)
+        write!(f, "{}x{}", self.bytes, self.short_checksum)
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 const CLOCK_SKEW_MS: u64 = 2 * 3600 * 1000;
 
 /// A side of a split cluster counts as given up if its newest file is this much older than an archive of the other side.
-const ABANDONED_AGE_MS: u64 = 24 * 3600 * 1000;
+const ABANDONED_EPOCH_AGE_MS: u64 = 24 * 3600 * 1000;
 
 /// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(crate) struct BackupIndex {
 pub(crate) struct SegmentChain<'k> {
     pub(crate) segments: Vec<&'k Segment>,
     /// The last entry that follows without a gap.
-    end: u64,
+    last_contiguous_index: u64,
 }
 
 /// A period without gaps, of which every point in time can be restored.
@@ -46,13 +46,13 @@ pub(crate) struct RestorableSpan {
     pub(crate) from_ms: u64,
     pub(crate) until_ms: u64,
     /// The log index of the archive with which the period begins.
-    pub(crate) first: u64,
+    pub(crate) first_index: u64,
     /// The last log entry of the period.
-    pub(crate) last: u64,
+    pub(crate) last_index: u64,
 }
 
 /// Returns the ids of the clusters that have archives.
-pub(crate) fn clusters(archives: &[StoredArchive]) -> Vec<&str> {
+pub(crate) fn cluster_ids(archives: &[StoredArchive]) -> Vec<&str> {
     let mut clusters: Vec<&str> = archives.iter().map(|archive| archive.cluster_id.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
@@ -81,11 +81,11 @@ impl BackupIndex {
     /// Keeps only one history of the cluster. If the cluster had several at that point in time, the error describes them.
     pub(crate) fn keep_one_history(&mut self, wanted: RestoreTarget) -> Result<(), String> {
         let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
-        let times = listing::last_times(&self.archives, &self.segments);
+        let times = listing::newest_ms_by_epoch(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
         let competes = |epoch: &u32| match wanted {
             _ if are_conflicting(*epoch, base.epoch) => {
-                until_ms(*epoch).saturating_add(ABANDONED_AGE_MS) > base.created_ms()
+                until_ms(*epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms()
             }
             // The lost majority has continued after the recovery, or a clock was wrong.
             RestoreTarget::Time(_) | RestoreTarget::Latest => {
@@ -110,13 +110,13 @@ impl BackupIndex {
         self.archives.iter().filter(move |archive| match wanted {
             RestoreTarget::Latest => true,
             RestoreTarget::Index(index) => archive.index <= index,
-            RestoreTarget::Time(ms) => archive.created_ms() <= ms && !self.follows_later_file(archive, ms),
+            RestoreTarget::Time(ms) => archive.created_ms() <= ms && !self.has_entries_after(archive, ms),
         })
     }
 
     /// Returns whether the archive contains entries of a file that is later than `ms`. Then the host that made the archive had a clock that
     /// was behind, and the archive is later as well.
-    fn follows_later_file(&self, archive: &StoredArchive, ms: u64) -> bool {
+    fn has_entries_after(&self, archive: &StoredArchive, ms: u64) -> bool {
         let is_later = |time_ms: u64| time_ms > ms && time_ms <= self.now_ms;
         let is_before = |epoch: u32, index: u64| epoch == archive.epoch && index <= archive.index;
         self.archives.iter().any(|other| is_before(other.epoch, other.index) && is_later(other.created_ms()))
@@ -128,13 +128,13 @@ impl BackupIndex {
         self.archives.iter().rev().find(|archive| match wanted {
             RestoreTarget::Latest => false,
             RestoreTarget::Index(index) => archive.index > index,
-            RestoreTarget::Time(ms) => archive.created_ms() > ms || self.follows_later_file(archive, ms),
+            RestoreTarget::Time(ms) => archive.created_ms() > ms || self.has_entries_after(archive, ms),
         })
     }
 
     /// Returns the log that continues this archive, as far as the point in time needs it.
     pub(crate) fn log_after<'k>(&'k self, base: &StoredArchive, wanted: RestoreTarget) -> SegmentChain<'k> {
-        let mut log = SegmentChain { segments: Vec::new(), end: base.index };
+        let mut log = SegmentChain { segments: Vec::new(), last_contiguous_index: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
         let is_early = |segment: &Segment, ms: u64| {
             segment.epoch == base.epoch && (base.created_ms()..=ms).contains(&segment.until_ms)
@@ -149,14 +149,14 @@ impl BackupIndex {
             if segment.epoch != base.epoch || segment.last <= base.index {
                 continue;
             }
-            let follows = segment.first <= log.end + 1;
+            let follows = segment.first <= log.last_contiguous_index + 1;
             // If everything is requested, a gap is an error and does not end the log.
             if !follows && wanted != RestoreTarget::Latest {
                 break;
             }
             log.segments.push(segment);
             if follows {
-                log.end = log.end.max(segment.last);
+                log.last_contiguous_index = log.last_contiguous_index.max(segment.last);
             }
             let is_last = match wanted {
                 RestoreTarget::Latest => false,
@@ -175,16 +175,22 @@ impl BackupIndex {
 
     /// Returns the period of which every point in time up to the newest one can be restored, or `None` if no log continues the newest
     /// archive.
-    pub(crate) fn span(&self) -> Option<RestorableSpan> {
+    pub(crate) fn restorable_span(&self) -> Option<RestorableSpan> {
         let newest = self.archives.first()?;
-        let end = self.log_after(newest, RestoreTarget::Latest).end;
+        let end = self.log_after(newest, RestoreTarget::Latest).last_contiguous_index;
         let is_whole = |archive: &&StoredArchive| {
-            archive.epoch == newest.epoch && self.log_after(archive, RestoreTarget::Index(u64::MAX)).end >= end
+            archive.epoch == newest.epoch
+                && self.log_after(archive, RestoreTarget::Index(u64::MAX)).last_contiguous_index >= end
         };
         let oldest = self.archives.iter().take_while(is_whole).last()?;
         let until_ms = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments.last()?.until_ms;
         // The name of the archive contains only whole seconds.
-        Some(RestorableSpan { from_ms: oldest.created_ms() + 1000, until_ms, first: oldest.index, last: end })
+        Some(RestorableSpan {
+            from_ms: oldest.created_ms() + 1000,
+            until_ms,
+            first_index: oldest.index,
+            last_index: end,
+        })
     }
 }
 
@@ -192,27 +198,27 @@ impl BackupIndex {
 mod tests {
     use super::{super::location::Location, *};
 
-    const CLUSTER: &str = "8d2c9f0e-0000-4000-8000-000000000000";
+    const CLUSTER_ID: &str = "8d2c9f0e-0000-4000-8000-000000000000";
 
     /// Creates archives (epoch, index, time) and segments (epoch, first, last, time). Times are seconds after 14:00.
     fn backup_index(archives: &[(u32, u64, u64)], segments: &[(u32, u64, u64, u64)]) -> BackupIndex {
         let place: Location = "backups".parse().expect("a place");
         let archive = |(epoch, index, s): &(u32, u64, u64)| {
-            format!("{CLUSTER}/e{epoch}/base/{index:020}-20261220T1400{s:02}Z-1b2c3d4e.kbs")
+            format!("{CLUSTER_ID}/e{epoch}/base/{index:020}-20261220T1400{s:02}Z-1b2c3d4e.kbs")
         };
         let segment = |(epoch, first, last, s): &(u32, u64, u64, u64)| {
-            format!("{CLUSTER}/e{epoch}/log/{first:020}-{last:020}-20261220T1400{s:02}Z-{last}.kls")
+            format!("{CLUSTER_ID}/e{epoch}/log/{first:020}-{last:020}-20261220T1400{s:02}Z-{last}.kls")
         };
         let names = archives.iter().map(archive).chain(segments.iter().map(segment));
         BackupIndex::for_cluster(
             listing::parse_and_sort(&place, names.map(|name| (name, 1)).collect()),
-            CLUSTER,
-            at(60),
+            CLUSTER_ID,
+            unix_ms_at(60),
         )
     }
 
     /// Converts seconds after 14:00 to milliseconds since 1970.
-    fn at(s: u64) -> u64 {
+    fn unix_ms_at(s: u64) -> u64 {
         1_797_775_200_000 + s * 1000
     }
 
@@ -223,10 +229,10 @@ mod tests {
             &[(0, 11, 15, 5), (0, 14, 20, 10), (0, 25, 40, 35), (1, 1_001, 1_010, 55)],
         );
         let found = |s| {
-            let wanted = RestoreTarget::Time(at(s));
+            let wanted = RestoreTarget::Time(unix_ms_at(s));
             let base = backups.base_archives(wanted).next()?;
             let log = backups.log_after(base, wanted);
-            Some((base.index, log.segments.len(), log.end))
+            Some((base.index, log.segments.len(), log.last_contiguous_index))
         };
         assert_eq!(found(7), Some((10, 2, 20)));
         // The log has a gap there.
@@ -235,13 +241,13 @@ mod tests {
         // The epoch ends before the recovery.
         assert_eq!(found(45), Some((30, 1, 40)));
         assert_eq!(found(52), Some((1_000, 1, 1_010)));
-        assert_eq!(backups.next_archive(RestoreTarget::Time(at(12))).map(|archive| archive.index), Some(30));
-        assert_eq!(backups.next_archive(RestoreTarget::Time(at(60))), None);
+        assert_eq!(backups.next_archive(RestoreTarget::Time(unix_ms_at(12))).map(|archive| archive.index), Some(30));
+        assert_eq!(backups.next_archive(RestoreTarget::Time(unix_ms_at(60))), None);
         let ends = backups.log_after(
             backups.base_archives(RestoreTarget::Index(20)).next().expect("an archive"),
             RestoreTarget::Index(20),
         );
-        assert_eq!((ends.end, ends.segments.len()), (20, 2));
+        assert_eq!((ends.last_contiguous_index, ends.segments.len()), (20, 2));
     }
 
     #[test]
@@ -255,18 +261,18 @@ mod tests {
         let epoch = |mut backups: BackupIndex, wanted| {
             backups.keep_one_history(wanted).map(|()| backups.base_archives(wanted).next().map(|archive| archive.epoch))
         };
-        for wanted in [RestoreTarget::Latest, RestoreTarget::Index(1_005), RestoreTarget::Time(at(35))] {
+        for wanted in [RestoreTarget::Latest, RestoreTarget::Index(1_005), RestoreTarget::Time(unix_ms_at(35))] {
             let why = epoch(split(), wanted).expect_err("two histories");
             assert!(why.contains("epoch 1000001 (until 2026-12-20T14:00:50") && why.contains("epoch 1000002"), "{why}");
             let mut chosen = split();
             assert!(chosen.keep_epoch(OTHER_EPOCH));
             assert_eq!(epoch(chosen, wanted), Ok(Some(OTHER_EPOCH)));
         }
-        assert_eq!(epoch(split(), RestoreTarget::Time(at(10))), Ok(Some(0)));
-        assert_eq!(epoch(split(), RestoreTarget::Time(at(25))), Ok(Some(FIRST_EPOCH)));
+        assert_eq!(epoch(split(), RestoreTarget::Time(unix_ms_at(10))), Ok(Some(0)));
+        assert_eq!(epoch(split(), RestoreTarget::Time(unix_ms_at(25))), Ok(Some(FIRST_EPOCH)));
         // The lost majority has returned, and has archived its log.
         let returned = || backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 20)], &[(0, 11, 15, 40)]);
-        assert!(epoch(returned(), RestoreTarget::Time(at(30))).is_err());
+        assert!(epoch(returned(), RestoreTarget::Time(unix_ms_at(30))).is_err());
         assert!(epoch(returned(), RestoreTarget::Latest).is_err());
         let ended = backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 50)], &[(0, 11, 15, 40)]);
         assert_eq!(epoch(ended, RestoreTarget::Latest), Ok(Some(FIRST_EPOCH)));
@@ -275,10 +281,11 @@ mod tests {
     #[test]
     fn an_abandoned_epoch_is_ignored_after_a_day_even_if_it_is_greater() {
         let name =
-            |epoch: u32, day: u32| format!("{CLUSTER}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
+            |epoch: u32, day: u32| format!("{CLUSTER_ID}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
         let place: Location = "backups".parse().expect("a place");
         let files = [name(1_000_002, 18), name(1_000_001, 20)].map(|name| (name, 1));
-        let mut backups = BackupIndex::for_cluster(listing::parse_and_sort(&place, files.into()), CLUSTER, at(60));
+        let mut backups =
+            BackupIndex::for_cluster(listing::parse_and_sort(&place, files.into()), CLUSTER_ID, unix_ms_at(60));
         assert_eq!(backups.keep_one_history(RestoreTarget::Latest), Ok(()));
         assert_eq!(
             backups.base_archives(RestoreTarget::Latest).map(|archive| archive.epoch).collect::<Vec<_>>(),
@@ -291,10 +298,10 @@ mod tests {
         // The host that made the second archive has a clock that is 30 s behind.
         let behind = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 20), (0, 21, 29, 4), (0, 30, 40, 50)]);
         let base = |backups: &BackupIndex, s| {
-            backups.base_archives(RestoreTarget::Time(at(s))).next().map(|archive| archive.index)
+            backups.base_archives(RestoreTarget::Time(unix_ms_at(s))).next().map(|archive| archive.index)
         };
         assert_eq!((base(&behind, 10), base(&behind, 20)), (Some(10), Some(30)));
-        assert_eq!(behind.next_archive(RestoreTarget::Time(at(10))).map(|archive| archive.index), Some(30));
+        assert_eq!(behind.next_archive(RestoreTarget::Time(unix_ms_at(10))).map(|archive| archive.index), Some(30));
         // A time in the future is wrong, and says nothing about the archives after it.
         let ahead = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 61)]);
         assert_eq!(base(&ahead, 10), Some(30));
@@ -303,25 +310,25 @@ mod tests {
     #[test]
     fn the_log_is_read_until_no_later_segment_has_an_earlier_time() {
         let name = |first: u64, last: u64, time: &str| {
-            format!("{CLUSTER}/e0/log/{first:020}-{last:020}-20261220T{time}Z-{last}.kls")
+            format!("{CLUSTER_ID}/e0/log/{first:020}-{last:020}-20261220T{time}Z-{last}.kls")
         };
         let place: Location = "backups".parse().expect("a place");
-        let archive = format!("{CLUSTER}/e0/base/{:020}-20261220T140000Z-1b2c3d4e.kbs", 10);
+        let archive = format!("{CLUSTER_ID}/e0/base/{:020}-20261220T140000Z-1b2c3d4e.kbs", 10);
         // The clock is five hours ahead for one segment, and more than a year behind for another.
         let old = name(41, 50, "150000").replace("20261220", "20250101");
         let files = [archive, name(11, 20, "190000"), name(21, 30, "140010"), name(31, 40, "180000"), old];
         let all = listing::parse_and_sort(&place, files.map(|name| (name, 1)).into());
-        let backups = BackupIndex::for_cluster(all, CLUSTER, at(8 * 3600));
-        let wanted = RestoreTarget::Time(at(20));
+        let backups = BackupIndex::for_cluster(all, CLUSTER_ID, unix_ms_at(8 * 3600));
+        let wanted = RestoreTarget::Time(unix_ms_at(20));
         let log = backups.log_after(backups.base_archives(wanted).next().expect("an archive"), wanted);
-        assert_eq!((log.segments.len(), log.end), (3, 40));
+        assert_eq!((log.segments.len(), log.last_contiguous_index), (3, 40));
     }
 
     #[test]
     fn the_span_begins_with_the_oldest_archive_without_a_gap_behind_it() {
         let span = |archives: &[_], segments: &[_]| {
-            let span = backup_index(archives, segments).span()?;
-            Some((span.from_ms - at(0), span.until_ms - at(0)))
+            let span = backup_index(archives, segments).restorable_span()?;
+            Some((span.from_ms - unix_ms_at(0), span.until_ms - unix_ms_at(0)))
         };
         let archives = [(0, 10, 0), (0, 20, 20), (0, 30, 30)];
         assert_eq!(span(&archives, &[(0, 11, 25, 25), (0, 26, 40, 40)]), Some((1_000, 40_000)));

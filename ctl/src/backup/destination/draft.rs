@@ -2,9 +2,9 @@
 
 use super::{listing, location::Location};
 use crate::{
-    backup::archive::{age::ArchiveFile, stamp::Stamp},
+    backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
     checksum::Checksum,
-    file::{AtomicFile, Destination, Scratch, Stream},
+    file::{AtomicFile, Destination, ScratchFile, Stream},
     output::{Output, StdoutClosed},
 };
 use anyhow::{Context as _, bail};
@@ -19,21 +19,21 @@ use std::{
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The temporary location of the archive, and its destination.
-pub(crate) enum Draft {
+pub(crate) enum PendingArchive {
     /// In the directory of its destination.
     File { file: AtomicFile, path: PathBuf },
     /// In a temporary file, for a pipe, a device or standard output.
-    Stream { scratch: Scratch, to: Stream },
+    Stream { scratch: ScratchFile, destination: Stream },
     /// In a temporary file, for a bucket.
-    Bucket { scratch: Scratch, bucket: super::bucket::Bucket, destination: Location, name: String },
+    Bucket { scratch: ScratchFile, bucket: super::bucket::Bucket, destination: Location, name: String },
 }
 
-impl Draft {
+impl PendingArchive {
     /// Creates a draft for a path on the command line.
     pub(crate) fn for_file(path: &Path, output: Output) -> anyhow::Result<Self> {
         Ok(match Destination::open(path, output)? {
             Destination::File(target) => Self::File { file: AtomicFile::create(target)?, path: path.to_owned() },
-            Destination::Stream(to) => Self::Stream { scratch: Scratch::create()?, to },
+            Destination::Stream(destination) => Self::Stream { scratch: ScratchFile::create()?, destination },
         })
     }
 
@@ -43,13 +43,13 @@ impl Draft {
             Location::Path(dir) => {
                 let path = listing::prepare_path(dir, &name)?;
                 let file = AtomicFile::create(path.clone())?;
-                if let Some((uid, gid)) = listing::foreign_owner(dir)? {
-                    fchown(file.handle()?, Some(uid), Some(gid)).with_context(|| format!("hand over {name}"))?;
+                if let Some((uid, gid)) = listing::owner_to_inherit(dir)? {
+                    fchown(file.clone_handle()?, Some(uid), Some(gid)).with_context(|| format!("hand over {name}"))?;
                 }
                 Self::File { file, path }
             }
             Location::Bucket(address) => {
-                let (scratch, bucket) = (Scratch::create()?, super::bucket::Bucket::open(address, output).await?);
+                let (scratch, bucket) = (ScratchFile::create()?, super::bucket::Bucket::open(address, output).await?);
                 Self::Bucket { scratch, bucket, destination: destination.clone(), name }
             }
         })
@@ -57,15 +57,15 @@ impl Draft {
 
     /// Returns whether the destination is standard output.
     pub(crate) fn is_stdout(&self) -> bool {
-        matches!(self, Self::Stream { to: Stream::Stdout(_), .. })
+        matches!(self, Self::Stream { destination: Stream::Stdout(_), .. })
     }
 
     /// Returns another handle for writing.
-    pub(crate) fn handle(&self) -> anyhow::Result<fs::File> {
+    pub(crate) fn clone_write_handle(&self) -> anyhow::Result<fs::File> {
         match self {
-            Self::File { file, .. } => file.handle(),
-            Self::Stream { scratch, .. } => scratch.handle(),
-            Self::Bucket { scratch, .. } => scratch.handle(),
+            Self::File { file, .. } => file.clone_handle(),
+            Self::Stream { scratch, .. } => scratch.clone_handle(),
+            Self::Bucket { scratch, .. } => scratch.clone_handle(),
         }
     }
 
@@ -78,24 +78,28 @@ impl Draft {
     }
 
     /// Returns the content so far as a readable archive.
-    pub(crate) fn readable(&mut self) -> anyhow::Result<ArchiveFile> {
+    pub(crate) fn open_for_reading(&mut self) -> anyhow::Result<ArchiveFile> {
         match self {
-            Self::File { file, .. } => Ok(ArchiveFile::file(file.flushed()?)),
-            Self::Stream { scratch, to } => Ok(ArchiveFile::scratch(to.name(), scratch.try_clone()?)),
-            Self::Bucket { scratch, name, .. } => Ok(ArchiveFile::scratch(name.clone(), scratch.try_clone()?)),
+            Self::File { file, .. } => Ok(ArchiveFile::from_seekable(file.flush_to_temp_path()?)),
+            Self::Stream { scratch, destination } => {
+                Ok(ArchiveFile::from_scratch_file(destination.name(), scratch.try_clone()?))
+            }
+            Self::Bucket { scratch, name, .. } => {
+                Ok(ArchiveFile::from_scratch_file(name.clone(), scratch.try_clone()?))
+            }
         }
     }
 
     /// Adds the size and the checksum of the complete content to the generated name.
-    pub(crate) fn stamped(mut self) -> anyhow::Result<Self> {
-        let stamp = Stamp::of(Checksum::of_file(&self.readable()?.path())?);
+    pub(crate) fn with_integrity_stamp(mut self) -> anyhow::Result<Self> {
+        let stamp = IntegrityStamp::from_checksum(Checksum::of_file(&self.open_for_reading()?.path())?);
         match &mut self {
             Self::File { file, path } => {
-                let name = listing::stamped(&path.file_name().unwrap_or_default().to_string_lossy(), &stamp);
+                let name = listing::name_with_stamp(&path.file_name().unwrap_or_default().to_string_lossy(), &stamp);
                 path.set_file_name(name);
                 file.set_path(path.clone());
             }
-            Self::Bucket { name, .. } => *name = listing::stamped(name, &stamp),
+            Self::Bucket { name, .. } => *name = listing::name_with_stamp(name, &stamp),
             Self::Stream { .. } => {}
         }
         Ok(self)
@@ -108,9 +112,9 @@ impl Draft {
                 file.finish()?;
                 Ok(path.display().to_string())
             }
-            Self::Stream { scratch, mut to } => {
+            Self::Stream { scratch, destination: mut to } => {
                 let name = to.name();
-                match copy(&scratch, &mut to) {
+                match copy_to_stream(&scratch, &mut to) {
                     // Half an export may be useful, but half an archive is not.
                     Err(error) if error.is::<StdoutClosed>() => bail!("the reader of {name} closed it before the end"),
                     copied => copied.map(|()| name),
@@ -124,7 +128,7 @@ impl Draft {
     }
 }
 
-fn copy(scratch: &Scratch, to: &mut Stream) -> anyhow::Result<()> {
+fn copy_to_stream(scratch: &ScratchFile, to: &mut Stream) -> anyhow::Result<()> {
     let mut from = fs::File::open(scratch.path()).context("read a temporary file")?;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
@@ -145,13 +149,14 @@ mod tests {
 
     #[tokio::test]
     async fn files_that_root_writes_belong_to_the_owner_of_the_directory() {
-        const NOBODY: u32 = 65534;
+        const NOBODY_UID: u32 = 65534;
         let dir = tempfile::tempdir().expect("directory");
-        let owner = if geteuid().is_root() { NOBODY } else { geteuid().as_raw() };
+        let owner = if geteuid().is_root() { NOBODY_UID } else { geteuid().as_raw() };
         chown(dir.path(), Some(owner), None).expect("hand over the folder");
         let destination = Location::Path(dir.path().to_owned());
-        let mut draft =
-            Draft::for_destination(&destination, "c/e0/base/x".to_owned(), Output::new(false)).await.expect("a draft");
+        let mut draft = PendingArchive::for_destination(&destination, "c/e0/base/x".to_owned(), Output::new(false))
+            .await
+            .expect("a draft");
         draft.write(b"x").expect("write");
         draft.finish().await.expect("finish");
         for below in ["c", "c/e0", "c/e0/base", "c/e0/base/x"] {

@@ -1,11 +1,11 @@
 //! A backup destination contains archives in a directory or a bucket: `<cluster>/e<epoch>/base/<index>-<time>-<id>.kbs[.age]`. Beside them
 //! is the log: `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to
-//! list and to prune. The id is followed by a [`Stamp`].
+//! list and to prune. The id is followed by a [`IntegrityStamp`].
 
 use super::location::Location;
 use crate::{
-    backup::archive::{age, stamp::Stamp},
-    exit::unmet,
+    backup::archive::{age, stamp::IntegrityStamp},
+    exit::precondition_error,
     output::Output,
 };
 use anyhow::Context as _;
@@ -25,7 +25,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SUFFIX: &str = ".kbs";
+const ARCHIVE_SUFFIX: &str = ".kbs";
 const SEGMENT_SUFFIX: &str = ".kls";
 /// Follows the id in the name of the archive that a rollback saves first.
 const ROLLBACK_MARKER: &str = "-before-rollback";
@@ -65,14 +65,15 @@ impl Segment {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
         let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
-        let continues = if self.continues() { CONTINUATION_MARKER } else { "" };
+        let continues = if self.has_predecessor() { CONTINUATION_MARKER } else { "" };
         Some(format!("{dir}/{first}-{:020}-{time}-{}{continues}{BUNDLE_SUFFIX}", last.last, last.id))
     }
 
     /// Returns whether the destination had the preceding segment when this one was written.
-    pub(crate) fn continues(&self) -> bool {
+    pub(crate) fn has_predecessor(&self) -> bool {
         // An earlier version gives a bundle the whole end of its last segment's name.
-        self.name.contains(CONTINUATION_MARKER) && !(self.is_bundle() && Stamp::from_file_name(&self.name).is_some())
+        self.name.contains(CONTINUATION_MARKER)
+            && !(self.is_bundle() && IntegrityStamp::from_file_name(&self.name).is_some())
     }
 }
 
@@ -80,8 +81,8 @@ impl Segment {
 pub(crate) fn segment_name(facts: &SegmentInfo, encrypted: bool) -> anyhow::Result<String> {
     let SegmentInfo { id, cluster_id, epoch, first, last, until, .. } = facts;
     let time = compact_time(until);
-    let encrypted = if encrypted { age::SUFFIX } else { "" };
-    check_parts(&[("cluster id", cluster_id), ("time", &time), ("id", id)])?;
+    let encrypted = if encrypted { age::ENCRYPTED_SUFFIX } else { "" };
+    check_path_parts(&[("cluster id", cluster_id), ("time", &time), ("id", id)])?;
     Ok(format!("{cluster_id}/e{epoch}/log/{first:020}-{last:020}-{time}Z-{id}{SEGMENT_SUFFIX}{encrypted}"))
 }
 
@@ -91,7 +92,7 @@ fn compact_time(time: &str) -> String {
 }
 
 /// Checks values that come from the server and become parts of a path.
-fn check_parts(parts: &[(&str, &str)]) -> anyhow::Result<()> {
+fn check_path_parts(parts: &[(&str, &str)]) -> anyhow::Result<()> {
     for (what, part) in parts {
         let is_plain = part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         anyhow::ensure!(
@@ -132,14 +133,14 @@ pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<Strin
     let time = compact_time(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
     let (cluster, epoch, index) = (&facts.cluster_id, facts.epoch, facts.index);
-    let encrypted = if encrypted { age::SUFFIX } else { "" };
-    check_parts(&[("cluster id", cluster), ("time", &time), ("id", id)])?;
-    Ok(format!("{cluster}/e{epoch}/base/{index:020}-{time}Z-{id}{SUFFIX}{encrypted}"))
+    let encrypted = if encrypted { age::ENCRYPTED_SUFFIX } else { "" };
+    check_path_parts(&[("cluster id", cluster), ("time", &time), ("id", id)])?;
+    Ok(format!("{cluster}/e{epoch}/base/{index:020}-{time}Z-{id}{ARCHIVE_SUFFIX}{encrypted}"))
 }
 
 /// Marks this name as that of an archive which a rollback saves first.
 pub(crate) fn mark_before_rollback(name: &str) -> String {
-    name.replacen(SUFFIX, &format!("{ROLLBACK_MARKER}{SUFFIX}"), 1)
+    name.replacen(ARCHIVE_SUFFIX, &format!("{ROLLBACK_MARKER}{ARCHIVE_SUFFIX}"), 1)
 }
 
 /// Marks this name as that of a segment which continues another one.
@@ -148,7 +149,7 @@ pub(crate) fn mark_continuation(name: &str) -> String {
 }
 
 /// Adds the stamp to the name of an archive or a segment.
-pub(crate) fn stamped(name: &str, stamp: &Stamp) -> String {
+pub(crate) fn name_with_stamp(name: &str, stamp: &IntegrityStamp) -> String {
     let (start, end) = name.split_at(name.find(ROLLBACK_MARKER).or_else(|| name.find('.')).unwrap_or(name.len()));
     format!("{start}-{stamp}{end}")
 }
@@ -165,7 +166,7 @@ fn is_private_tmp(dir: &Path, mounts: &str) -> bool {
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
 pub(crate) fn prepare_path(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     if fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(dir, &mounts)) {
-        return Err(unmet(format!(
+        return Err(precondition_error(format!(
             "{} is deleted when this service ends; name another directory in KONSUL_BACKUP_TO",
             dir.display()
         )));
@@ -188,7 +189,7 @@ fn create_dirs_below(top: &Path, dir: &Path) -> io::Result<()> {
     create_dirs_below(top, dir.parent().unwrap_or(top))?;
     match DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.and_then(|()| match foreign_owner(top)? {
+        made => made.and_then(|()| match owner_to_inherit(top)? {
             Some((uid, gid)) => lchown(dir, Some(uid), Some(gid)),
             None => Ok(()),
         }),
@@ -197,7 +198,7 @@ fn create_dirs_below(top: &Path, dir: &Path) -> io::Result<()> {
 
 /// Returns the user and the group that own a destination, if this program runs as root and they are others. The service of that user has to
 /// be able to read and remove the files that root writes there.
-pub(crate) fn foreign_owner(top: &Path) -> io::Result<Option<(u32, u32)>> {
+pub(crate) fn owner_to_inherit(top: &Path) -> io::Result<Option<(u32, u32)>> {
     let found = fs::metadata(top)?;
     Ok((geteuid().is_root() && found.uid() != 0).then(|| (found.uid(), found.gid())))
 }
@@ -222,13 +223,16 @@ impl StoredArchive {
 /// Returns name and size of every file.
 async fn file_sizes(destination: &Location, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     Ok(match destination {
-        Location::Path(dir) => files(dir, output)?,
+        Location::Path(dir) => local_file_sizes(dir, output)?,
         Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.list().await?,
     })
 }
 
 /// Returns all files of a destination: the archives by cluster, the newest first, and the segments in the order of the log.
-pub(crate) async fn all(destination: &Location, output: Output) -> anyhow::Result<(Vec<StoredArchive>, Vec<Segment>)> {
+pub(crate) async fn archives_and_segments(
+    destination: &Location,
+    output: Output,
+) -> anyhow::Result<(Vec<StoredArchive>, Vec<Segment>)> {
     Ok(parse_and_sort(destination, file_sizes(destination, output).await?))
 }
 
@@ -239,7 +243,7 @@ pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) 
         archives.extend(parse_archive(destination, name.clone(), bytes));
         segments.extend(parse_segment(destination, name, bytes));
     }
-    let until = last_times(&archives, &segments);
+    let until = newest_ms_by_epoch(&archives, &segments);
     // Of two take-overs, the one that has continued longer is the newer one.
     let rank =
         |cluster: &str, epoch: u32| (recovery_count(epoch), until.get(&(cluster.to_owned(), epoch)).copied(), epoch);
@@ -252,7 +256,7 @@ pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) 
 }
 
 /// Returns the time of the newest file, by cluster and epoch.
-pub(crate) fn last_times(archives: &[StoredArchive], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
+pub(crate) fn newest_ms_by_epoch(archives: &[StoredArchive], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
     let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
     let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
     let mut times = BTreeMap::new();
@@ -264,25 +268,25 @@ pub(crate) fn last_times(archives: &[StoredArchive], segments: &[Segment]) -> BT
 }
 
 pub(crate) async fn segments(destination: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
-    Ok(all(destination, output).await?.1)
+    Ok(archives_and_segments(destination, output).await?.1)
 }
 
 pub(crate) async fn archives(destination: &Location, output: Output) -> anyhow::Result<Vec<StoredArchive>> {
-    Ok(all(destination, output).await?.0)
+    Ok(archives_and_segments(destination, output).await?.0)
 }
 
 /// Returns name and size of every file of a destination.
-fn files(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
+fn local_file_sizes(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     let mut found = Vec::new();
-    for cluster in entries(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
+    for cluster in list_directory(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
         // Root may have copied the backups of another cluster here. That must not stop those of this one.
         if fs::read_dir(&cluster).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
             output.warn(&format!("Note: {} is left out, because this user may not read it", cluster.display()));
             continue;
         }
-        for epoch in entries(&cluster)? {
+        for epoch in list_directory(&cluster)? {
             for kind in ["base", "log"].map(|kind| epoch.join(kind)).into_iter().filter(|path| path.is_dir()) {
-                for file in entries(&kind)? {
+                for file in list_directory(&kind)? {
                     let bytes = match fs::metadata(&file) {
                         // Another job has renamed or removed it.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -299,7 +303,7 @@ fn files(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     Ok(found)
 }
 
-fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_directory(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let list = || format!("list {}", dir.display());
     fs::read_dir(dir).with_context(list)?.map(|entry| Ok(entry.with_context(list)?.path())).collect()
 }
@@ -308,7 +312,7 @@ fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 fn parse_archive(destination: &Location, name: String, bytes: u64) -> Option<StoredArchive> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "base", file] = levels[..] else { return None };
-    let mut parts = file.strip_suffix(age::SUFFIX).unwrap_or(file).strip_suffix(SUFFIX)?.split('-');
+    let mut parts = file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(ARCHIVE_SUFFIX)?.split('-');
     let (index, created, id) = (parts.next()?.parse().ok()?, parts.next()?.to_owned(), parts.next()?.to_owned());
     let day = NaiveDate::parse_from_str(created.get(..8)?, "%Y%m%d").ok()?;
     let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
@@ -328,7 +332,7 @@ fn parse_archive(destination: &Location, name: String, bytes: u64) -> Option<Sto
 fn parse_segment(destination: &Location, name: String, bytes: u64) -> Option<Segment> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "log", file] = levels[..] else { return None };
-    let one = || file.strip_suffix(age::SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
+    let one = || file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
     let mut parts = file.strip_suffix(BUNDLE_SUFFIX).or_else(one)?.split('-');
     let (first, last) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
     let (until_ms, id) = (parse_time_ms(parts.next()?)?, parts.next()?.to_owned());
@@ -350,13 +354,13 @@ mod tests {
 
     #[test]
     fn a_stamp_changes_neither_the_id_nor_the_end_of_a_name() {
-        let stamp = Stamp::from_file_name("9xab").expect("a stamp");
-        let archive = stamped(&mark_before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
+        let stamp = IntegrityStamp::from_file_name("9xab").expect("a stamp");
+        let archive = name_with_stamp(&mark_before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
         assert_eq!(archive, "c/e0/base/7-20261220T140000Z-1b-9xab-before-rollback.kbs.age");
-        let segment = stamped(&mark_continuation("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
+        let segment = name_with_stamp(&mark_continuation("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
         let (archives, segments) = parse_and_sort(&Location::Path("b".into()), vec![(archive, 9), (segment, 9)]);
         assert_eq!((archives[0].id.as_str(), segments[0].id.as_str()), ("1b", "2c"));
-        assert_eq!(Stamp::from_file_name(&segments[0].name), Some(stamp));
+        assert_eq!(IntegrityStamp::from_file_name(&segments[0].name), Some(stamp));
         assert!(segments[0].bundle_name(&segments[0]).expect("a name").ends_with("9-20261220T140000Z-2c-next.kls.tgz"));
     }
 
@@ -370,14 +374,14 @@ mod tests {
             });
             serde_json::from_value::<ArchiveInfo>(facts).expect("facts")
         };
-        const CLUSTER: &str = "8d2c9f0e-0000-4000-8000-000000000000";
-        let good = name(&facts(CLUSTER, "2026-11-29T20:46:44.123Z", "1b2c3d4e5f"), true).expect("a name");
-        assert_eq!(good, format!("{CLUSTER}/e2/base/{:020}-20261129T204644Z-1b2c3d4e.kbs.age", 7));
+        const CLUSTER_ID: &str = "8d2c9f0e-0000-4000-8000-000000000000";
+        let good = name(&facts(CLUSTER_ID, "2026-11-29T20:46:44.123Z", "1b2c3d4e5f"), true).expect("a name");
+        assert_eq!(good, format!("{CLUSTER_ID}/e2/base/{:020}-20261129T204644Z-1b2c3d4e.kbs.age", 7));
         for (cluster_id, created, id) in [
             ("../../etc/cron.d", "2026-11-29T20:46:44.123Z", "1b2c3d4e5f"),
             ("", "2026-11-29T20:46:44.123Z", "1b2c3d4e5f"),
-            (CLUSTER, "../../x", "1b2c3d4e5f"),
-            (CLUSTER, "2026-11-29T20:46:44.123Z", "/../../x"),
+            (CLUSTER_ID, "../../x", "1b2c3d4e5f"),
+            (CLUSTER_ID, "2026-11-29T20:46:44.123Z", "/../../x"),
         ] {
             let error =
                 name(&facts(cluster_id, created, id), false).expect_err("it leaves the destination").to_string();

@@ -5,7 +5,7 @@ use crate::{
         age::{ArchiveFile, Recipients},
         copy_key,
     },
-    backup_conf::{Access, BACKUP_TO, BackupConf},
+    backup_conf::{BackupConf, ENV_BACKUP_TO, FileAccess},
     context::Context,
     output::Output,
 };
@@ -40,23 +40,24 @@ impl Location {
     pub(crate) fn default_destination() -> Self {
         let former = Path::new(LEGACY_DIRECTORY);
         let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_DIRECTORY.into() });
-        Self::configured(&BackupConf::read()).unwrap_or_else(default)
+        Self::from_conf(&BackupConf::read()).unwrap_or_else(default)
     }
 
     /// Returns the backup destination that the settings name.
-    pub(crate) fn configured(conf: &BackupConf) -> Option<Self> {
+    pub(crate) fn from_conf(conf: &BackupConf) -> Option<Self> {
         // An invalid address keeps its text, so that the command line refuses it as the default of an option.
-        conf.value(BACKUP_TO).map(|text| text.parse().unwrap_or_else(|_| Self::Path(text.into())))
+        conf.value(ENV_BACKUP_TO).map(|text| text.parse().unwrap_or_else(|_| Self::Path(text.into())))
     }
 
     /// Returns the backup destination of the services, or `None` if this host has no settings that this user can see.
-    pub(crate) fn of_services(conf: &BackupConf) -> Option<Self> {
-        Self::configured(conf).or_else(|| (conf.access == Access::Read).then(|| Self::Path(DEFAULT_DIRECTORY.into())))
+    pub(crate) fn of_backup_services(conf: &BackupConf) -> Option<Self> {
+        Self::from_conf(conf)
+            .or_else(|| (conf.file_access == FileAccess::Readable).then(|| Self::Path(DEFAULT_DIRECTORY.into())))
     }
 
     /// Returns whether the services of this host have another destination, so that this one only has extra copies.
     pub(crate) fn is_extra_copy(&self) -> bool {
-        Self::of_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
+        Self::of_backup_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
@@ -66,7 +67,7 @@ impl Location {
 
     /// Returns the name for reports. It is the same for all spellings of the configured destination.
     pub(crate) fn reported_name(&self) -> String {
-        let configured = Self::of_services(&BackupConf::read()).filter(|configured| self.is_same(configured));
+        let configured = Self::of_backup_services(&BackupConf::read()).filter(|configured| self.is_same(configured));
         match configured.as_ref().unwrap_or(self) {
             Self::Path(path) => {
                 let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
@@ -83,7 +84,7 @@ impl Location {
         {
             return Ok(found);
         }
-        let readers = match self.path().map(|_| copy_key::recipient()) {
+        let readers = match self.path().map(|_| copy_key::get_or_create_recipient()) {
             None => String::new(),
             Some(Ok(own)) => {
                 found.add(own);
@@ -142,7 +143,7 @@ impl Location {
     }
 
     /// Returns whether all nodes share the content of the destination.
-    pub(crate) fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared_by_nodes(&self) -> bool {
         self.path().is_none()
     }
 
@@ -151,7 +152,7 @@ impl Location {
         match self {
             Self::Path(path) => Ok(path.is_dir()),
             Self::Bucket(address) => {
-                Ok(!super::bucket::Bucket::open(address, context.output).await?.is_object().await?)
+                Ok(!super::bucket::Bucket::open(address, context.output).await?.address_names_object().await?)
             }
         }
     }
@@ -161,8 +162,9 @@ impl Location {
         match self {
             Self::Path(path) => ArchiveFile::open(path),
             Self::Bucket(address) => {
-                let scratch = super::bucket::Bucket::open(address, context.output).await?.fetch().await?;
-                Ok(ArchiveFile::scratch(address.to_string(), scratch))
+                let scratch =
+                    super::bucket::Bucket::open(address, context.output).await?.fetch_addressed_object().await?;
+                Ok(ArchiveFile::from_scratch_file(address.to_string(), scratch))
             }
         }
     }
@@ -183,12 +185,12 @@ impl Location {
                 let bucket = &super::bucket::Bucket::open(address, context.output).await?;
                 let read = |(number, name): (usize, &&str)| {
                     let name = (*name).to_owned();
-                    async move { anyhow::Ok((number, bucket.read(&name).await?)) }
+                    async move { anyhow::Ok((number, bucket.read_small_object(&name).await?)) }
                 };
                 let fetched = stream::iter(names.iter().enumerate()).map(read).buffer_unordered(CONCURRENT_REQUESTS);
                 let mut fetched = pin!(fetched);
                 while let Some((number, scratch)) = fetched.try_next().await? {
-                    keep(number, ArchiveFile::scratch(self.display_file(names[number]), scratch))?;
+                    keep(number, ArchiveFile::from_scratch_file(self.display_file(names[number]), scratch))?;
                 }
                 Ok(())
             }

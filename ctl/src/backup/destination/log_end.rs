@@ -3,7 +3,7 @@
 //! A lost last segment leaves no gap, and only the archiving server knows that index. A record in the cluster could not replace the file,
 //! because the same path may be one shared directory or a local one on each host. A bucket needs none: its archiving server tests it.
 
-use super::{draft::Draft, listing::StoredArchive, location::Location};
+use super::{draft::PendingArchive, listing::StoredArchive, location::Location};
 use crate::{
     exit::{Exit, ExitError},
     output::Output,
@@ -21,7 +21,8 @@ pub(crate) async fn write(destination: &Location, segment: &SegmentInfo, output:
     if destination.path().is_none() {
         return Ok(());
     }
-    let mut draft = Draft::for_destination(destination, name(&segment.cluster_id, segment.epoch), output).await?;
+    let mut draft =
+        PendingArchive::for_destination(destination, name(&segment.cluster_id, segment.epoch), output).await?;
     draft.write(format!("{}\n", segment.last).as_bytes())?;
     draft.finish().await.map(drop)
 }
@@ -34,6 +35,6 @@ pub(crate) fn read(destination: &Location, archive: &StoredArchive) -> anyhow::R
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         read => read.with_context(|| format!("read {}", file.display()))?,
     };
-    let damaged = || ExitError::with_code(Exit::Damaged, format!("{} is damaged; remove it", file.display()));
+    let damaged = || ExitError::with_code(Exit::DamagedArchive, format!("{} is damaged; remove it", file.display()));
     String::from_utf8_lossy(&bytes).trim_end().parse().ok().ok_or_else(damaged)
 }

@@ -1,14 +1,14 @@
 //! Limits the size of the archived log: old segments are bundled or removed, and the disk of a node is never filled.
 
 use super::{
-    draft::Draft,
+    draft::PendingArchive,
     listing::{self, Segment},
     location::Location,
     prune,
 };
 use crate::{
-    backup::archive::bundle::Bundle,
-    backup_conf::{ARCHIVE_KEEP, BackupConf},
+    backup::archive::bundle::BundleWriter,
+    backup_conf::{BackupConf, ENV_ARCHIVE_KEEP},
     context::Context,
     duration::now_ms,
     output::Output,
@@ -20,17 +20,17 @@ use std::path::Path;
 const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The free space that backups leave to a node on the same disk: twice the default of `storage.free_reserve`.
-const RESERVE_BYTES: u64 = 512 * MIB;
+const NODE_RESERVE_BYTES: u64 = 512 * MIB;
 /// Number of the newest segments that are never bundled: those of an hour, if entries are written all the time.
-const UNBUNDLED_SEGMENTS: usize = 600;
+const NEWEST_UNBUNDLED_COUNT: usize = 600;
 /// Minimum number of segments in a bundle.
 const BUNDLE_SEGMENTS_MIN: usize = 100;
 const BUNDLE_SEGMENTS_MAX: usize = 1_000;
 const BUNDLE_BYTES_MAX: u64 = 16 * MIB;
 /// The part (1/n) of the permitted size that is written between two removals of old segments.
-const NEW_BYTES_DIVISOR: u64 = 16;
+const PRUNES_PER_SIZE_LIMIT: u64 = 16;
 /// The time between two segments counts for at most this part (1/n) of `--keep-days`. A longer one may be a jump of a clock.
-const CLOCK_STEP_DIVISOR: u64 = 4;
+const TIME_GAP_CAP_DIVISOR: u64 = 4;
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,34 +43,38 @@ pub(crate) struct LogLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OldLogPolicy {
     /// The log is limited, so the oldest part of it frees space for newer log and archives.
-    Removable,
+    RemoveIfDiskFull,
     /// An operator keeps the whole log. Only an operator decides what to delete.
-    Kept,
+    NeverRemove,
 }
 
 impl OldLogPolicy {
     /// Returns the rule that follows from the options of the services, for `snapshot save`, which has no bounds of its own.
-    pub(crate) fn of_services() -> Self {
-        Self::of_options(BackupConf::read().value(ARCHIVE_KEEP).unwrap_or_default())
+    pub(crate) fn from_backup_conf() -> Self {
+        Self::from_options(BackupConf::read().value(ENV_ARCHIVE_KEEP).unwrap_or_default())
     }
 
-    fn of_options(options: &str) -> Self {
+    fn from_options(options: &str) -> Self {
         let is_bound = |word: &str| word.starts_with("--keep-days") || word.starts_with("--keep-mib");
-        if options.split_whitespace().any(is_bound) { Self::Removable } else { Self::Kept }
+        if options.split_whitespace().any(is_bound) { Self::RemoveIfDiskFull } else { Self::NeverRemove }
     }
 }
 
 impl LogLimits {
     /// Returns whether the log may be shortened if the disk is nearly full. Without bounds, all of it is kept.
-    pub(crate) fn old_log(self) -> OldLogPolicy {
-        if self.keep_days.is_some() || self.keep_mib.is_some() { OldLogPolicy::Removable } else { OldLogPolicy::Kept }
+    pub(crate) fn old_log_policy(self) -> OldLogPolicy {
+        if self.keep_days.is_some() || self.keep_mib.is_some() {
+            OldLogPolicy::RemoveIfDiskFull
+        } else {
+            OldLogPolicy::NeverRemove
+        }
     }
 
     /// Returns how much new log may be written before old segments are removed again: a small part of the permitted size, so that the log
     /// hardly exceeds it. In a bucket, no size is set.
-    pub(crate) fn new_bytes_max(self, destination: &Location) -> u64 {
-        let mib = self.keep_mib.filter(|_| !destination.is_shared());
-        mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / NEW_BYTES_DIVISOR)
+    pub(crate) fn bytes_between_prunes(self, destination: &Location) -> u64 {
+        let mib = self.keep_mib.filter(|_| !destination.is_shared_by_nodes());
+        mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / PRUNES_PER_SIZE_LIMIT)
     }
 
     /// Returns the segments to remove: always from the beginning of a log, so that it gets no gap. The newest one is always kept, because
@@ -84,7 +88,7 @@ impl LogLimits {
         logs.sort_by_key(|log| log.iter().map(|segment| segment.until_ms).max());
         let newest = logs.last().and_then(|log| log.last());
         let times_ms: Vec<u64> = logs.iter().copied().flatten().map(|segment| segment.until_ms).collect();
-        let mut expired = self.expired(&times_ms, now_ms).into_iter();
+        let mut expired = self.expiry_flags(&times_ms, now_ms).into_iter();
         let mut found = Vec::new();
         for log in logs {
             let of_log: Vec<bool> = expired.by_ref().take(log.len()).collect();
@@ -104,10 +108,10 @@ impl LogLimits {
     ///
     /// Any of these times may be wrong, and so may `now_ms`. So the steps from each segment to the next must also add up to that age. Each
     /// step is limited in both directions: one jump of a clock adds little, and the jump back takes that away again.
-    fn expired(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
+    fn expiry_flags(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
         let mut expired = vec![false; times_ms.len()];
         let Some(keep_ms) = self.keep_days.map(|days| days.saturating_mul(DAY_MS)) else { return expired };
-        let step_ms_max = i128::from(keep_ms / CLOCK_STEP_DIVISOR);
+        let step_ms_max = i128::from(keep_ms / TIME_GAP_CAP_DIVISOR);
         let mut age_ms = 0;
         let mut next_ms = now_ms;
         for (is_expired, time_ms) in expired.iter_mut().zip(times_ms).rev() {
@@ -127,7 +131,7 @@ fn bundle_groups(segments: &[Segment]) -> Vec<&[Segment]> {
             && !a.is_bundle()
             && !b.is_bundle()
     };
-    let old = &segments[..segments.len().saturating_sub(UNBUNDLED_SEGMENTS)];
+    let old = &segments[..segments.len().saturating_sub(NEWEST_UNBUNDLED_COUNT)];
     let mut found = Vec::new();
     for run in old.chunk_by(is_next) {
         let mut from = 0;
@@ -158,10 +162,15 @@ fn already_bundled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
 }
 
 /// Removes and bundles old segments of a destination.
-pub(crate) async fn run(destination: &Location, bounds: LogLimits, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn prune_and_bundle(
+    destination: &Location,
+    bounds: LogLimits,
+    context: &Context,
+) -> anyhow::Result<()> {
     let output = context.output;
     let segments = listing::segments(destination, output).await?;
-    let beyond = if destination.is_shared() { Vec::new() } else { bounds.segments_to_remove(&segments, now_ms()) };
+    let beyond =
+        if destination.is_shared_by_nodes() { Vec::new() } else { bounds.segments_to_remove(&segments, now_ms()) };
     for segment in beyond.into_iter().chain(already_bundled(&segments)) {
         prune::remove(destination, &segment.name, output).await?;
     }
@@ -175,8 +184,8 @@ pub(crate) async fn run(destination: &Location, bounds: LogLimits, context: &Con
 async fn write_bundle(destination: &Location, segments: &[Segment], context: &Context) -> anyhow::Result<()> {
     let ends = segments.first().zip(segments.last());
     let name = ends.and_then(|(first, last)| first.bundle_name(last)).context("segments have other names")?;
-    let draft = Draft::for_destination(destination, name, context.output).await?;
-    let mut bundle = Bundle::new(draft.handle()?);
+    let draft = PendingArchive::for_destination(destination, name, context.output).await?;
+    let mut bundle = BundleWriter::new(draft.clone_write_handle()?);
     let names: Vec<&str> = segments.iter().map(|segment| segment.name.as_str()).collect();
     destination.fetch_each(&names, context, |number, file| bundle.add(names[number], &file)).await?;
     bundle.finish()?;
@@ -196,7 +205,7 @@ fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
 
 /// Returns whether backups are refused in this directory, because the remaining space belongs to the node.
 pub(crate) fn is_nearly_full(dir: &Path) -> bool {
-    free_bytes(dir).is_ok_and(|free| free < RESERVE_BYTES)
+    free_bytes(dir).is_ok_and(|free| free < NODE_RESERVE_BYTES)
 }
 
 /// Checks that a node on the same disk can continue after this many bytes are written. Removes the oldest log segments if that is necessary
@@ -208,11 +217,11 @@ pub(crate) async fn ensure_space(
     output: Output,
 ) -> anyhow::Result<()> {
     let Some(dir) = destination.path() else { return Ok(()) };
-    let needed = bytes.saturating_add(RESERVE_BYTES);
+    let needed = bytes.saturating_add(NODE_RESERVE_BYTES);
     if free_bytes(dir)? >= needed {
         return Ok(());
     }
-    if old_log == OldLogPolicy::Removable && dir.exists() {
+    if old_log == OldLogPolicy::RemoveIfDiskFull && dir.exists() {
         let segments = listing::segments(destination, output).await?;
         for segment in (LogLimits { keep_days: None, keep_mib: Some(0) }).segments_to_remove(&segments, 0) {
             prune::remove(destination, &segment.name, output).await?;
@@ -225,13 +234,15 @@ pub(crate) async fn ensure_space(
     let what = format!(
         "the disk of {} is nearly full, and backups leave {} MiB to the node: nothing was saved",
         dir.display(),
-        RESERVE_BYTES / MIB
+        NODE_RESERVE_BYTES / MIB
     );
     let remedy = match old_log {
-        OldLogPolicy::Removable => "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned(),
-        OldLogPolicy::Kept => format!(
+        OldLogPolicy::RemoveIfDiskFull => {
+            "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned()
+        }
+        OldLogPolicy::NeverRemove => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
-             {ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
+             {ENV_ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
     };
     bail!("{what}; {remedy}")
@@ -278,7 +289,7 @@ mod tests {
         assert_eq!(beyond(Some(1), None), 0);
 
         let destination: Location = "backups".parse().expect("a place");
-        let new_bytes_max = |keep_mib| LogLimits { keep_days: Some(30), keep_mib }.new_bytes_max(&destination);
+        let new_bytes_max = |keep_mib| LogLimits { keep_days: Some(30), keep_mib }.bytes_between_prunes(&destination);
         assert_eq!([None, Some(0), Some(4)].map(new_bytes_max), [u64::MAX, 0, MIB / 4]);
     }
 
@@ -329,16 +340,18 @@ mod tests {
         }
         let output = Output::new(false);
         let left = async || listing::segments(&destination, output).await.expect("list").len();
-        assert_eq!(LogLimits::default().old_log(), OldLogPolicy::of_options("--every 2s"));
+        assert_eq!(LogLimits::default().old_log_policy(), OldLogPolicy::from_options("--every 2s"));
         // No disk has space for this many bytes.
-        let error =
-            ensure_space(&destination, u64::MAX, OldLogPolicy::Kept, output).await.expect_err("no room").to_string();
+        let error = ensure_space(&destination, u64::MAX, OldLogPolicy::NeverRemove, output)
+            .await
+            .expect_err("no room")
+            .to_string();
         assert_eq!(left().await, 3, "{error}");
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
 
         let bounds = LogLimits { keep_days: Some(30), keep_mib: None };
-        assert_eq!(bounds.old_log(), OldLogPolicy::of_options("--keep-mib=4096"));
-        ensure_space(&destination, u64::MAX, bounds.old_log(), output).await.expect_err("no room");
+        assert_eq!(bounds.old_log_policy(), OldLogPolicy::from_options("--keep-mib=4096"));
+        ensure_space(&destination, u64::MAX, bounds.old_log_policy(), output).await.expect_err("no room");
         assert_eq!(left().await, 1, "the newest segment stays");
     }
 }

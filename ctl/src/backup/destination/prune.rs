@@ -21,7 +21,7 @@ pub(crate) struct PruneDecision {
 pub(crate) async fn remove(destination: &Location, name: &str, output: Output) -> anyhow::Result<()> {
     match destination {
         // Another run may have removed the file already.
-        Location::Path(dir) => file::remove(&dir.join(name)),
+        Location::Path(dir) => file::remove_if_exists(&dir.join(name)),
         Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.remove(name).await,
     }
 }
@@ -54,7 +54,7 @@ pub(crate) async fn apply_retention(
     let mut decisions = Vec::new();
     for of_one in group_by_history(listing::archives(destination, output).await?) {
         let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
-        let kept = keep.plan(&days);
+        let kept = keep.keep_flags(&days);
         decisions.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| PruneDecision { kept, archive }));
     }
     if !dry_run {

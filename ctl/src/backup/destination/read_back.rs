@@ -6,7 +6,7 @@ use super::{
     location::Location,
 };
 use crate::{
-    backup::archive::{age::ArchiveFile, stamp::Stamp},
+    backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
     checksum::Checksum,
     context::Context,
     duration::now_ms,
@@ -18,14 +18,14 @@ use konsul_api::{archive::RestorablePeriod, time::rfc3339};
 use std::{fs, io};
 
 /// Of files that are this much older than the newest archive, only the size is checked. Buckets often move them to cold storage after 30 days.
-const READ_AGE_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
+const READ_BACK_AGE_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
 const NEW_BACKUP_HINT: &str = "save a new backup with `sudo konsulctl snapshot backup`";
 
 /// The files of the newest epoch of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Inventory {
+pub(crate) struct EpochInventory {
     destination: Location,
-    pub(crate) newest: StoredArchive,
+    pub(crate) newest_archive: StoredArchive,
     /// From newest to oldest.
     archives: Vec<StoredArchive>,
     /// In the order of the log.
@@ -42,13 +42,13 @@ pub(crate) struct ExpectedLog {
 }
 
 fn damage_error(file: &str, why: &str) -> anyhow::Error {
-    ExitError::with_code(Exit::Damaged, format!("{file} is damaged: {why}; remove it, and {NEW_BACKUP_HINT}"))
+    ExitError::with_code(Exit::DamagedArchive, format!("{file} is damaged: {why}; remove it, and {NEW_BACKUP_HINT}"))
 }
 
 /// Compares a file with the stamp in its name, if it has one.
-pub(crate) fn check_file(file: &ArchiveFile) -> anyhow::Result<()> {
-    let found = Stamp::of(Checksum::of_file(&file.path())?);
-    if Stamp::from_file_name(file.name()).is_some_and(|written| written != found) {
+pub(crate) fn verify_integrity_stamp(file: &ArchiveFile) -> anyhow::Result<()> {
+    let found = IntegrityStamp::from_checksum(Checksum::of_file(&file.path())?);
+    if IntegrityStamp::from_file_name(file.name()).is_some_and(|written| written != found) {
         return Err(damage_error(file.name(), "its checksum has changed"));
     }
     Ok(())
@@ -63,7 +63,8 @@ fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
             let mut entry = entry?;
             let mut sum = Checksum::default();
             io::copy(&mut entry, &mut sum)?;
-            if Stamp::from_file_name(&entry.path()?.to_string_lossy()).is_some_and(|written| written != Stamp::of(sum))
+            if IntegrityStamp::from_file_name(&entry.path()?.to_string_lossy())
+                .is_some_and(|written| written != IntegrityStamp::from_checksum(sum))
             {
                 return Err(io::Error::other("the checksum of a segment has changed"));
             }
@@ -74,44 +75,48 @@ fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
     check().map_err(|error| damage_error(bundle.name(), &error.to_string()))
 }
 
-impl Inventory {
+impl EpochInventory {
     /// Returns `None` if the destination has no archive of the cluster.
     pub(crate) async fn list(destination: &Location, cluster: &str, context: &Context) -> anyhow::Result<Option<Self>> {
         if destination.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
             return Ok(None);
         }
-        Ok(Self::of(destination, listing::all(destination, context.output).await?, cluster))
+        Ok(Self::from_listing(destination, listing::archives_and_segments(destination, context.output).await?, cluster))
     }
 
-    fn of(
+    fn from_listing(
         destination: &Location,
         (mut archives, mut segments): (Vec<StoredArchive>, Vec<Segment>),
         cluster: &str,
     ) -> Option<Self> {
-        let newest = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
-        archives.retain(|archive| archive.cluster_id == cluster && archive.epoch == newest.epoch);
-        segments.retain(|segment| segment.cluster_id == cluster && segment.epoch == newest.epoch);
-        Some(Self { destination: destination.clone(), newest, archives, segments })
+        let newest_archive = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
+        archives.retain(|archive| archive.cluster_id == cluster && archive.epoch == newest_archive.epoch);
+        segments.retain(|segment| segment.cluster_id == cluster && segment.epoch == newest_archive.epoch);
+        Some(Self { destination: destination.clone(), newest_archive, archives, segments })
     }
 
     /// Returns the period that can be restored as far as names and sizes show, or `None` if no log continues the newest archive.
-    pub(crate) fn listed_span(&self) -> anyhow::Result<Option<RestorableSpan>> {
+    pub(crate) fn span_from_listing(&self) -> anyhow::Result<Option<RestorableSpan>> {
         self.check_sizes()?;
-        self.check_chain(ExpectedLog { gaps_reported_until: self.newest.index, last_index: 0 })?;
-        Ok(self.span())
+        self.check_segment_chain(ExpectedLog { gaps_reported_until: self.newest_archive.index, last_index: 0 })?;
+        Ok(self.restorable_span())
     }
 
-    fn span(&self) -> Option<RestorableSpan> {
-        BackupIndex::for_cluster((self.archives.clone(), self.segments.clone()), &self.newest.cluster_id, now_ms())
-            .span()
+    fn restorable_span(&self) -> Option<RestorableSpan> {
+        BackupIndex::for_cluster(
+            (self.archives.clone(), self.segments.clone()),
+            &self.newest_archive.cluster_id,
+            now_ms(),
+        )
+        .restorable_span()
     }
 
     fn check_sizes(&self) -> anyhow::Result<()> {
-        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, Stamp::from_file_name(&it.name)));
+        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, IntegrityStamp::from_file_name(&it.name)));
         let segments = self
             .segments
             .iter()
-            .map(|it| (&it.name, it.bytes, Stamp::from_file_name(&it.name).filter(|_| !it.is_bundle())));
+            .map(|it| (&it.name, it.bytes, IntegrityStamp::from_file_name(&it.name).filter(|_| !it.is_bundle())));
         for (name, bytes, stamp) in archives.chain(segments) {
             let why = match stamp {
                 Some(stamp) if stamp.bytes != bytes => format!("it has {bytes} bytes instead of {}", stamp.bytes),
@@ -123,13 +128,13 @@ impl Inventory {
         Ok(())
     }
 
-    fn check_chain(&self, expected: ExpectedLog) -> anyhow::Result<()> {
+    fn check_segment_chain(&self, expected: ExpectedLog) -> anyhow::Result<()> {
         let missing = |end: u64, last: u64| {
             let text =
                 format!("the log entries {} to {last} are missing in {}; {NEW_BACKUP_HINT}", end + 1, self.destination);
-            Err(ExitError::with_code(Exit::Damaged, text))
+            Err(ExitError::with_code(Exit::DamagedArchive, text))
         };
-        let base = self.newest.index;
+        let base = self.newest_archive.index;
         // Old log is removed from its beginning, so nothing is expected before the first segment.
         let mut end = None;
         for segment in &self.segments {
@@ -139,7 +144,7 @@ impl Inventory {
                 return missing(reached, before);
             }
             if let Some(end) =
-                end.filter(|end| before > *end && before > expected.gaps_reported_until && segment.continues())
+                end.filter(|end| before > *end && before > expected.gaps_reported_until && segment.has_predecessor())
             {
                 return missing(end, before);
             }
@@ -151,64 +156,69 @@ impl Inventory {
 
     /// Reads the files back, and returns the period that they can restore.
     pub(crate) async fn read_back(&self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
-        let first = self.clone().read_once(expected, context).await;
+        let first = self.clone().read_back_once(expected, context).await;
         // The other jobs may have bundled or removed files in the meantime.
         if first.is_err()
             && let Some(changed) =
-                Self::list(&self.destination, &self.newest.cluster_id, context).await?.filter(|now| now != self)
+                Self::list(&self.destination, &self.newest_archive.cluster_id, context).await?.filter(|now| now != self)
         {
-            return changed.read_once(expected, context).await;
+            return changed.read_back_once(expected, context).await;
         }
         first
     }
 
-    async fn read_once(mut self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+    async fn read_back_once(mut self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
         self.check_sizes()?;
-        self.check_chain(expected)?;
-        let newest_ms = self.newest.created_ms();
-        self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_AGE_MS_MAX);
+        self.check_segment_chain(expected)?;
+        let newest_ms = self.newest_archive.created_ms();
+        self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_BACK_AGE_MS_MAX);
         let first = self.archives.last().map_or(0, |oldest| oldest.index);
         self.segments.retain(|segment| segment.last > first);
         for archive in &self.archives {
-            check_file(&archive.location()?.fetch(context).await?)?;
+            verify_integrity_stamp(&archive.location()?.fetch(context).await?)?;
         }
         let names: Vec<&str> = self.segments.iter().map(|segment| segment.name.as_str()).collect();
         let check = |number: usize, file: ArchiveFile| {
-            if self.segments[number].is_bundle() { check_bundle(&file) } else { check_file(&file) }
+            if self.segments[number].is_bundle() { check_bundle(&file) } else { verify_integrity_stamp(&file) }
         };
         self.destination.fetch_each(&names, context, check).await?;
-        let unstamped = self.archives.iter().filter(|archive| Stamp::from_file_name(&archive.name).is_none()).count();
+        let unstamped =
+            self.archives.iter().filter(|archive| IntegrityStamp::from_file_name(&archive.name).is_none()).count();
         if unstamped > 0 {
             context
                 .output
                 .note(&format!("Note: archives of an earlier version, without a checksum in their names: {unstamped}"));
         }
-        Ok(self.period(expected))
+        Ok(self.into_restorable_period(expected))
     }
 
     /// Returns the period that the files can restore.
-    fn period(mut self, expected: ExpectedLog) -> RestorablePeriod {
+    fn into_restorable_period(mut self, expected: ExpectedLog) -> RestorablePeriod {
         let log_end = self.segments.iter().map(|segment| segment.last).max().unwrap_or(0);
-        let mut until_ms_min = self.newest.created_ms();
-        if log_end < self.newest.index {
+        let mut until_ms_min = self.newest_archive.created_ms();
+        if log_end < self.newest_archive.index {
             // The log is archived some seconds later. The period keeps its beginning meanwhile, because the next test checks it from there.
             self.archives.retain(|archive| (expected.gaps_reported_until..=log_end).contains(&archive.index));
             until_ms_min = 0;
         }
-        let Some(span) = self.span() else {
+        let Some(span) = self.restorable_span() else {
             // The name of the archive contains only whole seconds.
-            let time = rfc3339(self.newest.created_ms() + 1000);
-            return RestorablePeriod { from: time.clone(), from_index: self.newest.index, until: time };
+            let time = rfc3339(self.newest_archive.created_ms() + 1000);
+            return RestorablePeriod { from: time.clone(), from_index: self.newest_archive.index, until: time };
         };
         let until_ms = span.until_ms.max(until_ms_min);
-        RestorablePeriod { from: rfc3339(span.from_ms.min(until_ms)), from_index: span.first, until: rfc3339(until_ms) }
+        RestorablePeriod {
+            from: rfc3339(span.from_ms.min(until_ms)),
+            from_index: span.first_index,
+            until: rfc3339(until_ms),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::archive::bundle::Bundle;
+    use crate::backup::archive::bundle::BundleWriter;
 
     #[test]
     fn a_lost_segment_is_detected_but_a_period_without_archiving_is_accepted() {
@@ -232,9 +242,10 @@ mod tests {
             let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
             let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();
             let inventory =
-                Inventory::of(&destination, listing::parse_and_sort(&destination, files), "c").expect("archives");
+                EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
+                    .expect("archives");
             let found = inventory
-                .check_chain(ExpectedLog { gaps_reported_until, last_index })
+                .check_segment_chain(ExpectedLog { gaps_reported_until, last_index })
                 .err()
                 .map(|error| error.to_string());
             assert_eq!(
@@ -251,10 +262,11 @@ mod tests {
         let names =
             ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
         let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
-        let inventory =
-            Inventory::of(&destination, listing::parse_and_sort(&destination, files), "c").expect("archives");
-        let [kept, renewed] = [10, 30]
-            .map(|gaps_reported_until| inventory.clone().period(ExpectedLog { gaps_reported_until, last_index: 0 }));
+        let inventory = EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
+            .expect("archives");
+        let [kept, renewed] = [10, 30].map(|gaps_reported_until| {
+            inventory.clone().into_restorable_period(ExpectedLog { gaps_reported_until, last_index: 0 })
+        });
         assert_eq!(kept.from_index, 10);
         assert!(kept.until.as_str() < "2026-12-20T15:00:05", "{kept:?}");
         assert_eq!((renewed.from_index, renewed.from.as_str()), (30, "2026-12-20T15:00:06.000Z"));
@@ -265,11 +277,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let file = |bytes: &[u8]| {
             fs::write(dir.path().join("file"), bytes).expect("write");
-            ArchiveFile::file(&dir.path().join("file"))
+            ArchiveFile::from_seekable(&dir.path().join("file"))
         };
-        let stamp = Stamp::of(Checksum::of_file(&file(b"log").path()).expect("a sum"));
+        let stamp = IntegrityStamp::from_checksum(Checksum::of_file(&file(b"log").path()).expect("a sum"));
         let bundled = |bytes: &[u8]| {
-            let mut bundle = Bundle::new(Vec::new());
+            let mut bundle = BundleWriter::new(Vec::new());
             bundle.add(&format!("1-2-3-{}-{stamp}.kls", "a".repeat(120)), &file(bytes)).expect("add");
             bundle.finish().expect("finish")
         };

@@ -34,7 +34,7 @@ pub(crate) struct Import {
 pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
     let source = transfer::source(&args.from, Some(&args.token_file), context)?;
     let done = acl::import(&source, context).await?;
-    context.output.result(&done, || describe(&done))?;
+    context.output.print_result(&done, || describe(&done))?;
     Ok(if done.report.left.is_empty() { Exit::Done } else { Exit::Failed })
 }
 

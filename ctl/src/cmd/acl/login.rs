@@ -25,8 +25,8 @@ pub(crate) struct Login {
 pub(super) async fn login(args: &Login, context: &Context) -> anyhow::Result<Exit> {
     let bearer_token = file::read_text(&args.file)?.trim().to_owned();
     let request = Request { auth_method: args.method.clone(), bearer_token, meta: BTreeMap::new() };
-    let token: Token = context.client.json(&ApiRequest::post("/v1/acl/login").json(&request)?).await?;
-    context.output.result(&token, || token.secret_id.clone())?;
+    let token: Token = context.client.send_for_json(&ApiRequest::post("/v1/acl/login").json(&request)?).await?;
+    context.output.print_result(&token, || token.secret_id.clone())?;
     context.output.note("To delete it: konsulctl acl logout");
     Ok(Exit::Done)
 }

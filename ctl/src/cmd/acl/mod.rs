@@ -11,7 +11,7 @@ use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
     client::{ApiRequest, Client},
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     output::{self, yes_no},
     path::Path,
 };
@@ -136,7 +136,7 @@ pub(crate) enum Administrators {
 pub(crate) struct Permission {
     /// Kind of rule and access level, as in key:write
     #[arg(value_name = "KIND:ACCESS")]
-    right: String,
+    access: String,
     /// Name of the key, service, node, …
     #[arg(value_name = "NAME", default_value = "")]
     name: String,
@@ -147,44 +147,44 @@ pub(crate) async fn run(acl: Acl, context: &Context) -> anyhow::Result<Exit> {
         Acl::Enable(args) => enable(&args, context).await,
         Acl::Disable => {
             let now = set_mode(Mode::Off, None, &context.client).await?;
-            context.output.result(&now, || "Every client may do everything.".to_owned())
+            context.output.print_result(&now, || "Every client may do everything.".to_owned())
         }
-        Acl::Administration { who } => administration(who, context).await,
-        Acl::Status => context.show(&ApiRequest::get("/v1/acl/mode"), status).await,
+        Acl::Administration { who } => set_administrators(who, context).await,
+        Acl::Status => context.send_and_print(&ApiRequest::get("/v1/acl/mode"), describe_mode).await,
         Acl::Refusals(args) => refusals::run(&args, context).await,
-        Acl::Can(permission) => can(&permission, context).await,
-        Acl::Who(permission) => who(&permission, context).await,
+        Acl::Can(permission) => check_permission(&permission, context).await,
+        Acl::Who(permission) => list_permitted_tokens(&permission, context).await,
         Acl::Token(args) => token::run(args, context).await,
         Acl::Policy(args) => policy::run(args, context).await,
-        Acl::Role(args) => object::roles(args, context).await,
-        Acl::Method(args) => object::methods(args, context).await,
-        Acl::Rule(args) => object::rules(args, context).await,
+        Acl::Role(args) => object::run_role_command(args, context).await,
+        Acl::Method(args) => object::run_method_command(args, context).await,
+        Acl::Rule(args) => object::run_rule_command(args, context).await,
         Acl::Import(args) => import::run(&args, context).await,
         Acl::Login(args) => login::login(&args, context).await,
         Acl::Logout => {
             let deleted = |_: &bool| "The token is deleted.".to_owned();
-            context.show(&ApiRequest::post("/v1/acl/logout"), deleted).await
+            context.send_and_print(&ApiRequest::post("/v1/acl/logout"), deleted).await
         }
     }
 }
 
-async fn mode(context: &Context) -> anyhow::Result<ModeResponse> {
+async fn fetch_mode(context: &Context) -> anyhow::Result<ModeResponse> {
     Ok(context.client.get("/v1/acl/mode").await?)
 }
 
 async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeResponse> {
     let request = ApiRequest::put("/v1/acl/mode").json(&ModeRequest { mode, administration: None, key_list })?;
-    Ok(client.json(&request).await?)
+    Ok(client.send_for_json(&request).await?)
 }
 
 async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
-    let before = mode(context).await?;
+    let before = fetch_mode(context).await?;
     let (mut now, mut secret) = (before.clone(), None);
     // Access control is enforced only after clients have the permissions that they need.
     if !before.bootstrapped {
         now.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
-        secret = Some(bootstrap_token(before.mode, context).await?.id);
+        secret = Some(create_first_token(before.mode, context).await?.id);
     } else if before.mode == Mode::Off && args.anonymous.is_some() {
         now = set_mode(Mode::Watch, None, &context.client).await?;
     }
@@ -200,7 +200,7 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     }
     let is_first = secret.is_some();
     let secret = secret.unwrap_or_default();
-    context.output.result(&json!({ "mode": now.mode, "token": secret }), || secret.clone())?;
+    context.output.print_result(&json!({ "mode": now.mode, "token": secret }), || secret.clone())?;
     let reported = match wanted {
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
@@ -216,10 +216,10 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
-async fn bootstrap_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
+async fn create_first_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
     let mode = (now == Mode::Off).then(|| Mode::Watch.as_str());
-    let path = Path::new("/v1/acl/bootstrap").with_some("mode", mode);
-    Ok(context.client.json(&ApiRequest::put(path)).await?)
+    let path = Path::new("/v1/acl/bootstrap").with_optional_param("mode", mode);
+    Ok(context.client.send_for_json(&ApiRequest::put(path)).await?)
 }
 
 /// Sets the permissions of clients without a token.
@@ -233,21 +233,21 @@ async fn grant_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Resul
     }
     let token = json!({ "Description": "Anonymous Token", "Policies": links });
     let request = ApiRequest::put(format!("/v1/acl/token/{ANONYMOUS_TOKEN_ID}")).json(&token)?;
-    let _changed: Token = client.json(&request).await?;
+    let _changed: Token = client.send_for_json(&request).await?;
     Ok(())
 }
 
-async fn administration(who: Administrators, context: &Context) -> anyhow::Result<Exit> {
+async fn set_administrators(who: Administrators, context: &Context) -> anyhow::Result<Exit> {
     let administration = Some(match who {
         Administrators::Everyone => Who::Everyone,
         Administrators::Hosts => Who::Hosts,
     });
-    let request = ModeRequest { mode: mode(context).await?.mode, administration, key_list: None };
+    let request = ModeRequest { mode: fetch_mode(context).await?.mode, administration, key_list: None };
     let request = ApiRequest::put("/v1/acl/mode").json(&request)?;
-    context.show(&request, |now: &ModeResponse| administrators(now).to_owned()).await
+    context.send_and_print(&request, |now: &ModeResponse| describe_administrators(now).to_owned()).await
 }
 
-fn administrators(now: &ModeResponse) -> &'static str {
+fn describe_administrators(now: &ModeResponse) -> &'static str {
     match (now.mode, now.administration) {
         (Mode::On, _) => "clients with these permissions",
         (_, Who::Everyone) => "every client",
@@ -255,29 +255,30 @@ fn administrators(now: &ModeResponse) -> &'static str {
     }
 }
 
-fn status(now: &ModeResponse) -> String {
+fn describe_mode(now: &ModeResponse) -> String {
     let meaning = match now.mode {
         Mode::Off => "off: every client may do everything",
         Mode::Watch => "watch: nothing is refused, but refusals are recorded",
         Mode::On => "on: requests that a token does not allow are refused",
     };
-    output::fields(&[
+    output::format_fields(&[
         ("Access control", meaning.to_owned()),
-        ("Administration", administrators(now).to_owned()),
+        ("Administration", describe_administrators(now).to_owned()),
         ("First token created", yes_no(now.bootstrapped).to_owned()),
     ])
 }
 
 impl Permission {
     /// Returns the kind of rule and the access level.
-    fn parts(&self) -> anyhow::Result<(&str, &str)> {
-        let wrong = || usage(format!("{:?} is not a permission; write it like key:write or service:read", self.right));
-        self.right.split_once(':').ok_or_else(wrong)
+    fn resource_and_access(&self) -> anyhow::Result<(&str, &str)> {
+        let wrong =
+            || usage_error(format!("{:?} is not a permission; write it like key:write or service:read", self.access));
+        self.access.split_once(':').ok_or_else(wrong)
     }
 }
 
-async fn can(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
-    let (resource, access) = permission.parts()?;
+async fn check_permission(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+    let (resource, access) = permission.resource_and_access()?;
     let prompt = PermissionCheck {
         resource: resource.to_owned(),
         access: access.to_owned(),
@@ -285,15 +286,15 @@ async fn can(permission: &Permission, context: &Context) -> anyhow::Result<Exit>
         allow: false,
     };
     let request = ApiRequest::post("/v1/internal/acl/authorize").json(&[prompt])?;
-    let responses: Vec<PermissionCheck> = context.client.json(&request).await?;
+    let responses: Vec<PermissionCheck> = context.client.send_for_json(&request).await?;
     let is_allowed = responses.first().is_some_and(|response| response.allow);
-    context.output.result(&responses, || yes_no(is_allowed).to_owned())?;
+    context.output.print_result(&responses, || yes_no(is_allowed).to_owned())?;
     Ok(if is_allowed { Exit::Done } else { Exit::Failed })
 }
 
-async fn who(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
-    permission.parts()?;
-    let path = Path::new("/v1/acl/who").with("right", &permission.right).with("name", &permission.name);
+async fn list_permitted_tokens(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+    permission.resource_and_access()?;
+    let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;
-    context.output.list(&tokens, "no token allows it", || token::table(&tokens))
+    context.output.print_list(&tokens, "no token allows it", || token::tokens_table(&tokens))
 }

@@ -1,12 +1,12 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    acl::{Kind, METHOD, ROLE, RULE},
+    acl::{AUTH_METHOD_KIND, AclKind, BINDING_RULE_KIND, ROLE_KIND},
     client::ApiRequest,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     file,
-    json::text,
+    json::str_field,
     output::{self, Cell},
 };
 use serde_json::Value;
@@ -89,60 +89,61 @@ pub(crate) struct ObjectName {
     pub(super) name: String,
 }
 
-pub(super) async fn roles(roles: Roles, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_role_command(roles: Roles, context: &Context) -> anyhow::Result<Exit> {
     match roles {
-        Roles::Write(args) => ROLE.write_file(&args, context).await,
-        Roles::List => ROLE.list(context).await,
-        Roles::Show(args) => ROLE.show(&args, context).await,
-        Roles::Delete(args) => ROLE.delete(&args, context).await,
+        Roles::Write(args) => ROLE_KIND.write_file(&args, context).await,
+        Roles::List => ROLE_KIND.list(context).await,
+        Roles::Show(args) => ROLE_KIND.show(&args, context).await,
+        Roles::Delete(args) => ROLE_KIND.delete(&args, context).await,
     }
 }
 
-pub(super) async fn methods(methods: Methods, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_method_command(methods: Methods, context: &Context) -> anyhow::Result<Exit> {
     match methods {
-        Methods::Write(args) => METHOD.write_file(&args, context).await,
-        Methods::List => METHOD.list(context).await,
-        Methods::Show(args) => METHOD.show(&args, context).await,
-        Methods::Delete(args) => METHOD.delete(&args, context).await,
+        Methods::Write(args) => AUTH_METHOD_KIND.write_file(&args, context).await,
+        Methods::List => AUTH_METHOD_KIND.list(context).await,
+        Methods::Show(args) => AUTH_METHOD_KIND.show(&args, context).await,
+        Methods::Delete(args) => AUTH_METHOD_KIND.delete(&args, context).await,
     }
 }
 
-pub(super) async fn rules(rules: Rules, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_rule_command(rules: Rules, context: &Context) -> anyhow::Result<Exit> {
     match rules {
-        Rules::Write(args) => RULE.write_file(&args, context).await,
-        Rules::List => RULE.list(context).await,
-        Rules::Show(args) => RULE.show(&args, context).await,
-        Rules::Delete(args) => RULE.delete(&args, context).await,
+        Rules::Write(args) => BINDING_RULE_KIND.write_file(&args, context).await,
+        Rules::List => BINDING_RULE_KIND.list(context).await,
+        Rules::Show(args) => BINDING_RULE_KIND.show(&args, context).await,
+        Rules::Delete(args) => BINDING_RULE_KIND.delete(&args, context).await,
     }
 }
 
-impl Kind {
+impl AclKind {
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
-        let written = |written: &Value| format!("written: {}", text(written, self.columns[0].1));
-        context.show(&self.upsert_request(wanted, context).await?, written).await
+        let written = |written: &Value| format!("written: {}", str_field(written, self.columns[0].1));
+        context.send_and_print(&self.upsert_request(wanted, context).await?, written).await
     }
 
     async fn write_file(&self, File { file }: &File, context: &Context) -> anyhow::Result<Exit> {
         let wanted = serde_json::from_str(&file::read_text(file)?);
-        let wanted = wanted.map_err(|error| usage(format!("{file}: not valid JSON: {error}")))?;
+        let wanted = wanted.map_err(|error| usage_error(format!("{file}: not valid JSON: {error}")))?;
         self.write(&wanted, context).await
     }
 
     pub(super) async fn list(&self, context: &Context) -> anyhow::Result<Exit> {
-        let all = self.all(&context.client).await?;
+        let all = self.list_summaries(&context.client).await?;
         let names: Vec<&str> = self.columns.iter().map(|(name, _)| *name).collect();
-        let row = |object: &Value| self.columns.iter().map(|(_, member)| Cell::new(text(object, member))).collect();
-        context.output.result(&all, || output::table(&names, all.iter().map(row)))
+        let row =
+            |object: &Value| self.columns.iter().map(|(_, member)| Cell::new(str_field(object, member))).collect();
+        context.output.print_result(&all, || output::table(&names, all.iter().map(row)))
     }
 
     async fn show(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
         let object = self.read(&args.name, context).await?;
-        context.output.result(&object, || format!("{object:#}"))
+        context.output.print_result(&object, || format!("{object:#}"))
     }
 
     pub(super) async fn delete(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
         let object = self.read(&args.name, context).await?;
-        let _done: bool = context.client.json(&ApiRequest::delete(self.path(&object))).await?;
-        context.output.result(&object, || format!("deleted: {}", args.name))
+        let _done: bool = context.client.send_for_json(&ApiRequest::delete(self.path(&object))).await?;
+        context.output.print_result(&object, || format!("deleted: {}", args.name))
     }
 }

@@ -2,12 +2,12 @@
 
 use super::object::ObjectName;
 use crate::{
-    acl::POLICY,
+    acl::POLICY_KIND,
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
     file, hcl,
-    json::text,
+    json::str_field,
 };
 use serde_json::{Value, json};
 
@@ -51,32 +51,32 @@ pub(crate) struct Write {
 pub(super) async fn run(policies: Policies, context: &Context) -> anyhow::Result<Exit> {
     match policies {
         Policies::Write(args) => write(&args, context).await,
-        Policies::List => POLICY.list(context).await,
+        Policies::List => POLICY_KIND.list(context).await,
         Policies::Show(ObjectName { name }) => {
-            let policy = POLICY.read(&name, context).await?;
-            context.output.result(&policy, || text(&policy, "Rules").trim_end().to_owned())
+            let policy = POLICY_KIND.read(&name, context).await?;
+            context.output.print_result(&policy, || str_field(&policy, "Rules").trim_end().to_owned())
         }
-        Policies::Delete(args) => POLICY.delete(&args, context).await,
+        Policies::Delete(args) => POLICY_KIND.delete(&args, context).await,
     }
 }
 
 async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
     let Write { name, file, description } = args;
     // Not in the servers: all of their versions must read a stored policy alike.
-    let rules = hcl::with_line_feeds(file::read_text(file)?);
-    let before = POLICY.find_summary(&[name], context).await?.unwrap_or_default();
-    let description = description.as_deref().unwrap_or_else(|| text(&before, "Description"));
+    let rules = hcl::convert_cr_line_ends(file::read_text(file)?);
+    let before = POLICY_KIND.find_summary(&[name], context).await?.unwrap_or_default();
+    let description = description.as_deref().unwrap_or_else(|| str_field(&before, "Description"));
     // Without its datacenters, a policy for another datacenter would begin to apply here.
     let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();
     let policy = json!({ "Name": name, "Rules": rules, "Description": description, "Datacenters": datacenters });
-    POLICY.write(&policy, context).await
+    POLICY_KIND.write(&policy, context).await
 }
 
 /// Creates a policy, unless there is one of this name, which an operator may have changed.
 pub(super) async fn create_if_missing(policy: &Value, client: &Client) -> anyhow::Result<()> {
-    let known = POLICY.all(client).await?;
+    let known = POLICY_KIND.list_summaries(client).await?;
     if !known.iter().any(|known| known["Name"] == policy["Name"]) {
-        let _made: Value = client.json(&ApiRequest::put(POLICY.object_path).json(policy)?).await?;
+        let _made: Value = client.send_for_json(&ApiRequest::put(POLICY_KIND.object_path).json(policy)?).await?;
     }
     Ok(())
 }

@@ -42,15 +42,17 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         );
         context.output.note(&text);
     }
-    let silent = silent_agents::names(context).await?;
+    let silent = silent_agents::fetch_names(context).await?;
     let is_whole = unreached.as_deref() == Some("") && silent.is_empty();
     let nothing = if is_whole { "nothing was refused" } else { "no refusal is known" };
     if args.as_policy {
         print_policies(&refusals, context)?;
     } else if args.with_period {
-        context.output.result(&json!({ "since": since, "refusals": refusals }), || table(&refusals, nothing))?;
+        context
+            .output
+            .print_result(&json!({ "since": since, "refusals": refusals }), || refusals_table(&refusals, nothing))?;
     } else {
-        context.output.result(&refusals, || table(&refusals, nothing))?;
+        context.output.print_result(&refusals, || refusals_table(&refusals, nothing))?;
     }
     context.output.note(&match since.map(|since| output::with_age(&since, now_ms())) {
         Some(since) => format!("This covers the time since {since}, when the list was cleared or a server started."),
@@ -61,7 +63,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         Some(names) => {
             let text =
                 format!("the list is incomplete: these servers did not answer, or run an older version: {names}");
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         None => {
             context.output.note("this server runs an older version and lists only its own; run this on each server")
@@ -69,33 +71,34 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     }
     if !silent.is_empty() {
         let text = format!("the list is incomplete: these agents are silent: {}", silent.join(", "));
-        return Err(ExitError::with_code(Exit::Partial, text));
+        return Err(ExitError::with_code(Exit::PartlyDone, text));
     }
     Ok(Exit::Done)
 }
 
 fn print_policies(refusals: &[PermissionDenial], context: &Context) -> anyhow::Result<Exit> {
-    let policies = policies(refusals);
+    let policies = missing_rules_by_client(refusals);
     if policies.len() > 1 {
         let count = policies.len();
         context.output.warn(&format!("these are the policies of {count} clients; give each client only its own"));
     }
-    context.output.result(&policies, || {
+    context.output.print_result(&policies, || {
         let texts = policies.iter().map(|(client, rules)| format!("# {client}\n{rules}"));
         texts.collect::<Vec<_>>().join("\n").trim_end().to_owned()
     })
 }
 
-fn table(refusals: &[PermissionDenial], nothing: &str) -> String {
+fn refusals_table(refusals: &[PermissionDenial], nothing: &str) -> String {
     if refusals.is_empty() {
         return nothing.to_owned();
     }
-    let row =
-        |refusal: &PermissionDenial| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
+    let row = |refusal: &PermissionDenial| {
+        output::row(&[&client_label(refusal), &refusal.missing, &refusal.times, &refusal.last])
+    };
     output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
 }
 
-fn client(refusal: &PermissionDenial) -> String {
+fn client_label(refusal: &PermissionDenial) -> String {
     let token = match refusal.accessor.as_str() {
         "" => "unknown token",
         ANONYMOUS_TOKEN_ID => "no token",
@@ -105,7 +108,7 @@ fn client(refusal: &PermissionDenial) -> String {
 }
 
 /// Returns the rules that each client lacks. A rule covers the prefix of a key, because applications create new keys.
-fn policies(refusals: &[PermissionDenial]) -> BTreeMap<String, String> {
+fn missing_rules_by_client(refusals: &[PermissionDenial]) -> BTreeMap<String, String> {
     let mut rules: BTreeMap<String, BTreeMap<(String, String), BTreeSet<&str>>> = BTreeMap::new();
     // A refusal without a resource was caused by an unknown token, and no rule would help.
     for refusal in refusals.iter().filter(|refusal| !refusal.resource.is_empty()) {
@@ -115,7 +118,7 @@ fn policies(refusals: &[PermissionDenial]) -> BTreeMap<String, String> {
             None if refusal.prefix => (format!("{}_prefix", refusal.resource), refusal.name.clone()),
             None => (refusal.resource.clone(), refusal.name.clone()),
         };
-        rules.entry(client(refusal)).or_default().entry((kind, name)).or_default().insert(&refusal.access);
+        rules.entry(client_label(refusal)).or_default().entry((kind, name)).or_default().insert(&refusal.access);
     }
     let text = |rules: BTreeMap<(String, String), BTreeSet<&str>>| {
         let mut text = String::new();
@@ -159,6 +162,9 @@ mod tests {
         ];
         let expected = "key \"top\" { policy = \"read\" }\nkey_prefix \"app/\" { policy = \"write\" }\n\
             operator = \"read\"\nservice_prefix \"\" { policy = \"read\" }\n";
-        assert_eq!(policies(&refusals), BTreeMap::from([("no token at 10.0.0.7".to_owned(), expected.to_owned())]));
+        assert_eq!(
+            missing_rules_by_client(&refusals),
+            BTreeMap::from([("no token at 10.0.0.7".to_owned(), expected.to_owned())])
+        );
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     duration,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     file, output,
     path::Path,
 };
@@ -71,7 +71,9 @@ pub(crate) struct Create {
 pub(super) async fn run(tokens: Tokens, context: &Context) -> anyhow::Result<Exit> {
     match tokens {
         Tokens::Create(args) => create(&args, context).await,
-        Tokens::List => context.show(&ApiRequest::get("/v1/acl/tokens"), |tokens: &Vec<Token>| table(tokens)).await,
+        Tokens::List => {
+            context.send_and_print(&ApiRequest::get("/v1/acl/tokens"), |tokens: &Vec<Token>| tokens_table(tokens)).await
+        }
         Tokens::Delete { accessor } => delete(&accessor, context).await,
     }
 }
@@ -97,7 +99,7 @@ fn preset_policy(client: &str) -> anyhow::Result<(String, String)> {
                 "--for {client}: unknown application; use patroni:SCOPE, prometheus or vault:PATH, with letters, \
                  digits, - and _"
             );
-            return Err(usage(text));
+            return Err(usage_error(text));
         }
     };
     let name = if name.is_empty() { program.to_owned() } else { format!("{program}-{name}") };
@@ -111,7 +113,9 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
     }
     let known = args.client.as_deref().map(preset_policy).transpose()?;
     if policies.is_empty() && args.role.is_empty() && args.service.is_empty() && known.is_none() {
-        return Err(usage("specify what the token allows with --policy, --role, --service, --for or --management"));
+        return Err(usage_error(
+            "specify what the token allows with --policy, --role, --service, --for or --management",
+        ));
     }
     if let Some((name, rules)) = known {
         policy::create_if_missing(&json!({ "Name": name, "Rules": rules }), &context.client).await?;
@@ -130,14 +134,14 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
         "ServiceIdentities": services.collect::<Vec<_>>(),
         "ExpirationTTL": args.ttl.map(duration::to_query).unwrap_or_default(),
     });
-    let token: Token = context.client.json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
-    context.output.result(&token, || token.secret_id.clone())?;
+    let token: Token = context.client.send_for_json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
+    context.output.print_result(&token, || token.secret_id.clone())?;
     context.output.note(&format!("To revoke it: konsulctl acl token delete {}", token.accessor_id));
     Ok(Exit::Done)
 }
 
 /// Returns a table of tokens with their permissions.
-pub(super) fn table(tokens: &[Token]) -> String {
+pub(super) fn tokens_table(tokens: &[Token]) -> String {
     let row = |token: &Token| {
         let policies = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());
         let services = token.service_identities.iter().map(|service| format!("service {}", service.service_name));
@@ -154,5 +158,5 @@ async fn delete(accessor: &str, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new(&format!("/v1/acl/token/{accessor}"));
     // In Consul's API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
     let _token: Token = context.client.get(path.clone()).await?;
-    context.show(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await
+    context.send_and_print(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await
 }

@@ -4,22 +4,22 @@ mod show;
 
 use crate::{
     apply::{
-        Differences, cluster, differences,
-        directory::{Directory, LeftOutFile},
-        init, is_temporary,
+        Differences, cluster,
+        directory::{Directory, UnappliableFile},
+        find_differences, init, is_temporary,
         plan::{Step, StepId},
         read_directory,
         validate::Validator,
     },
     client::ClientError,
     context::Context,
-    exit::{Exit, ExitError, unmet, usage},
-    output::{StdoutClosed, counted},
+    exit::{Exit, ExitError, precondition_error, usage_error},
+    output::{StdoutClosed, count_with_noun},
     prompt,
 };
 use anyhow::{Context as _, bail};
 use konsul_api::{number::to_u64, text};
-use show::Style;
+use show::StepStyle;
 use std::{collections::HashSet, path::PathBuf, time::Duration};
 use tokio::time::{self as clock, Instant};
 
@@ -95,7 +95,7 @@ enum Prune {
 }
 
 pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
-    compare(diff, context).await.map_err(|error| {
+    show_differences(diff, context).await.map_err(|error| {
         let has_own_code = error.is::<ExitError>() || error.is::<StdoutClosed>();
         let is_leaderless = error.chain().filter_map(|cause| cause.downcast_ref()).any(ClientError::is_leaderless);
         // As with diff(1), code 1 is a difference.
@@ -103,16 +103,20 @@ pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<E
     })
 }
 
-async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
+async fn show_differences(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
     let directory = read_directory(&diff.directory, diff.literal, context).await?;
-    let Differences { steps, left_out } = differences(&directory, &Validator::new(context), context).await?;
-    let style = Style { is_applied: false, hides_values: diff.hide_values };
-    match show::steps(&steps, style, context).await.and_then(|()| show::print_skipped(&left_out, context)) {
+    let Differences { steps, unappliable_files } =
+        find_differences(&directory, &Validator::new(context), context).await?;
+    let style = StepStyle { will_be_applied: false, hides_values: diff.hide_values };
+    match show::print_steps(&steps, style, context)
+        .await
+        .and_then(|()| show::print_skipped(&unappliable_files, context))
+    {
         // A closed pipe does not change the exit code.
         Err(error) if error.is::<StdoutClosed>() => {}
         printed => printed?,
     }
-    if !steps.is_empty() || !left_out.is_empty() {
+    if !steps.is_empty() || !unappliable_files.is_empty() {
         return Ok(Exit::Failed);
     }
     context.output.note(&format!("no difference in {}", directory.describe_scope()));
@@ -122,118 +126,130 @@ async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
 /// What `apply` has shown and done so far.
 #[derive(Debug, Default)]
 struct Progress {
-    shown: HashSet<StepId>,
+    shown_steps: HashSet<StepId>,
     /// The number of changes that were made.
-    applied: usize,
+    applied_count: usize,
     /// The number of differences that stay: keys that are locked, or would only be deleted with `--prune`, and files that are left
     /// out.
-    remaining: usize,
-    left_out: Vec<LeftOutFile>,
+    remaining_differences: usize,
+    unappliable_files: Vec<UnappliableFile>,
 }
 
 impl Progress {
     fn describe(&self) -> String {
-        let made = counted(to_u64(self.applied), "change");
-        if self.applied == 0 { "nothing was changed".to_owned() } else { format!("{made} made, the rest was not") }
+        let made = count_with_noun(to_u64(self.applied_count), "change");
+        if self.applied_count == 0 {
+            "nothing was changed".to_owned()
+        } else {
+            format!("{made} made, the rest was not")
+        }
     }
 }
 
 pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
         let count = init::run(&apply.directory, prefix, &apply.ignore, context).await?;
-        let shown = format!("{} written to {}", counted(count, "key"), apply.directory.display());
-        return context.output.result(&serde_json::json!({ "keys": count }), || shown);
+        let shown = format!("{} written to {}", count_with_noun(count, "key"), apply.directory.display());
+        return context.output.print_result(&serde_json::json!({ "keys": count }), || shown);
     }
     let directory = read_directory(&apply.directory, apply.literal, context).await?;
     let validator = Validator::new(context);
     let mut progress = Progress::default();
     let mut deadline = None;
     loop {
-        match Box::pin(attempt(apply, &directory, &validator, &mut progress, context)).await {
+        match Box::pin(try_apply(apply, &directory, &validator, &mut progress, context)).await {
             Ok(true) => break,
             Ok(false) => deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
-            Err(error) if !progress.shown.is_empty() && is_temporary(&error) => {
+            Err(error) if !progress.shown_steps.is_empty() && is_temporary(&error) => {
                 if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT) {
                     return Err(error.context(format!("{}; run this again to continue", progress.describe())));
                 }
-                context.output.waiting("the cluster does not answer; trying again");
+                context.output.print_wait_notice("the cluster does not answer; trying again");
                 clock::sleep(RETRY_DELAY).await;
             }
-            Err(error) if progress.applied > 0 => return Err(error.context(progress.describe())),
+            Err(error) if progress.applied_count > 0 => return Err(error.context(progress.describe())),
             Err(error) => return Err(error),
         }
     }
-    show::print_skipped(&progress.left_out, context)?;
-    let Progress { applied, remaining, .. } = progress;
-    let done = serde_json::json!({ "changed": applied > 0, "changes": applied, "left": remaining });
+    show::print_skipped(&progress.unappliable_files, context)?;
+    let Progress { applied_count, remaining_differences, .. } = progress;
+    let done =
+        serde_json::json!({ "changed": applied_count > 0, "changes": applied_count, "left": remaining_differences });
     let same = "the cluster matches the directory";
-    context.output.step("apply", &done, || match remaining {
+    context.output.print_step("apply", &done, || match remaining_differences {
         0 => same.to_owned(),
-        remaining => format!("{same}, except {} that `konsulctl diff` shows", counted(to_u64(remaining), "difference")),
+        remaining_differences => format!(
+            "{same}, except {} that `konsulctl diff` shows",
+            count_with_noun(to_u64(remaining_differences), "difference")
+        ),
     })?;
     Ok(Exit::Done)
 }
 
 /// Compares the directory with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
 /// something meanwhile.
-async fn attempt(
+async fn try_apply(
     apply: &Apply,
     directory: &Directory,
     validator: &Validator<'_>,
     progress: &mut Progress,
     context: &Context,
 ) -> anyhow::Result<bool> {
-    let Differences { mut steps, left_out } = differences(directory, validator, context).await?;
+    let Differences { mut steps, unappliable_files } = find_differences(directory, validator, context).await?;
     let all = steps.len();
     steps.retain(|step| {
         step.conflicting_lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. }))
     });
-    progress.remaining = all - steps.len() + left_out.len();
-    progress.left_out = left_out;
+    progress.remaining_differences = all - steps.len() + unappliable_files.len();
+    progress.unappliable_files = unappliable_files;
     if steps.is_empty() {
         return Ok(true);
     }
     let of_most = steps.iter().find(|step| matches!(step, Step::Delete { is_mass_deletion: true, .. }));
     if let Some(step) = of_most.filter(|_| apply.prune != Some(Prune::All)) {
-        let place = match directory.scope.owning_prefix(step.subject().1).unwrap_or_default() {
+        let place = match directory.scope.owning_prefix(step.kind_and_name().1).unwrap_or_default() {
             "" => "of the cluster".to_owned(),
             prefix => format!("below {prefix}"),
         };
-        return Err(usage(format!("this would delete more than half of the keys {place}; --prune=all confirms that")));
+        return Err(usage_error(format!(
+            "this would delete more than half of the keys {place}; --prune=all confirms that"
+        )));
     }
-    let new: Vec<Step> = steps.iter().filter(|step| !progress.shown.contains(&step.id())).cloned().collect();
+    let new: Vec<Step> = steps.iter().filter(|step| !progress.shown_steps.contains(&step.id())).cloned().collect();
     if !new.is_empty() {
-        let is_repeated = !progress.shown.is_empty();
+        let is_repeated = !progress.shown_steps.is_empty();
         if apply.yes && is_repeated {
-            let names: Vec<String> = new.iter().map(|step| text::escape_name(step.subject().1)).collect();
+            let names: Vec<String> = new.iter().map(|step| text::escape_name(step.kind_and_name().1)).collect();
             let (made, names) = (progress.describe(), names.join(", "));
             let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
-            return Err(unmet(why));
+            return Err(precondition_error(why));
         }
-        match show::steps(&new, Style { is_applied: true, hides_values: apply.hide_values }, context).await {
+        match show::print_steps(&new, StepStyle { will_be_applied: true, hides_values: apply.hide_values }, context)
+            .await
+        {
             // The changes are confirmed, whether somebody reads them or not.
             Err(error) if apply.yes && error.is::<StdoutClosed>() => {}
             printed => printed?,
         }
         let allowed = cluster::check_permissions(&new, context).await;
         // After a change, the caller adds how many were made.
-        if progress.applied == 0 {
+        if progress.applied_count == 0 {
             allowed.context("nothing was changed")?;
         } else {
             allowed?;
         }
-        let prompt = match (counted(to_u64(steps.len()), "change"), steps.len() - new.len()) {
+        let prompt = match (count_with_noun(to_u64(steps.len()), "change"), steps.len() - new.len()) {
             (all, 0) => format!("Make {all}?"),
             (all, before) => {
                 format!("Other clients changed these meanwhile. Make {all}, {before} of them as shown before?")
             }
         };
-        if !apply.yes && !prompt::is_confirmed(&prompt, "use --yes to confirm the changes", context.output)? {
+        if !apply.yes && !prompt::ask_confirmation(&prompt, "use --yes to confirm the changes", context.output)? {
             bail!(progress.describe());
         }
-        progress.shown.extend(new.iter().map(Step::id));
+        progress.shown_steps.extend(new.iter().map(Step::id));
     }
-    let _busy = context.output.spinner(format!("making {}", counted(to_u64(steps.len()), "change")));
-    cluster::apply_steps(steps, &mut progress.applied, context).await
+    let _busy = context.output.spinner(format!("making {}", count_with_noun(to_u64(steps.len()), "change")));
+    cluster::apply_steps(steps, &mut progress.applied_count, context).await
 }

@@ -3,12 +3,12 @@
 use crate::{
     apply::{
         cluster,
-        directory::{LeftOutFile, Value},
+        directory::{KvValue, UnappliableFile},
         plan::Step,
     },
     context::Context,
-    difference::{difference, escape_line},
-    keys::display::{time, writer},
+    difference::{diff_lines, escape_line},
+    keys::display::{describe_writer, format_time},
 };
 use konsul_api::{
     history::{ChangeKind, KeyChange},
@@ -21,45 +21,45 @@ const INLINE_BYTES_MAX: usize = 60;
 
 /// How steps are described.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Style {
+pub(super) struct StepStyle {
     /// Whether the steps are about to be made.
-    pub(super) is_applied: bool,
+    pub(super) will_be_applied: bool,
     pub(super) hides_values: bool,
 }
 
 /// Prints what differs, and who made the difference.
-pub(super) async fn steps(steps: &[Step], style: Style, context: &Context) -> anyhow::Result<()> {
+pub(super) async fn print_steps(steps: &[Step], style: StepStyle, context: &Context) -> anyhow::Result<()> {
     if steps.is_empty() {
         return Ok(());
     }
     let changes = cluster::last_changes(steps, context).await?;
     let last = |step: &Step| step.key().and_then(|key| changes.get(key));
     if !context.output.is_json() {
-        let lines: Vec<String> = steps.iter().map(|step| line(step, last(step), style)).collect();
-        return context.output.line(lines.join("\n"));
+        let lines: Vec<String> = steps.iter().map(|step| describe_step(step, last(step), style)).collect();
+        return context.output.print_line(lines.join("\n"));
     }
     for step in steps {
-        let (kind, name) = step.subject();
-        let by = last(step).map(|change| writer(&change.writer));
+        let (kind, name) = step.kind_and_name();
+        let by = last(step).map(|change| describe_writer(&change.writer));
         context.output.json_line(
             &json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": action_name(step), "by": by,
-                     "locked": step.conflicting_lock().is_some(), "text": line(step, last(step), style) }),
+                     "locked": step.conflicting_lock().is_some(), "text": describe_step(step, last(step), style) }),
         )?;
     }
     Ok(())
 }
 
 /// Prints the files that cannot be compared.
-pub(super) fn print_skipped(files: &[LeftOutFile], context: &Context) -> anyhow::Result<()> {
-    for LeftOutFile { path, why } in files {
+pub(super) fn print_skipped(files: &[UnappliableFile], context: &Context) -> anyhow::Result<()> {
+    for UnappliableFile { path, reason } in files {
         let name = path.to_string_lossy();
-        let text = format!("! {}  (left out: {why})", escape_line(name.as_bytes()));
+        let text = format!("! {}  (left out: {reason})", escape_line(name.as_bytes()));
         if context.output.is_json() {
             let line =
                 json!({ "kind": "file", "name": name, "change": "none", "by": null, "locked": false, "text": text });
             context.output.json_line(&line)?;
         } else {
-            context.output.line(text)?;
+            context.output.print_line(text)?;
         }
     }
     Ok(())
@@ -67,36 +67,36 @@ pub(super) fn print_skipped(files: &[LeftOutFile], context: &Context) -> anyhow:
 
 fn action_name(step: &Step) -> &'static str {
     match step {
-        Step::Acl { before: None, .. } | Step::Put { before: None, .. } => "create",
-        Step::Acl { .. } | Step::Put { .. } => "change",
+        Step::WriteAcl { stored: None, .. } | Step::Put { stored: None, .. } => "create",
+        Step::WriteAcl { .. } | Step::Put { .. } => "change",
         Step::Delete { .. } => "delete",
     }
 }
 
 /// Describes a step: `~ app/color  blue → red  (last change: anna, 2026-12-22T14:02:00.000Z)`.
-fn line(step: &Step, last: Option<&KeyChange>, style: Style) -> String {
-    let (kind, name) = step.subject();
+fn describe_step(step: &Step, last: Option<&KeyChange>, style: StepStyle) -> String {
+    let (kind, name) = step.kind_and_name();
     let name = escape_line(name);
     let mark = if step.index() == 0 { '+' } else { '~' };
     let by = last.map_or_else(String::new, |change| {
         let what = if change.kind == ChangeKind::Deleted { "deleted by" } else { "last change:" };
-        format!("  ({what} {}, {})", writer(&change.writer), time(change.time))
+        format!("  ({what} {}, {})", describe_writer(&change.writer), format_time(change.time))
     });
     match step {
-        Step::Acl { before, wanted, .. } => {
-            let before = before.as_ref().map(|before| before.text.as_bytes());
-            format!("{mark} {kind} {name}{}", indented(&difference(before, wanted.text.as_bytes())))
+        Step::WriteAcl { stored, wanted, .. } => {
+            let stored = stored.as_ref().map(|stored| stored.text.as_bytes());
+            format!("{mark} {kind} {name}{}", indented(&diff_lines(stored, wanted.text.as_bytes())))
         }
-        Step::Put { before, value, .. } => {
+        Step::Put { stored, value, .. } => {
             let stays = match step.conflicting_lock().map(|lock| &lock.session) {
                 Some(Some(session)) => format!("  (stays: locked by the session {session})"),
                 Some(None) => "  (stays: part of a lock or a semaphore)".to_owned(),
                 None => String::new(),
             };
-            format!("{mark} {name}{}", describe_put(before.as_ref(), value, &format!("{stays}{by}"), style))
+            format!("{mark} {name}{}", describe_put(stored.as_ref(), value, &format!("{stays}{by}"), style))
         }
         Step::Delete { is_mass_deletion, .. } => {
-            let note = match (style.is_applied, is_mass_deletion) {
+            let note = match (style.will_be_applied, is_mass_deletion) {
                 (true, _) => "",
                 (false, false) => "  (only with --prune)",
                 (false, true) => "  (only with --prune=all)",
@@ -107,7 +107,7 @@ fn line(step: &Step, last: Option<&KeyChange>, style: Style) -> String {
 }
 
 /// Describes the change of a value. `notes` end the first line.
-fn describe_put(before: Option<&KvEntry>, value: &Value, notes: &str, style: Style) -> String {
+fn describe_put(before: Option<&KvEntry>, value: &KvValue, notes: &str, style: StepStyle) -> String {
     let flags = before.map_or(0, |before| before.flags);
     let flags = if flags == value.flags { String::new() } else { format!("  flags {flags} → {}", value.flags) };
     let now = before.map(|before| before.value.as_slice());
@@ -116,7 +116,7 @@ fn describe_put(before: Option<&KvEntry>, value: &Value, notes: &str, style: Sty
         _ if style.hides_values => format!("  (value hidden){flags}{notes}"),
         (_, Some(Some(now)), Some(wanted)) => format!("  {now} → {wanted}{flags}{notes}"),
         (_, None, Some(wanted)) => format!("  {wanted}{flags}{notes}"),
-        _ => format!("{flags}{notes}{}", indented(&difference(now, &value.bytes))),
+        _ => format!("{flags}{notes}{}", indented(&diff_lines(now, &value.bytes))),
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::{
     context::Context,
     exit::Exit,
-    load_generator::{acked, check::missing, data::Mode},
+    load_generator::{acked, check::find_missing_keys, data::Mode},
     output::{self, ApiName},
 };
 use anyhow::bail;
@@ -50,7 +50,7 @@ struct ServerResult {
 }
 
 pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit> {
-    let keys = acked::keys(&args.acked)?;
+    let keys = acked::read_keys(&args.acked)?;
     if keys.is_empty() {
         bail!("{} contains no keys: nothing was acknowledged, so nothing can be checked", args.acked.display());
     }
@@ -65,14 +65,14 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
         servers: Vec::new(),
     };
     for server in context.client.servers() {
-        let missing = missing(server, &keys, args.mode, args.clients, context.client.timeout()).await?;
+        let missing = find_missing_keys(server, &keys, args.mode, args.clients, context.client.timeout()).await?;
         checked.missing += missing.len();
         checked.servers.push(ServerResult { server: server.to_string(), missing: missing.len() });
         let room = LISTED_KEYS_MAX - checked.missing_keys.len();
         checked.missing_keys.extend(missing.into_iter().take(room).map(|at| keys[at].clone()));
     }
     checked.seconds = (begin.elapsed().as_secs_f64() * 1000.0).round() / 1000.0;
-    context.output.result(&checked, || checked.describe())?;
+    context.output.print_result(&checked, || checked.describe())?;
     Ok(if checked.missing == 0 { Exit::Done } else { Exit::Failed })
 }
 
@@ -92,6 +92,11 @@ impl CheckReport {
         ];
         let named: Vec<String> = self.missing_keys.iter().map(|key| format!("  {key}\n")).collect();
         let rows = self.servers.iter().map(|s| output::row(&[&s.server, &s.missing]));
-        format!("{}\n{}\n{}", output::fields(&pairs), named.concat(), output::table(&["SERVER", "MISSING"], rows))
+        format!(
+            "{}\n{}\n{}",
+            output::format_fields(&pairs),
+            named.concat(),
+            output::table(&["SERVER", "MISSING"], rows)
+        )
     }
 }

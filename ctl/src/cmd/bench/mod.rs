@@ -8,8 +8,9 @@ use crate::{
     duration,
     exit::Exit,
     load_generator::{
-        BulkOptions, CommonOptions, LoadOptions, LoopOptions, WatchOptions, acked::AckLog, closed_loop, data::Mode,
-        load::BulkMethod, plain_key, put_once, report::Report, run_discovery, run_load, run_watch, work::Op,
+        BulkOptions, CommonOptions, DiscoveryLoadOptions, KvLoadOptions, WatchOptions, acked::AckLog, data::Mode,
+        load::BulkMethod, parse_url_safe_key, put_unique_keys, report::Report, run_bulk_load, run_closed_loop,
+        run_discovery, run_watch, work::Op,
     },
 };
 use std::{path::PathBuf, time::Duration};
@@ -91,7 +92,7 @@ pub(crate) struct CommonArgs {
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(0..=524_288))]
     value_size: u32,
     /// Prefix of every key; letters, digits and - . _ ~ /
-    #[arg(long, default_value = "bench/", value_name = "P", value_parser = plain_key)]
+    #[arg(long, default_value = "bench/", value_name = "P", value_parser = parse_url_safe_key)]
     prefix: String,
     /// Distribute the clients over all servers, instead of using only the first one
     #[arg(long, conflicts_with = "leader_only")]
@@ -109,9 +110,9 @@ impl CommonArgs {
         CommonOptions {
             value_size: self.value_size,
             prefix: self.prefix.clone(),
-            spread: self.spread,
+            spreads_over_servers: self.spread,
             leader_only: self.leader_only,
-            keep: self.keep,
+            keeps_keys: self.keep,
         }
     }
 }
@@ -142,15 +143,15 @@ pub(crate) struct LoadArgs {
 }
 
 impl LoadArgs {
-    fn options(&self) -> LoadOptions {
-        LoadOptions {
+    fn options(&self) -> KvLoadOptions {
+        KvLoadOptions {
             common: self.common.options(),
             clients: self.clients,
             duration: self.duration,
-            requests: self.requests,
-            keys: self.keys,
+            requests_max: self.requests,
+            key_count: self.keys,
             warmup: self.warmup,
-            rate: self.rate,
+            requests_per_second: self.rate,
         }
     }
 }
@@ -173,8 +174,13 @@ pub(crate) struct LoopArgs {
 }
 
 impl LoopArgs {
-    fn options(&self) -> LoopOptions {
-        LoopOptions { clients: self.clients, duration: self.duration, warmup: self.warmup, spread: self.spread }
+    fn options(&self) -> DiscoveryLoadOptions {
+        DiscoveryLoadOptions {
+            clients: self.clients,
+            duration: self.duration,
+            warmup: self.warmup,
+            spreads_over_servers: self.spread,
+        }
     }
 }
 
@@ -203,8 +209,8 @@ impl WatchArgs {
             common: self.common.options(),
             watchers: self.watchers,
             rounds: self.rounds,
-            service: self.service,
-            settle: self.settle,
+            watches_service: self.service,
+            settle_time: self.settle,
         }
     }
 }
@@ -227,7 +233,7 @@ pub(crate) struct BulkArgs {
 
 impl BulkArgs {
     fn options(&self) -> BulkOptions {
-        BulkOptions { common: self.common.options(), keys: self.keys, clients: self.clients, via: self.via }
+        BulkOptions { common: self.common.options(), key_count: self.keys, clients: self.clients, method: self.via }
     }
 }
 
@@ -235,33 +241,35 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit>
     // The benchmark clients have their own connections, which do not check for a Consul agent.
     context.client.refuse_consul().await?;
     let report = match bench {
-        Bench::Put { load, acked: None } => closed_loop("put", Op::Put, &load.options(), None, context).await,
-        Bench::Put { load, acked: Some(path) } => put_once(&load.options(), AckLog::create(&path)?, context).await,
+        Bench::Put { load, acked: None } => run_closed_loop("put", Op::Put, &load.options(), None, context).await,
+        Bench::Put { load, acked: Some(path) } => {
+            put_unique_keys(&load.options(), AckLog::create(&path)?, context).await
+        }
         Bench::Get(reads) => {
-            closed_loop("get", Op::Get(reads.mode), &reads.load.options(), Some(reads.mode), context).await
+            run_closed_loop("get", Op::Get(reads.mode), &reads.load.options(), Some(reads.mode), context).await
         }
         Bench::Mixed { reads, write_percent } => {
             let op = Op::Mixed { mode: reads.mode, write_percent: u64::from(write_percent) };
-            closed_loop("mixed", op, &reads.load.options(), Some(reads.mode), context).await
+            run_closed_loop("mixed", op, &reads.load.options(), Some(reads.mode), context).await
         }
-        Bench::Cas(load) => closed_loop("cas", Op::Cas, &load.options(), None, context).await,
+        Bench::Cas(load) => run_closed_loop("cas", Op::Cas, &load.options(), None, context).await,
         Bench::Health(Instances { pace, instances, mode }) => {
-            run_discovery("health", Op::Health(mode), pace.options(), instances, context).await
+            run_discovery("health", Op::ReadHealth(mode), pace.options(), instances, context).await
         }
         Bench::Status(Instances { pace, instances, .. }) => {
-            run_discovery("status", Op::Status, pace.options(), instances, context).await
+            run_discovery("status", Op::SetCheckStatus, pace.options(), instances, context).await
         }
-        Bench::Sessions(pace) => run_discovery("sessions", Op::Session, pace.options(), 0, context).await,
+        Bench::Sessions(pace) => run_discovery("sessions", Op::SessionLifecycle, pace.options(), 0, context).await,
         Bench::Watch(watch) => run_watch(&watch.options(), context).await,
         Bench::Load(bulk) => return load_keys(&bulk.options(), context).await,
         Bench::Check(check) => return check::run(&check, context).await,
     };
-    finish(&report?, context).await
+    print_report(&report?, context).await
 }
 
 /// Prints the report. A run without a successful operation has failed.
-async fn finish(report: &Report, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(report, || report.describe())?;
+async fn print_report(report: &Report, context: &Context) -> anyhow::Result<Exit> {
+    context.output.print_result(report, || report.describe())?;
     Ok(match (report.ops, context.client.saw_no_leader()) {
         (0, true) => leaderless::report_failure(context).await,
         (0, false) => Exit::Failed,
@@ -270,11 +278,11 @@ async fn finish(report: &Report, context: &Context) -> anyhow::Result<Exit> {
 }
 
 async fn load_keys(bulk: &BulkOptions, context: &Context) -> anyhow::Result<Exit> {
-    let seconds = run_load(bulk, context).await?.as_secs_f64();
+    let seconds = run_bulk_load(bulk, context).await?.as_secs_f64();
     let reported = serde_json::json!({
-        "op": "load", "keys": bulk.keys, "value_size": bulk.common.value_size, "seconds": seconds,
+        "op": "load", "keys": bulk.key_count, "value_size": bulk.common.value_size, "seconds": seconds,
     });
-    context.output.result(&reported, || format!("{} keys written in {seconds:.3} s", bulk.keys))?;
+    context.output.print_result(&reported, || format!("{} keys written in {seconds:.3} s", bulk.key_count))?;
     let prefix = &bulk.common.prefix;
     context.output.note(&format!("They stay until `konsulctl kv delete {prefix} --recurse`."));
     Ok(Exit::Done)

@@ -1,6 +1,6 @@
 //! `konsulctl checks`: health checks, of everything or in one state.
 
-use super::{WatchFlag, decoded, output_summary, status_cell};
+use super::{WatchFlag, decode_or_default, output_summary, status_cell};
 use crate::{
     context::Context,
     exit::Exit,
@@ -43,15 +43,19 @@ impl State {
 
 pub(crate) async fn run(args: &Checks, context: &Context) -> anyhow::Result<Exit> {
     let show = |bodies: &[Body]| {
-        let checks: Vec<Check> = decoded(&bodies[0])?;
-        context.output.list(&checks, "no such checks", || table(&checks))
+        let checks: Vec<Check> = decode_or_default(&bodies[0])?;
+        context.output.print_list(&checks, "no such checks", || checks_table(&checks))
     };
-    args.watched.show(vec![args.state.path()], context, show).await
+    args.watched.show_once_or_watch(vec![args.state.path()], context, show).await
 }
 
-pub(super) fn table(checks: &[Check]) -> String {
+pub(super) fn checks_table(checks: &[Check]) -> String {
     let row = |check: &Check| {
         output::row(&[&check.node, &check.name, &status_cell(&check.status), &check.service_id, &output_summary(check)])
     };
-    output::fitted_table(&["NODE", "CHECK", "STATUS", "SERVICE", "OUTPUT"], &["SERVICE"], checks.iter().map(row))
+    output::table_with_optional_columns(
+        &["NODE", "CHECK", "STATUS", "SERVICE", "OUTPUT"],
+        &["SERVICE"],
+        checks.iter().map(row),
+    )
 }

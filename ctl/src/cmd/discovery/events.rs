@@ -1,6 +1,6 @@
 //! `konsulctl events`: events that clients send to each other.
 
-use super::{WatchFlag, decoded};
+use super::{WatchFlag, decode_or_default};
 use crate::{client::ApiRequest, context::Context, exit::Exit, feed::Body, output, path::Path};
 use konsul_api::{event::Event, text};
 
@@ -53,12 +53,12 @@ pub(crate) async fn run(args: &Events, context: &Context) -> anyhow::Result<Exit
     if let Some(Action::Fire(args)) = &args.action {
         return fire(args, context).await;
     }
-    let path = Path::new("/v1/event/list").with_some("name", args.name.as_ref());
-    args.watched.show(vec![path], context, |bodies| show(bodies, context)).await
+    let path = Path::new("/v1/event/list").with_optional_param("name", args.name.as_ref());
+    args.watched.show_once_or_watch(vec![path], context, |bodies| show(bodies, context)).await
 }
 
 fn show(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
-    let events: Vec<Event> = decoded(&bodies[0])?;
+    let events: Vec<Event> = decode_or_default(&bodies[0])?;
     let row = |event: &Event| {
         let filters = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
         let filters = filters.iter().filter(|(_, filter)| !filter.is_empty());
@@ -66,14 +66,14 @@ fn show(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
         output::row(&[&event.l_time, &event.name, &text::escape_text(&event.payload), &filters.join(", ")])
     };
     let columns = ["INDEX", "NAME", "PAYLOAD", "ONLY FOR"];
-    context.output.list(&events, "no events", || output::table(&columns, events.iter().map(row)))
+    context.output.print_list(&events, "no events", || output::table(&columns, events.iter().map(row)))
 }
 
 async fn fire(args: &Fire, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::below("/v1/event/fire/", &args.name)
-        .with_some("node", args.node.as_ref())
-        .with_some("service", args.service.as_ref())
-        .with_some("tag", args.tag.as_ref());
+    let path = Path::of_object("/v1/event/fire/", &args.name)
+        .with_optional_param("node", args.node.as_ref())
+        .with_optional_param("service", args.service.as_ref())
+        .with_optional_param("tag", args.tag.as_ref());
     let request = ApiRequest::put(path).bytes(args.payload.clone());
-    context.show(&request, |fired: &Event| format!("fired: {} ({})", fired.name, fired.id)).await
+    context.send_and_print(&request, |fired: &Event| format!("fired: {} ({})", fired.name, fired.id)).await
 }

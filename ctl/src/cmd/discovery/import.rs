@@ -42,10 +42,10 @@ pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit
     let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
     let mut importer = Importer::new(from, args.from.to_string(), context);
     let imported = Box::pin(importer.sync()).await?;
-    let shown = context.output.result(&imported, || describe(&imported))?;
+    let shown = context.output.print_result(&imported, || describe(&imported))?;
     // An interrupted change is repeated by the next import.
     if args.watch {
-        interrupt::succeed_on_ctrl_c(Box::pin(importer.follow(imported.report.left))).await
+        interrupt::succeed_on_ctrl_c(Box::pin(importer.import_continuously(imported.report.left))).await
     } else {
         Ok(shown)
     }

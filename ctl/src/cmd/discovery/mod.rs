@@ -8,12 +8,12 @@ pub(crate) mod registration;
 pub(crate) mod services;
 
 pub(super) use checks::State;
-pub(super) use services::instances;
+pub(super) use services::instances_path;
 
 use crate::{
     context::Context,
     exit::Exit,
-    feed::{Body, Feed, decoded},
+    feed::{Body, ChangeFeed, decode_or_default},
     interrupt,
     output::{self, Cell},
     path::Path,
@@ -35,13 +35,13 @@ pub(crate) struct WatchFlag {
 
 impl WatchFlag {
     /// Prints what `show` makes of the responses: once, or again after each change.
-    async fn show(
+    async fn show_once_or_watch(
         self,
         paths: Vec<Path>,
         context: &Context,
         show: impl Fn(&[Body]) -> anyhow::Result<Exit>,
     ) -> anyhow::Result<Exit> {
-        let mut feed = Feed::new(paths, context);
+        let mut feed = ChangeFeed::new(paths, context);
         let shown = show(&feed.read().await?)?;
         if !self.watch {
             return Ok(shown);
@@ -51,7 +51,7 @@ impl WatchFlag {
                 feed.changed().await?;
                 let bodies = feed.read_with_retry().await?;
                 if io::stdout().is_terminal() && !context.output.is_json() {
-                    context.output.raw(CLEAR_SCREEN)?;
+                    context.output.print_raw(CLEAR_SCREEN)?;
                 }
                 show(&bodies)?;
             }
@@ -83,14 +83,14 @@ fn failing_cell(count: u64) -> Cell {
 }
 
 /// Returns the worst of several checks, or `None` if all are passing or there are none.
-fn worst(checks: &[Check]) -> Option<&Check> {
+fn worst_failing_check(checks: &[Check]) -> Option<&Check> {
     let by_status = |status: &str| checks.iter().find(|check| check.status == status);
     by_status("critical").or_else(|| by_status("warning"))
 }
 
 /// Returns the first line of a check's output, shortened to fit into a table.
 fn output_summary(check: &Check) -> String {
-    output::shortened(check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default())
+    output::shorten_for_cell(check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default())
 }
 
 /// Returns address and port, as far as they are set.

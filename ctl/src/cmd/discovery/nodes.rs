@@ -1,6 +1,6 @@
 //! `konsulctl nodes`: all hosts of the catalog, or one with its services and checks.
 
-use super::{WatchFlag, checks, decoded, format_address, status_cell, worst};
+use super::{WatchFlag, checks, decode_or_default, format_address, status_cell, worst_failing_check};
 use crate::{
     client::ApiRequest,
     context::Context,
@@ -60,45 +60,45 @@ pub(crate) async fn run(args: &Nodes, context: &Context) -> anyhow::Result<Exit>
     if let Some(Change::Remove { names }) = &args.change {
         return remove(names, context).await;
     }
-    let named = |name: &String| Path::below("/v1/health/node/", name);
+    let named = |name: &String| Path::of_object("/v1/health/node/", name);
     let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/nodes")];
-        return args.watched.show(all, context, |bodies| show_all(bodies, args.silent, context)).await;
+        return args.watched.show_once_or_watch(all, context, |bodies| show_all(bodies, args.silent, context)).await;
     };
-    let paths = vec![Path::below("/v1/catalog/node-services/", name), Path::below("/v1/health/node/", name)];
-    args.watched.show(paths, context, |bodies| show_one(name, bodies, context)).await
+    let paths = vec![Path::of_object("/v1/catalog/node-services/", name), Path::of_object("/v1/health/node/", name)];
+    args.watched.show_once_or_watch(paths, context, |bodies| show_one(name, bodies, context)).await
 }
 
 async fn remove(names: &[String], context: &Context) -> anyhow::Result<Exit> {
     for name in names {
-        let known: NodeServices = context.client.get(Path::below("/v1/catalog/node-services/", name)).await?;
+        let known: NodeServices = context.client.get(Path::of_object("/v1/catalog/node-services/", name)).await?;
         if known.node.is_none() {
-            return Err(unknown(name));
+            return Err(unknown_host_error(name));
         }
         let request = ApiRequest::put("/v1/catalog/deregister").json(&json!({ "Node": name }))?;
         context.client.send_ok(&request).await?;
     }
-    context.output.result(&names, || format!("removed: {}", names.join(", ")))
+    context.output.print_result(&names, || format!("removed: {}", names.join(", ")))
 }
 
-fn unknown(name: &str) -> anyhow::Error {
+fn unknown_host_error(name: &str) -> anyhow::Error {
     anyhow!("no such node: {name}; `konsulctl nodes` lists all")
 }
 
 fn show_all(bodies: &[Body], is_silent: bool, context: &Context) -> anyhow::Result<Exit> {
-    let mut nodes: Vec<NodeOverview> = decoded(&bodies[0])?;
+    let mut nodes: Vec<NodeOverview> = decode_or_default(&bodies[0])?;
     if is_silent && nodes.iter().any(|node| node.kind.is_none()) {
         anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
     }
     nodes.retain(|node| node.silent || !is_silent);
-    context.output.result(&nodes, || match nodes.as_slice() {
+    context.output.print_result(&nodes, || match nodes.as_slice() {
         [] if is_silent => "no server and no agent is silent".to_owned(),
         [] => "no nodes".to_owned(),
-        them => table(them),
+        them => nodes_table(them),
     })
 }
 
-fn table(nodes: &[NodeOverview]) -> String {
+fn nodes_table(nodes: &[NodeOverview]) -> String {
     let has_versions = nodes.iter().any(|node| node.version.is_some());
     let has_times = nodes.iter().any(|node| node.heard.is_some());
     let known = |text: &Option<String>| Cell::new(text.as_deref().unwrap_or("-"));
@@ -113,19 +113,19 @@ fn table(nodes: &[NodeOverview]) -> String {
     let mut header = vec!["NODE", "ADDRESS", "KIND", "STATUS", "SERVICES"];
     header.extend(has_versions.then_some("VERSION"));
     header.extend(has_times.then_some("HEARD"));
-    output::fitted_table(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
+    output::table_with_optional_columns(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
 }
 
 fn show_one(name: &str, bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
-    let NodeServices { node, services } = decoded(&bodies[0])?;
+    let NodeServices { node, services } = decode_or_default(&bodies[0])?;
     let Some(node) = node else {
-        return Err(unknown(name));
+        return Err(unknown_host_error(name));
     };
-    let host = Host { node, services, checks: decoded(&bodies[1])? };
-    context.output.result(&host, || text(&host))
+    let host = Host { node, services, checks: decode_or_default(&bodies[1])? };
+    context.output.print_result(&host, || describe_host(&host))
 }
 
-fn text(host: &Host) -> String {
+fn describe_host(host: &Host) -> String {
     let pairs = |pairs: &Option<std::collections::BTreeMap<String, String>>| {
         let pairs = pairs.iter().flatten().map(|(name, value)| format!("{name}={value}"));
         pairs.collect::<Vec<_>>().join(", ")
@@ -136,21 +136,21 @@ fn text(host: &Host) -> String {
             fields.push((name, value));
         }
     }
-    let mut parts = vec![output::fields(&fields)];
+    let mut parts = vec![output::format_fields(&fields)];
     if !host.services.is_empty() {
         let row = |service: &Service| {
             let own = |check: &&Check| check.service_id == service.id;
             let checks: Vec<Check> = host.checks.iter().filter(own).cloned().collect();
             let address = if service.address.is_empty() { &host.node.address } else { &service.address };
-            let status = status_cell(worst(&checks).map_or("passing", |check| &check.status));
+            let status = status_cell(worst_failing_check(&checks).map_or("passing", |check| &check.status));
             let address = format_address(address, service.port);
             output::row(&[&service.service, &service.id, &address, &status, &service.tags.join(", ")])
         };
         let header = ["SERVICE", "ID", "ADDRESS", "STATUS", "TAGS"];
-        parts.push(output::fitted_table(&header, &["TAGS"], host.services.iter().map(row)));
+        parts.push(output::table_with_optional_columns(&header, &["TAGS"], host.services.iter().map(row)));
     }
     if !host.checks.is_empty() {
-        parts.push(checks::table(&host.checks));
+        parts.push(checks::checks_table(&host.checks));
     }
     parts.join("\n\n")
 }

@@ -4,7 +4,7 @@ use super::import::{self, Import};
 use crate::{
     client::{ApiRequest, ApiResponse},
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     file,
     path::Path,
 };
@@ -141,22 +141,22 @@ async fn run_register(args: &Register, context: &Context) -> anyhow::Result<Exit
         (None, Some(file)) => {
             let extension = file.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
             let format = if file.as_os_str() == "-" { "json" } else { extension };
-            let request = ApiRequest::put(path.with("format", format)).bytes(file::read(file)?);
+            let request = ApiRequest::put(path.with_param("format", format)).bytes(file::read(file)?);
             (request, file.display().to_string())
         }
-        (None, None) => return Err(usage("specify a file, or a service with --name")),
+        (None, None) => return Err(usage_error("specify a file, or a service with --name")),
     };
     let response = context.client.send_ok(&request).await?;
-    print(&response, "registered", &what, context)
+    print_outcome(&response, "registered", &what, context)
 }
 
 /// Prints that a service is `registered` or `deregistered`, or that this change waits, because its host reaches no server.
-fn print(response: &ApiResponse<'_>, state: &str, what: &str, context: &Context) -> anyhow::Result<Exit> {
+fn print_outcome(response: &ApiResponse<'_>, state: &str, what: &str, context: &Context) -> anyhow::Result<Exit> {
     if is_pending(response) {
         let text = || format!("not {state} yet: {what}; the change waits until a server answers");
-        context.output.result(&json!({ "pending": true }), text)
+        context.output.print_result(&json!({ "pending": true }), text)
     } else {
-        context.output.result(&true, || format!("{state}: {what}"))
+        context.output.print_result(&true, || format!("{state}: {what}"))
     }
 }
 
@@ -166,15 +166,15 @@ fn is_pending(response: &ApiResponse<'_>) -> bool {
 
 async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
     // Like Consul, the server accepts an id that no host has, so a wrong id would look like a success.
-    let known = context.client.get::<AgentService>(Path::below("/v1/agent/service/", id)).await;
+    let known = context.client.get::<AgentService>(Path::of_object("/v1/agent/service/", id)).await;
     // If another host has the service, this error names that host.
-    let request = ApiRequest::put(Path::below("/v1/agent/service/deregister/", id));
+    let request = ApiRequest::put(Path::of_object("/v1/agent/service/deregister/", id));
     let response = context.client.send_ok(&request).await?;
     // The host does not list a service whose registration waits.
     if !is_pending(&response) {
         known?;
     }
-    print(&response, "deregistered", id, context)
+    print_outcome(&response, "deregistered", id, context)
 }
 
 pub(crate) async fn run_maintenance(maintenance: &Maintenance, context: &Context) -> anyhow::Result<Exit> {
@@ -183,14 +183,14 @@ pub(crate) async fn run_maintenance(maintenance: &Maintenance, context: &Context
         Maintenance::Off { service } => (service.as_deref(), "false", ""),
     };
     let path = match service {
-        Some(id) => Path::below("/v1/agent/service/maintenance/", id),
+        Some(id) => Path::of_object("/v1/agent/service/maintenance/", id),
         None => Path::new("/v1/agent/maintenance"),
     };
-    let path = path.with("enable", enable).with("reason", reason);
+    let path = path.with_param("enable", enable).with_param("reason", reason);
     context.client.send_ok(&ApiRequest::put(path)).await?;
     let what = service.unwrap_or("this host");
     let state = if enable == "true" { "in maintenance" } else { "in service" };
-    context.output.result(&true, || format!("{state}: {what}"))
+    context.output.print_result(&true, || format!("{state}: {what}"))
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
 //! `konsulctl services`: all services, or the instances of one.
 
 use super::registration::{self, Registration};
-use super::{WatchFlag, decoded, failing_cell, format_address, output_summary, status_cell, worst};
+use super::{
+    WatchFlag, decode_or_default, failing_cell, format_address, output_summary, status_cell, worst_failing_check,
+};
 use crate::{
     context::Context,
     exit::Exit,
@@ -42,33 +44,33 @@ pub(crate) async fn run(args: &Services, context: &Context) -> anyhow::Result<Ex
     if let Some(registration) = &args.registration {
         return registration::run(registration, context).await;
     }
-    let named = |name: &String| instances(name, false, None);
+    let named = |name: &String| instances_path(name, false, None);
     let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/services")];
-        return args.watched.show(all, context, |bodies| show_all(bodies, context)).await;
+        return args.watched.show_once_or_watch(all, context, |bodies| show_all(bodies, context)).await;
     };
-    let path = instances(name, args.passing, args.tag.as_deref());
-    args.watched.show(vec![path], context, |bodies| show_one(args, name, bodies, context)).await
+    let path = instances_path(name, args.passing, args.tag.as_deref());
+    args.watched.show_once_or_watch(vec![path], context, |bodies| show_one(args, name, bodies, context)).await
 }
 
 /// Returns the query for the instances of a service.
-pub(crate) fn instances(name: &str, passing: bool, tag: Option<&str>) -> Path {
-    Path::below("/v1/health/service/", name).flag("passing", passing).with_some("tag", tag)
+pub(crate) fn instances_path(name: &str, passing: bool, tag: Option<&str>) -> Path {
+    Path::of_object("/v1/health/service/", name).with_flag("passing", passing).with_optional_param("tag", tag)
 }
 
 fn show_all(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
-    let services: Vec<ServiceOverview> = decoded(&bodies[0])?;
+    let services: Vec<ServiceOverview> = decode_or_default(&bodies[0])?;
     let row = |service: &ServiceOverview| {
         let [warning, critical] = [service.warning, service.critical].map(failing_cell);
         output::row(&[&service.name, &service.passing, &warning, &critical, &service.tags.join(", ")])
     };
     let header = ["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"];
-    let table = || output::fitted_table(&header, &["TAGS"], services.iter().map(row));
-    context.output.list(&services, "no services", table)
+    let table = || output::table_with_optional_columns(&header, &["TAGS"], services.iter().map(row));
+    context.output.print_list(&services, "no services", table)
 }
 
 fn show_one(args: &Services, name: &str, bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
-    let found: Vec<Instance> = decoded(&bodies[0])?;
+    let found: Vec<Instance> = decode_or_default(&bodies[0])?;
     if found.is_empty() && !args.watched.watch {
         match (args.passing, &args.tag) {
             (false, None) => bail!("no such service: {name}; `konsulctl services` lists all"),
@@ -77,15 +79,15 @@ fn show_one(args: &Services, name: &str, bodies: &[Body], context: &Context) -> 
         }
     }
     let header = ["NODE", "ID", "ADDRESS", "STATUS", "TAGS", "PROBLEM"];
-    let table = || output::fitted_table(&header, &["TAGS", "ID"], found.iter().map(row));
-    context.output.list(&found, &format!("no such instance of {name}"), table)
+    let table = || output::table_with_optional_columns(&header, &["TAGS", "ID"], found.iter().map(instance_row));
+    context.output.print_list(&found, &format!("no such instance of {name}"), table)
 }
 
-fn row(instance: &Instance) -> Vec<Cell> {
+fn instance_row(instance: &Instance) -> Vec<Cell> {
     let (node, service) = (&instance.node, &instance.service);
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
-    let worst = worst(&instance.checks);
+    let worst = worst_failing_check(&instance.checks);
     let status = status_cell(worst.map_or("passing", |check| &check.status));
     let problem = worst.map_or_else(String::new, |check| match output_summary(check) {
         output if output.is_empty() => check.name.clone(),

@@ -12,7 +12,7 @@ const EXIT_CODES: [(&str, &str); 4] =
     [("0", "done"), ("1", "failed"), ("2", "wrong usage: nothing was tried"), ("10", "the cluster has no leader")];
 
 /// Returns the page of one command. The first words of each paragraph after the options decide its section.
-pub(super) fn page(command: Command) -> io::Result<Vec<u8>> {
+pub(super) fn render_page(command: Command) -> io::Result<Vec<u8>> {
     let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let has_subcommands = command.has_subcommands();
     let man = Man::new(command).manual("Konsul");
@@ -31,8 +31,8 @@ pub(super) fn page(command: Command) -> io::Result<Vec<u8>> {
     let notes = paragraphs
         .iter()
         .filter(|text| !["Exit code", "Examples:", "Environment:"].iter().any(|word| is_about(text, word)));
-    section(&mut more, "NOTES", notes.copied());
-    section(&mut more, "ENVIRONMENT", paragraphs.iter().copied().filter(|text| is_about(text, "Environment:")));
+    add_section(&mut more, "NOTES", notes.copied());
+    add_section(&mut more, "ENVIRONMENT", paragraphs.iter().copied().filter(|text| is_about(text, "Environment:")));
     more.control("SH", ["EXIT STATUS"]);
     for (code, meaning) in EXIT_CODES {
         more.control("TP", []).text([bold(code)]).text([roman(meaning)]);
@@ -40,14 +40,14 @@ pub(super) fn page(command: Command) -> io::Result<Vec<u8>> {
     for own in paragraphs.iter().filter(|text| is_about(text, "Exit code")) {
         more.control("PP", []).text([roman(own.replace('\n', " "))]);
     }
-    section(&mut more, "EXAMPLES", paragraphs.iter().copied().filter(|text| is_about(text, "Examples:")));
+    add_section(&mut more, "EXAMPLES", paragraphs.iter().copied().filter(|text| is_about(text, "Examples:")));
     more.control("SH", ["SEE ALSO"]).text([roman("konsulctl(1), konsuld(8), konsul.toml(5), konsul.service(8)")]);
     more.to_writer(&mut page)?;
     Ok(page)
 }
 
 /// Adds the lines unchanged, without the word that became the heading.
-fn section<'t>(page: &mut Roff, heading: &str, paragraphs: impl Iterator<Item = &'t str>) {
+fn add_section<'t>(page: &mut Roff, heading: &str, paragraphs: impl Iterator<Item = &'t str>) {
     for (at, text) in paragraphs.enumerate() {
         if at == 0 {
             page.control("SH", [heading]);

@@ -8,7 +8,7 @@ use konsul_api::acl::{AdminAccess, Mode, ModeResponse, PermissionDenial};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;
 
-const CHECK: &str = "access control";
+const CHECK_NAME: &str = "access control";
 
 /// Returns `None` if the server does not report it. `is_agent`: a server of another host reports it.
 pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> Option<Finding> {
@@ -25,20 +25,20 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
     if let Some((_, address)) = in_clear_text {
         let found = format!("{}: clients can send their tokens in clear text to {address}", now.mode.as_str());
         let remedy = "set https.listen for Prometheus and other remote clients, and http.listen to 127.0.0.1:8500";
-        return Some(warning(CHECK, found, remedy));
+        return Some(warning(CHECK_NAME, found, remedy));
     }
     // The refusals that an agent could read are those of the servers.
     if now.mode == Mode::On || is_agent {
-        return Some(ok(CHECK, now.mode.as_str()));
+        return Some(ok(CHECK_NAME, now.mode.as_str()));
     }
     // Without the permission to read refusals, the finding shows at least the mode.
     let refusals: Vec<PermissionDenial> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
     Some(if refusals.is_empty() {
-        ok(CHECK, "watched: the servers that answer would have refused no request")
+        ok(CHECK_NAME, "watched: the servers that answer would have refused no request")
     } else {
         let found = format!("watched: clients lack {} permissions", refusals.len());
         warning(
-            CHECK,
+            CHECK_NAME,
             found,
             "konsulctl acl refusals --as-policy prints policies for them; then run konsulctl acl enable",
         )
@@ -46,9 +46,9 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
 }
 
 /// Checks the default token that is in use, by a request without a token. Returns `None` if there is none, or access control is off.
-pub(super) async fn default_token(settings: &Settings, context: &Context) -> Option<Finding> {
-    const CHECK: &str = "default token";
-    let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_aside())?;
+pub(super) async fn check_default_token(settings: &Settings, context: &Context) -> Option<Finding> {
+    const CHECK_NAME: &str = "default token";
+    let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_on_side_ports())?;
     let (_, address) = settings.listen_addresses().into_iter().find(|(key, _)| *key == "http.listen")?;
     let server = Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
     // An empty token counts as none, and replaces that of this user.
@@ -57,16 +57,16 @@ pub(super) async fn default_token(settings: &Settings, context: &Context) -> Opt
         .with_servers(vec![server], context.client.timeout())
         .with_token(Some(HeaderValue::from_static("")));
     let Err(error) = client.send_ok(&ApiRequest::get("/v1/acl/token/self")).await else {
-        return Some(ok(CHECK, "the cluster accepts it"));
+        return Some(ok(CHECK_NAME, "the cluster accepts it"));
     };
     match error.status() {
         Some(401) => None,
         Some(403) => {
             let remedy =
                 format!("write a valid token into {file}, without quotes, and run: sudo systemctl reload konsul");
-            Some(problem(CHECK, "the cluster does not know the default token of this host", remedy))
+            Some(problem(CHECK_NAME, "the cluster does not know the default token of this host", remedy))
         }
-        _ => Some(unknown(CHECK, error.to_string(), "run this again in a moment")),
+        _ => Some(unknown(CHECK_NAME, error.to_string(), "run this again in a moment")),
     }
 }
 
@@ -83,27 +83,27 @@ fn disabled_finding(settings: &Settings, administration: AdminAccess) -> Finding
     };
     if let Some((key, address)) = settings.listen_addresses().into_iter().find(is_for_others) {
         let found = format!("off: everyone who reaches {key} {address} {what}");
-        return warning(CHECK, found, ENABLE_HINT);
+        return warning(CHECK_NAME, found, ENABLE_HINT);
     }
     if everyone && settings.has_admin_socket() {
         let found = "off: every user of this host administers the cluster";
         return warning(
-            CHECK,
+            CHECK_NAME,
             found,
             "sudo konsulctl acl administration hosts restricts it to administrators of the hosts",
         );
     }
-    ok(CHECK, format!("off: every user of this host {what}; see `konsulctl acl enable --help`"))
+    ok(CHECK_NAME, format!("off: every user of this host {what}; see `konsulctl acl enable --help`"))
 }
 
 /// Reports join tokens that are valid until they are revoked. Returns `None` if there is none, or this client may not list them.
-pub(super) async fn join_tokens(context: &Context) -> Option<Finding> {
+pub(super) async fn check_join_tokens(context: &Context) -> Option<Finding> {
     let tokens: Vec<JoinTokenInfo> = context.client.get("/v1/cluster/join-token").await.ok()?;
     check_token_expiry(&tokens)
 }
 
 fn check_token_expiry(tokens: &[JoinTokenInfo]) -> Option<Finding> {
-    const CHECK: &str = "join tokens";
+    const CHECK_NAME: &str = "join tokens";
     let is_endless = |token: &&JoinTokenInfo| token.state == JoinTokenState::Valid && token.expires_at.is_none();
     let (used, unused): (Vec<_>, Vec<_>) =
         tokens.iter().filter(is_endless).partition(|token| !token.used_by.is_empty());
@@ -111,14 +111,14 @@ fn check_token_expiry(tokens: &[JoinTokenInfo]) -> Option<Finding> {
     if let Some(first) = unused.first() {
         let found = format!("valid until revoked, and no host has joined with it: {}", ids(&unused));
         let remedy = format!("if no autoscaling group needs it: sudo konsulctl cluster revoke-token {}", first.id);
-        return Some(warning(CHECK, found, remedy));
+        return Some(warning(CHECK_NAME, found, remedy));
     }
-    (!used.is_empty()).then(|| ok(CHECK, format!("valid until revoked, for autoscaling groups: {}", ids(&used))))
+    (!used.is_empty()).then(|| ok(CHECK_NAME, format!("valid until revoked, for autoscaling groups: {}", ids(&used))))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Verdict;
+    use super::super::finding::FindingLevel;
     use super::*;
     use konsul_api::join_token::{JoinRole, JoinTokenUse};
 
@@ -137,8 +137,8 @@ mod tests {
             revoked_at: None,
         };
         let verdict = |token| check_token_expiry(&[token]).map(|finding| finding.verdict);
-        assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![])), Some(Verdict::Warning));
-        assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![host])), Some(Verdict::Ok));
+        assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![])), Some(FindingLevel::Warning));
+        assert_eq!(verdict(token(JoinTokenState::Valid, None, vec![host])), Some(FindingLevel::Ok));
         assert_eq!(verdict(token(JoinTokenState::Revoked, None, vec![])), None);
         assert_eq!(verdict(token(JoinTokenState::Valid, Some("2027-01-01T00:00:00Z"), vec![])), None);
     }
@@ -146,10 +146,10 @@ mod tests {
     #[test]
     fn a_port_that_is_open_to_the_network_is_a_warning_while_access_control_is_off() {
         for (config, verdict) in [
-            ("[http]\nlisten = [\"127.0.0.1:8500\"]", Verdict::Ok),
-            ("[http]\nlisten = [\"0.0.0.0:8500\"]", Verdict::Warning),
-            ("[https]\nlisten = [\"0.0.0.0:8501\"]", Verdict::Warning),
-            ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", Verdict::Ok),
+            ("[http]\nlisten = [\"127.0.0.1:8500\"]", FindingLevel::Ok),
+            ("[http]\nlisten = [\"0.0.0.0:8500\"]", FindingLevel::Warning),
+            ("[https]\nlisten = [\"0.0.0.0:8501\"]", FindingLevel::Warning),
+            ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", FindingLevel::Ok),
         ] {
             let found = disabled_finding(&Settings::parse(config), AdminAccess::Hosts);
             assert_eq!(found.verdict, verdict, "{config}: {}", found.found);

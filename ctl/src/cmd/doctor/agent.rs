@@ -1,14 +1,14 @@
 //! Detects which kind of node answers, and whether an agent reaches a server.
 
 use super::finding::{Finding, ok, problem, warning};
-use crate::{client::ClientError, cluster::health, context::Context};
+use crate::{client::ClientError, cluster::fetch_health, context::Context};
 
-const CHECK: &str = "server";
+const CHECK_NAME: &str = "server";
 /// The key that an agent names in its warning about another name of the datacenter.
-const DATACENTER: &str = "http.datacenter";
+const DATACENTER_CONFIG_KEY: &str = "http.datacenter";
 
 /// The node at the address.
-pub(super) enum Node {
+pub(super) enum DetectedNode {
     Server,
     /// It uses a server of another host, as this finding describes.
     Agent(Finding),
@@ -16,27 +16,31 @@ pub(super) enum Node {
     Unreachable(anyhow::Error),
 }
 
-pub(super) async fn detect_node(context: &Context) -> Node {
-    let health = match health(&context.client, "/health/ready").await {
+pub(super) async fn detect_node(context: &Context) -> DetectedNode {
+    let health = match fetch_health(&context.client, "/health/ready").await {
         Ok(health) => health,
         Err(error) if error.downcast_ref::<ClientError>().is_some_and(ClientError::is_unresponsive) => {
-            return Node::Unreachable(error);
+            return DetectedNode::Unreachable(error);
         }
-        Err(_) => return Node::Server,
+        Err(_) => return DetectedNode::Server,
     };
-    let Some(server) = health.server else { return Node::Server };
+    let Some(server) = health.server else { return DetectedNode::Server };
     let uses = format!("this host is an agent, and uses the server {server}");
     let mut found = if health.ok { vec![uses] } else { health.reasons };
-    let has_other_datacenter = health.warnings.iter().any(|text| text.contains(DATACENTER));
+    let has_other_datacenter = health.warnings.iter().any(|text| text.contains(DATACENTER_CONFIG_KEY));
     // They also name the changes that wait for a server.
     found.extend(health.warnings);
     let found = found.join("; ");
-    Node::Agent(if health.ok && has_other_datacenter {
-        warning(CHECK, found, format!("remove {DATACENTER} from the configuration of this host, and restart konsul"))
+    DetectedNode::Agent(if health.ok && has_other_datacenter {
+        warning(
+            CHECK_NAME,
+            found,
+            format!("remove {DATACENTER_CONFIG_KEY} from the configuration of this host, and restart konsul"),
+        )
     } else if health.ok {
-        ok(CHECK, found)
+        ok(CHECK_NAME, found)
     } else {
         let remedy = "let this host connect to port 8300 of the servers; runbooks/agent-silent.md lists what to check";
-        problem(CHECK, found, remedy)
+        problem(CHECK_NAME, found, remedy)
     })
 }

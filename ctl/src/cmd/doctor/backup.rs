@@ -8,11 +8,11 @@ use crate::{
             backup_index::RestorableSpan,
             location::{DEFAULT_DIRECTORY, Location},
             log_retention::is_nearly_full,
-            read_back::Inventory,
+            read_back::EpochInventory,
         },
     },
-    backup_conf::{Access, BACKUP_OWN_COPY, BackupConf, FILE},
-    cmd::snapshot::mistakes,
+    backup_conf::{BackupConf, CONF_PATH, ENV_BACKUP_OWN_COPY, FileAccess},
+    cmd::snapshot::find_mistakes,
     context::Context,
     duration::now_ms,
     output,
@@ -24,7 +24,7 @@ use konsul_api::{
 };
 use std::time::Duration;
 
-const CHECK: &str = "backups";
+const CHECK_NAME: &str = "backups";
 /// If the log ends earlier than this although the cluster has written since, the service does not archive it.
 const LOG_LAG_MS_MAX: u64 = 10 * 60 * 1000;
 /// Requests to a bucket are repeated for minutes.
@@ -32,22 +32,22 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The services get directories of their own in these paths, which end with them.
 const TEMP_DIRS: [&str; 2] = ["/tmp", "/var/tmp"];
 const RESTART_REMEDY: &str = "run: sudo systemctl restart konsul-archive";
-const RUNBOOK: &str = "see the runbook backup-restore.md";
+const RUNBOOK_HINT: &str = "see the runbook backup-restore.md";
 
 /// The advice if the service does not archive the log although the disk has space.
-const STOPPED_REMEDY: &str =
+const ARCHIVER_STOPPED_REMEDY: &str =
     "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
 /// The advice if the disk has no space for more log.
 const DISK_FULL_REMEDY: &str =
     "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
 
 fn destination(conf: &BackupConf) -> Location {
-    Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_DIRECTORY.into()))
+    Location::from_conf(conf).unwrap_or_else(|| Location::Path(DEFAULT_DIRECTORY.into()))
 }
 
 /// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
-pub(super) async fn restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
+pub(super) async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
     if destination.path().is_some_and(|dir| !dir.exists()) {
         return None;
@@ -56,15 +56,17 @@ pub(super) async fn restorable_period(conf: &BackupConf, context: &Context) -> O
     if status.cluster_id.is_empty() {
         return None;
     }
-    if conf.has_own_copy() {
+    if conf.keeps_own_backups() {
         // This host has to keep the log, whichever node leads.
         status.leader = None;
-    } else if conf.access == Access::Read && status.members.iter().any(|one| one.id == status.node.id && !one.voter) {
+    } else if conf.file_access == FileAccess::Readable
+        && status.members.iter().any(|one| one.id == status.node.id && !one.voter)
+    {
         let remedy = format!(
-            "in a second site, set {BACKUP_OWN_COPY}=yes in {FILE}, then run: systemctl restart konsul-archive"
+            "in a second site, set {ENV_BACKUP_OWN_COPY}=yes in {CONF_PATH}, then run: systemctl restart konsul-archive"
         );
         return Some(warning(
-            CHECK,
+            CHECK_NAME,
             "this host has no vote and saves no backups, so all are lost with the voters",
             remedy,
         ));
@@ -74,91 +76,96 @@ pub(super) async fn restorable_period(conf: &BackupConf, context: &Context) -> O
     if let Some(finding) = check_reports(conf, &reported, &status.node.name) {
         return Some(finding);
     }
-    let list = Box::pin(Inventory::list(&destination, &status.cluster_id, context));
+    let list = Box::pin(EpochInventory::list(&destination, &status.cluster_id, context));
     let inventory = match tokio::time::timeout(LIST_TIMEOUT, list).await {
         Ok(Ok(inventory)) => inventory,
         Ok(Err(error)) if destination.path().is_some() => {
-            return Some(unknown(CHECK, format!("{error:#}"), SUDO_REMEDY));
+            return Some(unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY));
         }
-        Ok(Err(error)) => return Some(warning(CHECK, format!("{error:#}"), RUNBOOK)),
-        Err(_) => return Some(warning(CHECK, format!("{destination} does not answer"), RUNBOOK)),
+        Ok(Err(error)) => return Some(warning(CHECK_NAME, format!("{error:#}"), RUNBOOK_HINT)),
+        Err(_) => return Some(warning(CHECK_NAME, format!("{destination} does not answer"), RUNBOOK_HINT)),
     };
-    let span = match inventory.as_ref().map(Inventory::listed_span).transpose() {
+    let span = match inventory.as_ref().map(EpochInventory::span_from_listing).transpose() {
         Ok(span) => span.flatten(),
-        Err(error) => return Some(problem(CHECK, format!("{error:#}"), RUNBOOK)),
+        Err(error) => return Some(problem(CHECK_NAME, format!("{error:#}"), RUNBOOK_HINT)),
     };
     // All hosts see the same bucket.
     status.leader = status.leader.filter(|_| destination.path().is_some());
-    let remedy = if destination.path().is_some_and(is_nearly_full) { DISK_FULL_REMEDY } else { STOPPED_REMEDY };
-    Some(check_period(span, &status, now_ms(), remedy))
+    let remedy =
+        if destination.path().is_some_and(is_nearly_full) { DISK_FULL_REMEDY } else { ARCHIVER_STOPPED_REMEDY };
+    Some(period_finding(span, &status, now_ms(), remedy))
 }
 
 /// Returns what the list of files would not show: a service with earlier settings, or a test that has failed.
 fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Option<Finding> {
-    let wanted = destination(conf).to_report(&Recipients::configured(conf));
+    let wanted = destination(conf).to_report(&Recipients::from_conf(conf));
     let running = reported.settings_of(node).and_then(|own| own.log.as_ref());
-    if let Some(running) = running.filter(|running| conf.access == Access::Read && **running != wanted) {
+    if let Some(running) = running.filter(|running| conf.file_access == FileAccess::Readable && **running != wanted) {
         return Some(problem(
-            CHECK,
-            format!("the log still goes to {running}, but {FILE} says {wanted}"),
+            CHECK_NAME,
+            format!("the log still goes to {running}, but {CONF_PATH} says {wanted}"),
             RESTART_REMEDY,
         ));
     }
     let failure = reported.failure(BackupOperation::Verified)?;
     Some(warning(
-        CHECK,
+        CHECK_NAME,
         format!("it is unknown what can be restored: the weekly test on {} has failed", failure.node),
-        RUNBOOK,
+        RUNBOOK_HINT,
     ))
 }
 
 /// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not archive the log.
-fn check_period(span: Option<RestorableSpan>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
+fn period_finding(span: Option<RestorableSpan>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
     let leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
     match (span, leader) {
-        (Some(span), None) if span.last < status.node.applied_index && span.until_ms + LOG_LAG_MS_MAX < now_ms => {
+        (Some(span), None)
+            if span.last_index < status.node.applied_index && span.until_ms + LOG_LAG_MS_MAX < now_ms =>
+        {
             let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
             warning(
-                CHECK,
+                CHECK_NAME,
                 format!("any point in time from {from} to {until} can be restored, but no later one"),
                 remedy,
             )
         }
         (Some(span), None) => {
             let from = output::with_age(&rfc3339(span.from_ms), now_ms);
-            ok(CHECK, format!("any point in time since {from} can be restored"))
+            ok(CHECK_NAME, format!("any point in time since {from} can be restored"))
         }
         (Some(span), Some(leader)) => {
             let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
             let found =
                 format!("any point in time from {from} to {until} can be restored here, later ones on {}", leader.name);
-            ok(CHECK, found)
+            ok(CHECK_NAME, found)
         }
-        (None, Some(leader)) => ok(CHECK, format!("{} leads, and keeps the log beside its backups", leader.name)),
+        (None, Some(leader)) => ok(CHECK_NAME, format!("{} leads, and keeps the log beside its backups", leader.name)),
         (None, None) => {
-            warning(CHECK, "the log after the newest backup is missing, so later changes may be lost", remedy)
+            warning(CHECK_NAME, "the log after the newest backup is missing, so later changes may be lost", remedy)
         }
     }
 }
 
 /// Reports the backup destination, and each mistake in the settings. Returns nothing on a host without the package.
-pub(super) fn settings(conf: &BackupConf) -> Vec<Finding> {
-    const CHECK: &str = "backup settings";
-    const REMEDY: &str = "correct the file, then run: systemctl restart konsul-archive konsul-notify";
-    match conf.access {
-        Access::Missing => Vec::new(),
-        Access::Denied => vec![unknown(CHECK, format!("this user may not read {FILE}"), SUDO_REMEDY)],
-        Access::Read => {
-            let wrong = mistakes(conf).into_iter().map(|mistake| problem(CHECK, format!("{FILE}: {mistake}"), REMEDY));
+pub(super) fn check_settings(conf: &BackupConf) -> Vec<Finding> {
+    const CHECK_NAME: &str = "backup settings";
+    const SETTINGS_REMEDY: &str = "correct the file, then run: systemctl restart konsul-archive konsul-notify";
+    match conf.file_access {
+        FileAccess::Missing => Vec::new(),
+        FileAccess::Denied => vec![unknown(CHECK_NAME, format!("this user may not read {CONF_PATH}"), SUDO_REMEDY)],
+        FileAccess::Readable => {
+            let wrong = find_mistakes(conf)
+                .into_iter()
+                .map(|mistake| problem(CHECK_NAME, format!("{CONF_PATH}: {mistake}"), SETTINGS_REMEDY));
             let to = destination(conf);
             let found = if to.path().is_some_and(|dir| TEMP_DIRS.iter().any(|temporary| dir.starts_with(temporary))) {
                 problem(
-                    CHECK,
-                    format!("{FILE}: {to} is a temporary directory, in which the services keep nothing"),
-                    REMEDY,
+                    CHECK_NAME,
+                    format!("{CONF_PATH}: {to} is a temporary directory, in which the services keep nothing"),
+                    SETTINGS_REMEDY,
                 )
             } else {
-                ok(CHECK, format!("backups go to {to}"))
+                ok(CHECK_NAME, format!("backups go to {to}"))
             };
             wrong.chain([found]).collect()
         }
@@ -166,19 +173,21 @@ pub(super) fn settings(conf: &BackupConf) -> Vec<Finding> {
 }
 
 /// Reports whether others who get the backups can read the keys in them, and whether the encryption works.
-pub(super) fn encryption(conf: &BackupConf) -> Option<Finding> {
-    const CHECK: &str = "encryption of backups";
-    let recipients = Recipients::configured(conf);
-    (conf.access == Access::Read).then(|| {
+pub(super) fn check_encryption(conf: &BackupConf) -> Option<Finding> {
+    const CHECK_NAME: &str = "encryption of backups";
+    let recipients = Recipients::from_conf(conf);
+    (conf.file_access == FileAccess::Readable).then(|| {
         if recipients.is_empty() {
             let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
-            return ok(CHECK, format!("off: a backup reveals every key; {how}"));
+            return ok(CHECK_NAME, format!("off: a backup reveals every key; {how}"));
         }
         match recipients.check() {
-            Ok(()) => ok(CHECK, "on"),
-            Err(error) => {
-                problem(CHECK, format!("{error:#}"), format!("install age, or correct the recipients in {FILE}"))
-            }
+            Ok(()) => ok(CHECK_NAME, "on"),
+            Err(error) => problem(
+                CHECK_NAME,
+                format!("{error:#}"),
+                format!("install age, or correct the recipients in {CONF_PATH}"),
+            ),
         }
     })
 }
@@ -186,11 +195,11 @@ pub(super) fn encryption(conf: &BackupConf) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::doctor::finding::Verdict;
+    use crate::cmd::doctor::finding::FindingLevel;
 
     #[test]
     fn backups_are_encrypted_if_the_last_options_name_a_recipient() {
-        let has_recipient = |file: &str| !Recipients::configured(&BackupConf::parse(file.as_bytes())).is_empty();
+        let has_recipient = |file: &str| !Recipients::from_conf(&BackupConf::parse(file.as_bytes())).is_empty();
         assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS = \"--recipient age1x\"\n"));
         assert!(!has_recipient("KONSUL_BACKUP_OPTIONS=--recipient age1x\nKONSUL_BACKUP_OPTIONS=--keep 3\n"));
         assert!(!has_recipient("#KONSUL_BACKUP_OPTIONS=--recipient age1x\n"));
@@ -199,8 +208,8 @@ mod tests {
     #[test]
     fn a_private_key_as_the_recipient_is_a_problem_and_is_not_shown() {
         let conf = BackupConf::parse(b"KONSUL_BACKUP_OPTIONS=--recipient AGE-SECRET-KEY-1XYZZY");
-        let finding = encryption(&conf).expect("a finding");
-        assert!(finding.verdict == Verdict::Problem && !finding.found.contains("XYZZY"), "{finding:?}");
+        let finding = check_encryption(&conf).expect("a finding");
+        assert!(finding.verdict == FindingLevel::Problem && !finding.found.contains("XYZZY"), "{finding:?}");
     }
 
     #[test]
@@ -218,9 +227,9 @@ mod tests {
         let status = serde_json::json!({"cluster_id": "c", "node": node, "leader": null, "has_quorum": true, "members": [],
             "failure_tolerance": 0, "healthy": true});
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
-        let judged = |last, now_ms| {
-            check_period(
-                Some(RestorableSpan { from_ms: 0, until_ms: 1, first: 0, last }),
+        let judged = |last_index, now_ms| {
+            period_finding(
+                Some(RestorableSpan { from_ms: 0, until_ms: 1, first_index: 0, last_index }),
                 &status,
                 now_ms,
                 DISK_FULL_REMEDY,
@@ -233,7 +242,7 @@ mod tests {
 
     #[test]
     fn settings_that_systemd_does_not_understand_are_named() {
-        assert_eq!(settings(&BackupConf::default()), []);
+        assert_eq!(check_settings(&BackupConf::default()), []);
         for (bytes, is_named) in [
             (&b"KONSUL_BACKUP_TO=/mnt\r\n"[..], false),
             (b"\xef\xbb\xbfKONSUL_BACKUP_TO=/mnt\n", true),
@@ -241,8 +250,8 @@ mod tests {
             (b"export KONSUL_BACKUP_TO=/mnt\n", true),
             (b"\xff\xfeK\0=\0", true),
         ] {
-            let findings = settings(&BackupConf::parse(bytes));
-            assert_eq!(findings.iter().any(|finding| finding.verdict == Verdict::Problem), is_named, "{bytes:?}");
+            let findings = check_settings(&BackupConf::parse(bytes));
+            assert_eq!(findings.iter().any(|finding| finding.verdict == FindingLevel::Problem), is_named, "{bytes:?}");
         }
     }
 }

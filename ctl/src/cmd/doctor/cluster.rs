@@ -2,7 +2,7 @@
 //! the certificates are valid.
 
 use super::{
-    finding::{AGENT_REMEDY, Finding, SUDO_REMEDY, ok, problem, unknown, warning},
+    finding::{AGENT_PERMISSION_REMEDY, Finding, SUDO_REMEDY, ok, problem, unknown, warning},
     settings::{Settings, installed_version},
 };
 use crate::{
@@ -26,9 +26,9 @@ use x509_parser::pem::Pem;
 /// A larger difference is a wrong clock: the header has whole seconds, and the response takes time.
 const SKEW_WARNING: Duration = Duration::from_secs(3);
 const SKEW_CRITICAL: Duration = Duration::from_secs(60);
-const START_OR_UPGRADE: &str = "start these servers, or upgrade them if they run an older version";
+const START_OR_UPGRADE_REMEDY: &str = "start these servers, or upgrade them if they run an older version";
 /// A service that restarted as often does not work.
-const RESTARTS_MIN: u64 = 3;
+const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
 const DAY_S: i64 = 24 * 3600;
 /// Certificates that an operator has to renew are reported this many days ahead.
 const EXPIRY_WARNING_DAYS: i64 = 14;
@@ -37,27 +37,30 @@ const EXPIRY_WARNING_DAYS: i64 = 14;
 struct NodeReport {
     status: ClusterStatus,
     /// The difference between the node's clock and this one, in either direction.
-    skew: Option<Duration>,
+    clock_skew: Option<Duration>,
 }
 
 /// The findings, and the facts that other checks need.
 pub(super) struct ClusterFindings {
     pub(super) findings: Vec<Finding>,
     /// The addresses at which members reach each other.
-    pub(super) addresses: Vec<String>,
+    pub(super) peer_addresses: Vec<String>,
     pub(super) is_leaderless: bool,
 }
 
 /// `is_agent`: this host has no certificate for other nodes, and the status is that of the server that it uses.
 pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> ClusterFindings {
-    let only = |findings| ClusterFindings { findings, addresses: Vec::new(), is_leaderless: false };
-    let mut findings = if is_agent { Vec::new() } else { certificate_files(settings) };
+    let only = |findings| ClusterFindings { findings, peer_addresses: Vec::new(), is_leaderless: false };
+    let mut findings = if is_agent { Vec::new() } else { check_certificate_files(settings) };
     let reported = match fetch_report(&context.client).await {
         Ok(reported) => reported,
         Err(error) if is_agent => {
             let is_refused = error.downcast_ref::<ClientError>().and_then(ClientError::status) == Some(403);
-            let remedy =
-                if is_refused { AGENT_REMEDY } else { "let this host reach a server first: see the check `server`" };
+            let remedy = if is_refused {
+                AGENT_PERMISSION_REMEDY
+            } else {
+                "let this host reach a server first: see the check `server`"
+            };
             findings.push(unknown("cluster", error.to_string(), remedy));
             return only(findings);
         }
@@ -69,54 +72,54 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
     let status = &reported.status;
     if status.members.is_empty() {
         let waits = status.node.waiting.clone().unwrap_or_else(|| "this node is not in a cluster yet".to_owned());
-        let sudo = server::sudo();
+        let sudo = server::sudo_prefix();
         let remedy =
             format!("{sudo}konsulctl cluster init on the first node, {sudo}konsulctl cluster join - on the others");
         findings.push(warning("cluster", waits, remedy));
         return only(findings);
     }
-    findings.push(quorum(status));
+    findings.push(check_quorum(status));
     findings.extend(status.node.read_only.as_ref().map(|why| {
         let found = format!("{} accepts no writes: {why}", status.node.name);
         problem("writes", found, "free space on its disk; runbooks/disk-full.md describes how")
     }));
-    findings.extend(compare_members(&reported, is_agent, context).await);
+    findings.extend(check_versions_and_clocks(&reported, is_agent, context).await);
     if !is_agent {
-        findings.extend(own_certificate(status, settings.certificate_lifetime()));
-        findings.extend(check_takeover(status, &settings.sealing_key()));
+        findings.extend(check_node_certificate(status, settings.certificate_lifetime()));
+        findings.extend(check_learner_takeover(status, &settings.sealing_key_path()));
     }
     // A node that has always been alone in its cluster has no address for others.
     let addresses = status.members.iter().map(|member| member.rpc.clone()).filter(|rpc| !rpc.is_empty());
-    ClusterFindings { findings, addresses: addresses.collect(), is_leaderless: !status.has_quorum }
+    ClusterFindings { findings, peer_addresses: addresses.collect(), is_leaderless: !status.has_quorum }
 }
 
 /// Reports whether a learner could continue the cluster if all voters were lost. Returns `None` for other nodes.
-fn check_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding> {
-    const CHECK: &str = "take-over";
+fn check_learner_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding> {
+    const CHECK_NAME: &str = "take-over";
     if status.node.role != Role::Learner {
         return None;
     }
     // Only root may look.
     if matches!(key.try_exists(), Ok(false)) {
         let found = "this learner lacks the key with which it could admit other hosts";
-        return Some(warning(CHECK, found, "start the leader, and upgrade it if its version is older"));
+        return Some(warning(CHECK_NAME, found, "start the leader, and upgrade it if its version is older"));
     }
     let newest = status.node.newest_write.as_deref().unwrap_or("an unknown time");
     Some(ok(
-        CHECK,
+        CHECK_NAME,
         format!("if all voters are lost, `konsulctl recover run` continues here, with all writes up to {newest}"),
     ))
 }
 
 /// Describes a host whose server does not answer, without another request to it.
-pub(super) fn server_unreachable(error: &anyhow::Error, settings: &Settings) -> ClusterFindings {
-    let mut findings = certificate_files(settings);
+pub(super) fn unreachable_findings(error: &anyhow::Error, settings: &Settings) -> ClusterFindings {
+    let mut findings = check_certificate_files(settings);
     findings.push(diagnose_no_status(error, settings));
-    ClusterFindings { findings, addresses: Vec::new(), is_leaderless: false }
+    ClusterFindings { findings, peer_addresses: Vec::new(), is_leaderless: false }
 }
 
-fn certificate_files(settings: &Settings) -> Vec<Finding> {
-    settings.certificates().into_iter().map(|(key, path)| certificate_file(key, &path)).collect()
+fn check_certificate_files(settings: &Settings) -> Vec<Finding> {
+    settings.certificate_paths().into_iter().map(|(key, path)| check_certificate_file(key, &path)).collect()
 }
 
 /// Explains why the server gave no status, as far as systemd and the journal of this host know it.
@@ -125,8 +128,8 @@ fn diagnose_no_status(error: &anyhow::Error, settings: &Settings) -> Finding {
     if is_refused {
         return unknown("cluster", error.to_string(), SUDO_REMEDY);
     }
-    let service = Service::query();
-    let ended = explain_exit(service.as_ref().and_then(Service::exit_code), settings);
+    let service = UnitProperties::query();
+    let ended = explain_exit(service.as_ref().and_then(UnitProperties::exit_code), settings);
     ended.or_else(|| service.as_ref().and_then(check_restart_loop)).unwrap_or_else(|| {
         let remedy = "start it (systemctl start konsul), or name a node with --server URL";
         unknown("cluster", error.to_string(), remedy)
@@ -134,13 +137,13 @@ fn diagnose_no_status(error: &anyhow::Error, settings: &Settings) -> Finding {
 }
 
 /// The daemon's service, as systemd describes it.
-pub(super) struct Service(String);
+pub(super) struct UnitProperties(String);
 
-impl Service {
-    pub(super) fn query() -> Option<Service> {
-        const PROPERTIES: &str = "--property=ExecMainPID,ExecMainStatus,MainPID,NRestarts";
-        let shown = Command::new("systemctl").args(["show", PROPERTIES, "konsul.service"]).output().ok()?;
-        String::from_utf8(shown.stdout).ok().map(Service)
+impl UnitProperties {
+    pub(super) fn query() -> Option<UnitProperties> {
+        const PROPERTY_OPTION: &str = "--property=ExecMainPID,ExecMainStatus,MainPID,NRestarts";
+        let shown = Command::new("systemctl").args(["show", PROPERTY_OPTION, "konsul.service"]).output().ok()?;
+        String::from_utf8(shown.stdout).ok().map(UnitProperties)
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
@@ -155,8 +158,8 @@ impl Service {
 }
 
 /// Reports a server that systemd starts again and again, with the last error in its journal.
-fn check_restart_loop(service: &Service) -> Option<Finding> {
-    let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= RESTARTS_MIN)?;
+fn check_restart_loop(service: &UnitProperties) -> Option<Finding> {
+    let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= CRASH_LOOP_RESTARTS_MIN)?;
     let arguments = ["--unit=konsul", "--priority=err", "--lines=3", "--output=cat", "--quiet", "--no-pager"];
     let journal = Command::new("journalctl").args(arguments).output().map(|shown| shown.stdout).unwrap_or_default();
     let why = last_error(&String::from_utf8_lossy(&journal)).map(|line| format!(": {line}")).unwrap_or_default();
@@ -198,34 +201,37 @@ fn explain_exit(code: Option<u8>, settings: &Settings) -> Option<Finding> {
 
 async fn fetch_report(client: &Client) -> anyhow::Result<NodeReport> {
     let response = client.send_ok(&ApiRequest::get("/v1/cluster/status")).await?;
-    let skew = response.date().map(|there| {
+    let clock_skew = response.date().map(|there| {
         let here = SystemTime::now();
         here.duration_since(there).or_else(|_| there.duration_since(here)).unwrap_or_default()
     });
-    Ok(NodeReport { status: response.json().await?, skew })
+    Ok(NodeReport { status: response.json().await?, clock_skew })
 }
 
 /// Compares the versions and clocks of the members. The node asks them, because they usually serve HTTP only to their own hosts.
-async fn compare_members(reported: &NodeReport, is_agent: bool, context: &Context) -> Vec<Finding> {
+async fn check_versions_and_clocks(reported: &NodeReport, is_agent: bool, context: &Context) -> Vec<Finding> {
     match context.client.get::<UpgradeStatus>("/v1/cluster/upgrade").await {
-        Ok(all) if is_agent => vec![versions(&reported.status, &all.members, None)],
-        Ok(all) => vec![versions(&reported.status, &all.members, installed_version()), clocks(reported, &all.members)],
+        Ok(all) if is_agent => vec![check_versions(&reported.status, &all.members, None)],
+        Ok(all) => vec![
+            check_versions(&reported.status, &all.members, installed_version()),
+            check_clocks(reported, &all.members),
+        ],
         Err(error) => {
             ["versions", "clocks"].map(|check| unknown(check, error.to_string(), "run this again in a moment")).into()
         }
     }
 }
 
-fn quorum(status: &ClusterStatus) -> Finding {
-    const CHECK: &str = "quorum";
+fn check_quorum(status: &ClusterStatus) -> Finding {
+    const CHECK_NAME: &str = "quorum";
     let voters = status.members.iter().filter(|member| member.voter).count();
     let see = "see `konsulctl cluster status`, and start the nodes that are down";
     if !status.has_quorum {
-        return problem(CHECK, format!("no leader: {}", leaderless::describe_reachability(status)), see);
+        return problem(CHECK_NAME, format!("no leader: {}", leaderless::describe_reachability(status)), see);
     }
     if status.healthy.is_none() {
         return unknown(
-            CHECK,
+            CHECK_NAME,
             "the leader has not reported the health of the other nodes yet",
             "run this again in a moment",
         );
@@ -233,16 +239,20 @@ fn quorum(status: &ClusterStatus) -> Finding {
     let found = format!("{voters} voters, of which {} may fail", status.failure_tolerance);
     match (voters, status.failure_tolerance) {
         (1, _) => {
-            warning(CHECK, "one voter: if it fails, the cluster stops", add_nodes_hint(status, "add two nodes", 2))
+            warning(CHECK_NAME, "one voter: if it fails, the cluster stops", add_nodes_hint(status, "add two nodes", 2))
         }
-        (2, _) => warning(CHECK, found, add_nodes_hint(status, "two nodes are less safe than one: add a third", 1)),
-        (_, 0) => {
-            problem(CHECK, format!("{found}: the next failure stops the cluster{}", unhealthy_members(status)), see)
+        (2, _) => {
+            warning(CHECK_NAME, found, add_nodes_hint(status, "two nodes are less safe than one: add a third", 1))
         }
+        (_, 0) => problem(
+            CHECK_NAME,
+            format!("{found}: the next failure stops the cluster{}", unhealthy_members(status)),
+            see,
+        ),
         (_, _) if status.healthy == Some(false) => {
-            warning(CHECK, format!("{found}; not all voters are healthy{}", unhealthy_members(status)), see)
+            warning(CHECK_NAME, format!("{found}; not all voters are healthy{}", unhealthy_members(status)), see)
         }
-        (_, _) => ok(CHECK, found),
+        (_, _) => ok(CHECK_NAME, found),
     }
 }
 
@@ -254,7 +264,7 @@ fn add_nodes_hint(status: &ClusterStatus, what: &str, count: u64) -> String {
         None => status.members.len() == 1,
     };
     let how = if takes_tokens {
-        format!("{}konsulctl cluster generate-token --uses {count}", server::sudo())
+        format!("{}konsulctl cluster generate-token --uses {count}", server::sudo_prefix())
     } else {
         "add them to cluster.peers, with certificates from the same CA".to_owned()
     };
@@ -270,15 +280,15 @@ fn unhealthy_members(status: &ClusterStatus) -> String {
 }
 
 /// `installed`: the version of the binary on the host of the answering node, if it is this host.
-fn versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<String>) -> Finding {
-    const CHECK: &str = "versions";
+fn check_versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<String>) -> Finding {
+    const CHECK_NAME: &str = "versions";
     let own = &status.node;
     let is_here = |installed: &String| *installed != own.version;
     if let Some(installed) = installed.filter(is_here) {
         let found = format!("{} runs {}, but {installed} is installed here", own.name, own.version);
         let remedy = "the package restarts it as soon as the cluster can do without it; `konsulctl cluster can-restart` \
                       names the reason if it cannot";
-        return warning(CHECK, found, remedy);
+        return warning(CHECK_NAME, found, remedy);
     }
     let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::from([(own.version.as_str(), vec![own.name.as_str()])]);
     let mut silent = Vec::new();
@@ -292,24 +302,28 @@ fn versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<
         by_version.iter().map(|(version, nodes)| format!("{version} on {}", nodes.join(", "))).collect();
     let all = all.join("; ");
     if by_version.len() > 1 {
-        return warning(CHECK, all, "upgrade the other nodes; different versions are only supported during an upgrade");
+        return warning(
+            CHECK_NAME,
+            all,
+            "upgrade the other nodes; different versions are only supported during an upgrade",
+        );
     }
     if !silent.is_empty() {
         let found = format!("{all}; {} did not answer", silent.join(", "));
-        return unknown(CHECK, found, START_OR_UPGRADE);
+        return unknown(CHECK_NAME, found, START_OR_UPGRADE_REMEDY);
     }
-    ok(CHECK, all)
+    ok(CHECK_NAME, all)
 }
 
-fn clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
-    const CHECK: &str = "clocks";
+fn check_clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
+    const CHECK_NAME: &str = "clocks";
     let own_name = reported.status.node.name.as_str();
     let of_others = others.iter().filter_map(|member| {
         Some((format!("{} and {own_name}", member.name), Duration::from_millis(member.clock_skew_ms?)))
     });
-    let own = reported.skew.map(|skew| (format!("{own_name} and this host"), skew));
+    let own = reported.clock_skew.map(|skew| (format!("{own_name} and this host"), skew));
     let Some((hosts, skew)) = own.into_iter().chain(of_others).max_by_key(|(_, skew)| *skew) else {
-        return unknown(CHECK, "no node reports its time", "is that a Konsul server? see --server");
+        return unknown(CHECK_NAME, "no node reports its time", "is that a Konsul server? see --server");
     };
     let is_silent = |member: &&UpgradeMember| member.clock_skew_ms.is_none() && member.name != own_name;
     let silent: Vec<&str> = others.iter().filter(is_silent).map(|member| member.name.as_str()).collect();
@@ -317,57 +331,67 @@ fn clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
     let remedy = "run chrony or systemd-timesyncd on both: the validity of certificates and tokens depends on the \
                   clocks";
     if skew >= SKEW_CRITICAL {
-        problem(CHECK, found, remedy)
+        problem(CHECK_NAME, found, remedy)
     } else if skew >= SKEW_WARNING {
-        warning(CHECK, found, remedy)
+        warning(CHECK_NAME, found, remedy)
     } else if silent.is_empty() {
-        ok(CHECK, "the clocks of all nodes agree with this host")
+        ok(CHECK_NAME, "the clocks of all nodes agree with this host")
     } else {
         let found = format!("the clocks of the other nodes agree with this host; {} did not answer", silent.join(", "));
-        unknown(CHECK, found, START_OR_UPGRADE)
+        unknown(CHECK_NAME, found, START_OR_UPGRADE_REMEDY)
     }
 }
 
 /// Checks the certificate from the cluster's own CA. The node renews it when a third of its lifetime is left.
-fn own_certificate(status: &ClusterStatus, life: Duration) -> Option<Finding> {
-    const CHECK: &str = "certificate";
+fn check_node_certificate(status: &ClusterStatus, life: Duration) -> Option<Finding> {
+    const CHECK_NAME: &str = "certificate";
     let certificate = status.node.certificate.as_ref()?;
     let left = Duration::from_secs(certificate.expires_in_s);
     let found = format!("the certificate of {} is valid until {}", status.node.name, certificate.not_after);
     let remedy = "find out why it is not renewed: journalctl -u konsul, konsulctl ca status";
     if left.is_zero() {
-        return Some(problem(CHECK, found, remedy));
+        return Some(problem(CHECK_NAME, found, remedy));
     }
     if left * 6 < life {
-        return Some(warning(CHECK, format!("{found}, and should have been renewed"), remedy));
+        return Some(warning(CHECK_NAME, format!("{found}, and should have been renewed"), remedy));
     }
-    Some(ok(CHECK, found))
+    Some(ok(CHECK_NAME, found))
 }
 
-fn certificate_file(key: &'static str, path: &PathBuf) -> Finding {
-    const CHECK: &str = "certificate";
+fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
+    const CHECK_NAME: &str = "certificate";
     let shown = format!("{key} {}", path.display());
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) => {
-            return problem(CHECK, format!("{shown}: {error}"), "create the file, and let the user of konsuld read it");
+            return problem(
+                CHECK_NAME,
+                format!("{shown}: {error}"),
+                "create the file, and let the user of konsuld read it",
+            );
         }
     };
     let ends: Result<Vec<i64>, String> = Pem::iter_from_buffer(&bytes).map(not_after).collect();
     let ends = match ends {
         Ok(ends) => ends,
-        Err(error) => return problem(CHECK, format!("{shown}: {error}"), "replace it by a PEM file with certificates"),
+        Err(error) => {
+            return problem(CHECK_NAME, format!("{shown}: {error}"), "replace it by a PEM file with certificates");
+        }
     };
     let Some(end) = ends.into_iter().min() else {
-        return problem(CHECK, format!("{shown}: no certificate in it"), "replace it by a PEM file with certificates");
+        return problem(
+            CHECK_NAME,
+            format!("{shown}: no certificate in it"),
+            "replace it by a PEM file with certificates",
+        );
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let days = (end - i64::try_from(now).unwrap_or(i64::MAX)).div_euclid(DAY_S);
     let remedy = "renew it and replace the file; the node notices the new file by itself";
     match days {
-        ..0 => problem(CHECK, format!("{shown} has expired"), remedy),
-        0..EXPIRY_WARNING_DAYS => warning(CHECK, format!("{shown} is valid for {days} days"), remedy),
-        _ => ok(CHECK, format!("{shown} is valid for {days} days")),
+        ..0 => problem(CHECK_NAME, format!("{shown} has expired"), remedy),
+        0..EXPIRY_WARNING_DAYS => warning(CHECK_NAME, format!("{shown} is valid for {days} days"), remedy),
+        _ => ok(CHECK_NAME, format!("{shown} is valid for {days} days")),
     }
 }
 

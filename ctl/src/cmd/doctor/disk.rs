@@ -17,7 +17,7 @@ const FLUSH_TIME_CRITICAL: Duration = Duration::from_millis(50);
 /// Enough flushes for a useful measurement, in a time that a user accepts.
 const FLUSH_SAMPLES: usize = 40;
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(4);
-const BLOCK: [u8; 4096] = [0x5a; 4096];
+const FLUSH_TEST_BLOCK: [u8; 4096] = [0x5a; 4096];
 
 /// Unsuitable file systems, by the magic number of statfs(2).
 const UNSUITABLE_FILE_SYSTEMS: [(u64, &str, &str); 8] = [
@@ -36,22 +36,22 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     let directory = existing_ancestor(&data_dir);
     let reserve = settings.free_reserve_bytes();
     let mut found = vec![
-        file_system(&data_dir, &directory),
-        free_space(&directory, "storage.data_dir", reserve),
+        check_file_system(&data_dir, &directory),
+        check_free_space(&directory, "storage.data_dir", reserve),
         check_flush_time(&directory),
     ];
     if let Some(state) = settings.state_dir().map(|dir| existing_ancestor(&dir))
-        && device(&state) != device(&directory)
+        && device_id(&state) != device_id(&directory)
     {
         // The node reserves at most a quarter of the file system of the state.
         let quarter =
             rustix::fs::statvfs(&state).map_or(u64::MAX, |found| found.f_blocks.saturating_mul(found.f_frsize) / 4);
-        found.push(free_space(&state, "storage.state_dir", reserve.min(quarter)));
+        found.push(check_free_space(&state, "storage.state_dir", reserve.min(quarter)));
     }
     found
 }
 
-fn device(dir: &Path) -> Option<u64> {
+fn device_id(dir: &Path) -> Option<u64> {
     std::fs::metadata(dir).ok().map(|found| found.dev())
 }
 
@@ -60,33 +60,33 @@ fn existing_ancestor(dir: &Path) -> PathBuf {
     dir.ancestors().find(|dir| dir.is_dir()).map_or_else(|| PathBuf::from("/"), Path::to_path_buf)
 }
 
-fn file_system(data_dir: &Path, directory: &Path) -> Finding {
-    const CHECK: &str = "file system";
+fn check_file_system(data_dir: &Path, directory: &Path) -> Finding {
+    const CHECK_NAME: &str = "file system";
     let kind = match rustix::fs::statfs(directory) {
         Ok(found) => u64::try_from(found.f_type).unwrap_or(0) & 0xffff_ffff,
-        Err(error) => return unknown(CHECK, format!("{}: {error}", directory.display()), SUDO_REMEDY),
+        Err(error) => return unknown(CHECK_NAME, format!("{}: {error}", directory.display()), SUDO_REMEDY),
     };
     match UNSUITABLE_FILE_SYSTEMS.iter().find(|(number, ..)| *number == kind) {
         Some((_, name, why)) => problem(
-            CHECK,
+            CHECK_NAME,
             format!("{} is on {name}: {why}", data_dir.display()),
             "put storage.data_dir on a local ext4 or xfs",
         ),
-        None => ok(CHECK, format!("{} is on a local file system", data_dir.display())),
+        None => ok(CHECK_NAME, format!("{} is on a local file system", data_dir.display())),
     }
 }
 
-fn free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
-    const CHECK: &str = "free space";
+fn check_free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
+    const CHECK_NAME: &str = "free space";
     let StatVfs { f_frsize, f_bavail, f_favail, f_files, .. } = match rustix::fs::statvfs(directory) {
         Ok(found) => found,
-        Err(error) => return unknown(CHECK, format!("{}: {error}", directory.display()), SUDO_REMEDY),
+        Err(error) => return unknown(CHECK_NAME, format!("{}: {error}", directory.display()), SUDO_REMEDY),
     };
     let free = f_bavail.saturating_mul(f_frsize);
     let found = format!("{} free in {}", HumanBytes(free), directory.display());
     if f_files > 0 && f_favail == 0 {
         return problem(
-            CHECK,
+            CHECK_NAME,
             format!("no inodes are free in {}", directory.display()),
             "delete files in this file system",
         );
@@ -95,22 +95,22 @@ fn free_space(directory: &Path, setting: &str, reserve: u64) -> Finding {
     if free < reserve {
         let found =
             format!("{found}: less than storage.free_reserve, {}, so the node refuses writes", HumanBytes(reserve));
-        return problem(CHECK, found, remedy);
+        return problem(CHECK_NAME, found, remedy);
     }
     if free < reserve.saturating_mul(4) {
-        return warning(CHECK, format!("{found}: below {} the node refuses writes", HumanBytes(reserve)), remedy);
+        return warning(CHECK_NAME, format!("{found}: below {} the node refuses writes", HumanBytes(reserve)), remedy);
     }
-    ok(CHECK, found)
+    ok(CHECK_NAME, found)
 }
 
 /// Measures writes like those of the log: one block, then a flush, repeatedly.
 fn check_flush_time(directory: &Path) -> Finding {
-    const CHECK: &str = "flush";
+    const CHECK_NAME: &str = "flush";
     let mut took = match measure_flushes(directory) {
         Ok(took) => took,
         Err(error) => {
             let found = format!("cannot write in {}: {error}", directory.display());
-            return unknown(CHECK, found, SUDO_REMEDY);
+            return unknown(CHECK_NAME, found, SUDO_REMEDY);
         }
     };
     took.sort_unstable();
@@ -119,11 +119,11 @@ fn check_flush_time(directory: &Path) -> Finding {
     let found = format!("a flush takes {}, at most {} ({} measured)", ms(median), ms(worst), took.len());
     let remedy = "use a local SSD, preferably with power-loss protection, that other processes do not write to heavily";
     if median >= FLUSH_TIME_CRITICAL {
-        problem(CHECK, found, remedy)
+        problem(CHECK_NAME, found, remedy)
     } else if median >= FLUSH_TIME_WARNING {
-        warning(CHECK, found, remedy)
+        warning(CHECK_NAME, found, remedy)
     } else {
-        ok(CHECK, found)
+        ok(CHECK_NAME, found)
     }
 }
 
@@ -134,7 +134,7 @@ fn measure_flushes(directory: &Path) -> io::Result<Vec<Duration>> {
     let mut at = 0;
     while took.len() < FLUSH_SAMPLES && (took.is_empty() || began.elapsed() < MEASUREMENT_TIMEOUT) {
         let before = Instant::now();
-        rustix::io::pwrite(&file, &BLOCK, at)?;
+        rustix::io::pwrite(&file, &FLUSH_TEST_BLOCK, at)?;
         rustix::fs::fdatasync(&file)?;
         took.push(before.elapsed());
         at += 4096;

@@ -1,19 +1,19 @@
 //! Fetches the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
 
-use super::finding::{Finding, SUDO_REMEDY, Verdict, ok, unknown, warning};
+use super::finding::{Finding, FindingLevel, SUDO_REMEDY, ok, unknown, warning};
 use crate::{context::Context, output::with_age, path::Path};
 use konsul_api::{
     problems::{Problem, ProblemKind, Problems, Reason},
     time::rfc3339,
 };
 
-const CHECK: &str = "failures";
+const CHECK_NAME: &str = "failures";
 /// The most problems that are listed.
-const LISTED_MAX: usize = 10;
+const LISTED_PROBLEMS_MAX: usize = 10;
 
 /// Returns `None` if the server does not report it. Also answers without a leader.
 pub(super) async fn fetch(context: &Context) -> Option<Problems> {
-    let path = Path::new("/v1/cluster/problems").flag("stale", true);
+    let path = Path::new("/v1/cluster/problems").with_flag("stale", true);
     // An older server does not judge.
     context.client.get(path).await.ok().filter(|response: &Problems| !response.headline.is_empty())
 }
@@ -30,20 +30,21 @@ pub(super) fn reports_no_leader(response: &Problems) -> bool {
 pub(super) fn findings(response: &Problems, now_ms: u64) -> Vec<Finding> {
     let causes: Vec<&Problem> =
         response.problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
-    let mut findings: Vec<Finding> = causes.iter().take(LISTED_MAX).map(|problem| finding(problem, now_ms)).collect();
-    if causes.len() > LISTED_MAX {
-        let found = format!("{} more problems", causes.len() - LISTED_MAX);
-        findings.push(warning(CHECK, found, "konsulctl services; konsulctl nodes"));
+    let mut findings: Vec<Finding> =
+        causes.iter().take(LISTED_PROBLEMS_MAX).map(|problem| finding(problem, now_ms)).collect();
+    if causes.len() > LISTED_PROBLEMS_MAX {
+        let found = format!("{} more problems", causes.len() - LISTED_PROBLEMS_MAX);
+        findings.push(warning(CHECK_NAME, found, "konsulctl services; konsulctl nodes"));
     }
     let hidden: Vec<String> =
         response.hidden.iter().map(|hidden| format!("{} ({})", hidden.what, hidden.right)).collect();
     if !hidden.is_empty() {
-        findings.push(unknown(CHECK, format!("this user may not see {}", hidden.join(", ")), SUDO_REMEDY));
+        findings.push(unknown(CHECK_NAME, format!("this user may not see {}", hidden.join(", ")), SUDO_REMEDY));
     }
-    let unknowns = response.unknown.iter().map(|text| unknown(CHECK, text.clone(), "run this again in a moment"));
+    let unknowns = response.unknown.iter().map(|text| unknown(CHECK_NAME, text.clone(), "run this again in a moment"));
     findings.extend(unknowns);
     if findings.is_empty() && response.count == 0 {
-        findings.push(ok(CHECK, response.headline.clone()));
+        findings.push(ok(CHECK_NAME, response.headline.clone()));
     }
     findings
 }
@@ -55,7 +56,7 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
     let found = format!("{}{}{}", explanation.title, since.unwrap_or_default(), cause.unwrap_or_default());
     let runbook = Some(&explanation.runbook).filter(|runbook| !runbook.is_empty());
     let runbook = runbook.map(|runbook| format!("\nsee /usr/share/konsul/runbooks/{runbook}"));
-    warning(CHECK, found, format!("{}{}", explanation.next, runbook.unwrap_or_default()))
+    warning(CHECK_NAME, found, format!("{}{}", explanation.next, runbook.unwrap_or_default()))
 }
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.
@@ -65,16 +66,16 @@ pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> Str
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();
     let is_unanswered = |finding: &&Finding| match finding.verdict {
-        Verdict::Ok => false,
+        FindingLevel::Ok => false,
         // A cluster with few voters still answers.
-        Verdict::Warning => finding.check == "cluster",
-        Verdict::Problem | Verdict::Unknown => ["cluster", "quorum"].contains(&finding.check),
+        FindingLevel::Warning => finding.check == "cluster",
+        FindingLevel::Problem | FindingLevel::Unknown => ["cluster", "quorum"].contains(&finding.check),
     };
     let unanswered = findings.iter().find(is_unanswered);
     if let Some(unanswered) = unanswered {
         return format!("It is unknown what fails: {}", first_line(unanswered));
     }
-    let worst = findings.iter().find(|finding| finding.verdict == Verdict::Problem);
+    let worst = findings.iter().find(|finding| finding.verdict == FindingLevel::Problem);
     match (worst, response) {
         (Some(worst), _) => format!("This host has a problem with its {}: {}", worst.check, first_line(worst)),
         (None, Some(response)) => response.headline.clone(),
@@ -85,7 +86,7 @@ pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notification::text_about;
+    use crate::notification::message_text_for;
     use serde::Deserialize;
 
     /// The time at which the responses in the file were written.
@@ -93,7 +94,7 @@ mod tests {
 
     /// A situation, and what the daemon answers in it.
     #[derive(Deserialize)]
-    struct Situation {
+    struct GoldenCase {
         about: String,
         answer: Problems,
     }
@@ -104,7 +105,7 @@ mod tests {
         let responses = std::fs::read_to_string(responses).expect("the answers");
         let mut lines = Vec::new();
         for line in responses.lines() {
-            let Situation { about, answer: response } = serde_json::from_str(line).expect("a situation");
+            let GoldenCase { about, answer: response } = serde_json::from_str(line).expect("a situation");
             let findings = findings(&response, NOW_MS);
             assert_eq!(headline(Some(&response), &findings), response.headline, "the page and the doctor say the same");
             lines.push(format!("{about}: {}", response.headline));
@@ -112,7 +113,7 @@ mod tests {
                 lines.push(format!("  {}: {found}", verdict.as_str()));
                 lines.extend(remedy.map(|remedy| format!("      {remedy}")));
             }
-            let message = text_about(&response, NOW_MS).unwrap_or_default();
+            let message = message_text_for(&response, NOW_MS).unwrap_or_default();
             lines.extend(message.lines().map(|line| format!("  notification: {line}")));
         }
         let found = format!("{}\n", lines.join("\n"));

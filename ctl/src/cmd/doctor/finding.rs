@@ -5,7 +5,7 @@ use serde::Serialize;
 /// The state of a part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Verdict {
+pub(crate) enum FindingLevel {
     /// Correct.
     Ok,
     /// The check could not be performed.
@@ -16,13 +16,13 @@ pub(crate) enum Verdict {
     Problem,
 }
 
-impl Verdict {
+impl FindingLevel {
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Verdict::Ok => "ok",
-            Verdict::Unknown => "unknown",
-            Verdict::Warning => "warning",
-            Verdict::Problem => "PROBLEM",
+            FindingLevel::Ok => "ok",
+            FindingLevel::Unknown => "unknown",
+            FindingLevel::Warning => "warning",
+            FindingLevel::Problem => "PROBLEM",
         }
     }
 }
@@ -32,7 +32,7 @@ impl Verdict {
 pub(crate) struct Finding {
     /// The part that was checked.
     pub(super) check: &'static str,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: FindingLevel,
     /// The observed state.
     pub(super) found: String,
     /// The remedy. Absent if the state is correct.
@@ -44,12 +44,13 @@ pub(crate) struct Finding {
 pub(super) const SUDO_REMEDY: &str = "run this with sudo";
 
 /// The remedy for a missing permission on an agent, where root needs a token, too.
-pub(super) const AGENT_REMEDY: &str =
+pub(super) const AGENT_PERMISSION_REMEDY: &str =
     "run this on a server, or set KONSUL_HTTP_TOKEN to a token that may read the cluster";
 
 /// Corrects the remedy of a finding about the cluster for an agent.
 pub(super) fn with_agent_remedy(finding: Finding) -> Finding {
-    let remedy = finding.remedy.map(|remedy| if remedy == SUDO_REMEDY { AGENT_REMEDY.to_owned() } else { remedy });
+    let remedy =
+        finding.remedy.map(|remedy| if remedy == SUDO_REMEDY { AGENT_PERMISSION_REMEDY.to_owned() } else { remedy });
     Finding { remedy, ..finding }
 }
 
@@ -68,17 +69,17 @@ pub(super) fn merge_sudo_findings(findings: Vec<Finding>) -> Vec<Finding> {
 
 /// A finding without a problem.
 pub(super) fn ok(check: &'static str, found: impl Into<String>) -> Finding {
-    Finding { check, verdict: Verdict::Ok, found: found.into(), remedy: None }
+    Finding { check, verdict: FindingLevel::Ok, found: found.into(), remedy: None }
 }
 
 pub(super) fn unknown(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { check, verdict: Verdict::Unknown, found: found.into(), remedy: Some(remedy.into()) }
+    Finding { check, verdict: FindingLevel::Unknown, found: found.into(), remedy: Some(remedy.into()) }
 }
 
 pub(super) fn warning(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { check, verdict: Verdict::Warning, found: found.into(), remedy: Some(remedy.into()) }
+    Finding { check, verdict: FindingLevel::Warning, found: found.into(), remedy: Some(remedy.into()) }
 }
 
 pub(super) fn problem(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { check, verdict: Verdict::Problem, found: found.into(), remedy: Some(remedy.into()) }
+    Finding { check, verdict: FindingLevel::Problem, found: found.into(), remedy: Some(remedy.into()) }
 }

@@ -1,6 +1,6 @@
 //! Checks the host and the daemon's process: the clock, the limits of the kernel, the sandbox.
 
-use super::cluster::Service;
+use super::cluster::UnitProperties;
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use super::net;
 use super::settings::Settings;
@@ -10,43 +10,43 @@ use std::process::Command;
 /// Files that a node needs in addition to client connections: its data, the other nodes, blocking queries.
 const EXTRA_OPEN_FILES: u64 = 1024;
 /// Minimum queue of connections that wait to be accepted while the service restarts.
-const BACKLOG_MIN: u64 = 1024;
+const LISTEN_BACKLOG_MIN: u64 = 1024;
 
 /// The process of the daemon on this host, as the kernel reports it.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct DaemonProcess {
     pub(super) pid: u32,
-    status: String,
-    limits: String,
+    proc_status: String,
+    proc_limits: String,
 }
 
-impl Process {
+impl DaemonProcess {
     /// Finds the process that listens on a configured address, or else the main process of this host's unit.
-    pub(super) fn find(settings: &Settings) -> Option<Process> {
-        let of_unit = || Service::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
+    pub(super) fn find(settings: &Settings) -> Option<DaemonProcess> {
+        let of_unit = || UnitProperties::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
         let holders = settings.listen_addresses().into_iter().find_map(|(_, address)| net::port_owner(address));
         let pid = holders.filter(|(_, name)| name == "konsuld").map(|(pid, _)| pid).or_else(of_unit)?;
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        Some(Process { pid, status: read("status"), limits: read("limits") })
+        Some(DaemonProcess { pid, proc_status: read("status"), proc_limits: read("limits") })
     }
 
     /// Returns a value of /proc/PID/status.
-    fn field(&self, name: &str) -> Option<&str> {
-        let line = self.status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    fn status_field(&self, name: &str) -> Option<&str> {
+        let line = self.proc_status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         line.split_whitespace().next()
     }
 
     /// Returns the soft limit, or `None` if it is unlimited.
     fn open_files_max(&self) -> Option<u64> {
-        let line = self.limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+        let line = self.proc_limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
         line.split_whitespace().next()?.parse().ok()
     }
 }
 
-pub(super) fn check(settings: &Settings, process: Option<&Process>) -> Vec<Finding> {
-    let mut findings = vec![clock(), backlog()];
+pub(super) fn check(settings: &Settings, process: Option<&DaemonProcess>) -> Vec<Finding> {
+    let mut findings = vec![check_clock(), check_listen_backlog()];
     match process {
-        Some(process) => findings.extend([open_files(settings, process), sandbox(process)]),
+        Some(process) => findings.extend([check_open_files_limit(settings, process), check_sandbox(process)]),
         None => {
             let remedy = "start it: systemctl start konsul. If it stops again, `journalctl -u konsul` names the reason";
             findings.push(unknown("sandbox", "konsuld does not run on this host", remedy));
@@ -56,51 +56,51 @@ pub(super) fn check(settings: &Settings, process: Option<&Process>) -> Vec<Findi
 }
 
 /// Checks the clock. The cluster does not depend on wall clocks, but certificates, tokens and the audit do.
-fn clock() -> Finding {
-    const CHECK: &str = "clock";
+fn check_clock() -> Finding {
+    const CHECK_NAME: &str = "clock";
     let remedy = "run chrony or systemd-timesyncd";
     let text = Command::new("timedatectl").args(["show", "--property=NTPSynchronized", "--value"]).output();
     match text.map(|text| String::from_utf8_lossy(&text.stdout).trim().to_owned()) {
-        Ok(text) if text == "yes" => ok(CHECK, "synchronised"),
-        Ok(text) if text == "no" => warning(CHECK, "the clock of this host is not synchronised", remedy),
-        Ok(_) | Err(_) => unknown(CHECK, "it is unknown whether the clock is synchronised (timedatectl)", remedy),
+        Ok(text) if text == "yes" => ok(CHECK_NAME, "synchronised"),
+        Ok(text) if text == "no" => warning(CHECK_NAME, "the clock of this host is not synchronised", remedy),
+        Ok(_) | Err(_) => unknown(CHECK_NAME, "it is unknown whether the clock is synchronised (timedatectl)", remedy),
     }
 }
 
-fn backlog() -> Finding {
-    const CHECK: &str = "backlog";
-    const FILE: &str = "/proc/sys/net/core/somaxconn";
-    let Some(most) = fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse::<u64>().ok()) else {
-        return unknown(CHECK, format!("cannot read {FILE}"), "mount /proc");
+fn check_listen_backlog() -> Finding {
+    const CHECK_NAME: &str = "backlog";
+    const SOMAXCONN_PATH: &str = "/proc/sys/net/core/somaxconn";
+    let Some(most) = fs::read_to_string(SOMAXCONN_PATH).ok().and_then(|text| text.trim().parse::<u64>().ok()) else {
+        return unknown(CHECK_NAME, format!("cannot read {SOMAXCONN_PATH}"), "mount /proc");
     };
     let found = format!("{most} connections may wait while the service restarts");
-    if most < BACKLOG_MIN {
-        return warning(CHECK, found, "run sysctl net.core.somaxconn=4096, and set it in a file in /etc/sysctl.d");
+    if most < LISTEN_BACKLOG_MIN {
+        return warning(CHECK_NAME, found, "run sysctl net.core.somaxconn=4096, and set it in a file in /etc/sysctl.d");
     }
-    ok(CHECK, found)
+    ok(CHECK_NAME, found)
 }
 
-fn open_files(settings: &Settings, process: &Process) -> Finding {
-    const CHECK: &str = "open files";
+fn check_open_files_limit(settings: &Settings, process: &DaemonProcess) -> Finding {
+    const CHECK_NAME: &str = "open files";
     let wanted = settings.connections_max() + EXTRA_OPEN_FILES;
     match process.open_files_max() {
         Some(most) if most < wanted => problem(
-            CHECK,
+            CHECK_NAME,
             format!("konsuld may open {most} files, but http.connections_max needs {wanted}"),
             "set LimitNOFILE=1048576 in the unit, which is its default, or lower http.connections_max",
         ),
-        Some(most) => ok(CHECK, format!("konsuld may open {most} files")),
-        None if process.limits.is_empty() => unknown(CHECK, "cannot read the limits of konsuld", SUDO_REMEDY),
-        None => ok(CHECK, "konsuld may open any number of files"),
+        Some(most) => ok(CHECK_NAME, format!("konsuld may open {most} files")),
+        None if process.proc_limits.is_empty() => unknown(CHECK_NAME, "cannot read the limits of konsuld", SUDO_REMEDY),
+        None => ok(CHECK_NAME, "konsuld may open any number of files"),
     }
 }
 
 /// Checks the sandbox. The kernel reports the actual restrictions, including those of a drop-in or of another way to start the process.
-fn sandbox(process: &Process) -> Finding {
-    const CHECK: &str = "sandbox";
-    let is = |name: &str, wanted: &str| process.field(name).is_some_and(|found| found == wanted);
-    if process.status.is_empty() {
-        return unknown(CHECK, "cannot read the restrictions of konsuld", SUDO_REMEDY);
+fn check_sandbox(process: &DaemonProcess) -> Finding {
+    const CHECK_NAME: &str = "sandbox";
+    let is = |name: &str, wanted: &str| process.status_field(name).is_some_and(|found| found == wanted);
+    if process.proc_status.is_empty() {
+        return unknown(CHECK_NAME, "cannot read the restrictions of konsuld", SUDO_REMEDY);
     }
     let holes: Vec<&str> = [
         (is("Uid", "0"), "it runs as root"),
@@ -112,11 +112,11 @@ fn sandbox(process: &Process) -> Finding {
     .filter_map(|(hole, text)| hole.then_some(text))
     .collect();
     if holes.is_empty() {
-        return ok(CHECK, format!("konsuld (process {}) is confined", process.pid));
+        return ok(CHECK_NAME, format!("konsuld (process {}) is confined", process.pid));
     }
     let found = format!("konsuld (process {}) is not confined: {}", process.pid, holes.join(", "));
     warning(
-        CHECK,
+        CHECK_NAME,
         found,
         "start it by its systemd unit, and check `systemctl cat konsul` for drop-ins that weaken the sandbox",
     )

@@ -16,9 +16,9 @@ mod notifications;
 mod settings;
 
 use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, exit::Exit, output};
-use agent::Node;
-use finding::{Finding, Verdict};
-use host::Process;
+use agent::DetectedNode;
+use finding::{Finding, FindingLevel};
+use host::DaemonProcess;
 use konsul_api::text::{escape_name, escape_text};
 use serde::Serialize;
 use settings::Settings;
@@ -46,39 +46,39 @@ struct Report {
     /// What fails now, in one sentence.
     headline: String,
     /// The worst verdict of all findings.
-    verdict: Verdict,
+    verdict: FindingLevel,
     findings: Vec<Finding>,
 }
 
 pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Exit> {
     let (settings, of_settings) = Settings::load(doctor.config.as_deref());
     let mut findings = vec![of_settings];
-    let conf = BackupConf::of_file();
+    let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;
-    let is_agent = matches!(node, Node::Agent(_));
-    let responses = !matches!(node, Node::Unreachable(_));
+    let is_agent = matches!(node, DetectedNode::Agent(_));
+    let responses = !matches!(node, DetectedNode::Unreachable(_));
     if !is_agent {
         // An agent stores no data of the cluster.
         findings.extend(disk::check(&settings));
-        findings.extend(backup::settings(&conf));
-        findings.extend(backup::encryption(&conf));
+        findings.extend(backup::check_settings(&conf));
+        findings.extend(backup::check_encryption(&conf));
     }
-    if matches!(node, Node::Server) {
-        findings.extend(backup::restorable_period(&conf, context).await);
+    if matches!(node, DetectedNode::Server) {
+        findings.extend(backup::check_restorable_period(&conf, context).await);
         findings.extend(notifications::check(context).await);
     }
-    let process = Process::find(&settings);
+    let process = DaemonProcess::find(&settings);
     findings.extend(host::check(&settings, process.as_ref()));
-    findings.extend(net::ports(&settings, is_agent, responses && process.is_some()));
+    findings.extend(net::check_ports(&settings, is_agent, responses && process.is_some()));
     let cluster = match node {
-        Node::Unreachable(error) => cluster::server_unreachable(&error, &settings),
-        Node::Agent(found) => {
+        DetectedNode::Unreachable(error) => cluster::unreachable_findings(&error, &settings),
+        DetectedNode::Agent(found) => {
             findings.push(found);
             cluster::check(&settings, true, context).await
         }
-        Node::Server => cluster::check(&settings, false, context).await,
+        DetectedNode::Server => cluster::check(&settings, false, context).await,
     };
-    findings.push(net::check_names(&settings, cluster.addresses).await);
+    findings.push(net::check_name_resolution(&settings, cluster.peer_addresses).await);
     findings.extend(cluster.findings);
     let mut failures = None;
     if responses {
@@ -87,18 +87,18 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
             .filter(|response| !cluster.is_leaderless || failures::reports_no_leader(response));
         findings.extend(definitions::check(context, failures.as_mut()).await);
         findings.extend(access::check(&settings, is_agent, context).await);
-        findings.extend(access::join_tokens(context).await);
-        findings.extend(access::default_token(&settings, context).await);
+        findings.extend(access::check_join_tokens(context).await);
+        findings.extend(access::check_default_token(&settings, context).await);
         let of_cluster = failures.iter().flat_map(|response| failures::findings(response, now_ms()));
         findings.extend(of_cluster.map(|found| if is_agent { finding::with_agent_remedy(found) } else { found }));
     }
     findings.push(net::check_service_dns(&settings).await);
     let findings = finding::merge_sudo_findings(findings);
-    let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Ok);
+    let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingLevel::Ok);
     let report = Report { headline: failures::headline(failures.as_ref(), &findings), verdict, findings };
-    context.output.result(&report, || describe(&report))?;
+    context.output.print_result(&report, || describe(&report))?;
     context.has_printed_reachability.set(true);
-    let bad = if doctor.strict { Verdict::Warning } else { Verdict::Problem };
+    let bad = if doctor.strict { FindingLevel::Warning } else { FindingLevel::Problem };
     Ok(match (verdict >= bad, cluster.is_leaderless) {
         (false, _) => Exit::Done,
         (true, true) => Exit::Leaderless,

@@ -19,27 +19,29 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 const RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
 /// The service that every cluster has. Its instances are the members.
 const MEMBERS_SERVICE: &str = "consul";
-const PORT: &str = "port";
+const PORT_CHECK_NAME: &str = "port";
 /// The state of a listening socket in /proc/net/tcp.
-const TCP_LISTEN: &str = "0A";
+const TCP_STATE_LISTEN: &str = "0A";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
-const OWN_PROCESSES: [&str; 2] = ["konsuld", "systemd"];
+const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 
 /// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
-pub(super) fn ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
-    let listening = listening();
+pub(super) fn check_ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
+    let listening = listening_sockets();
     let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
-    let is_aside = migration::is_konsul_aside();
+    let is_aside = migration::is_konsul_on_side_ports();
     let look = |(key, address)| match key {
         // A cluster of one keeps this port closed.
-        "peer.listen" => port(key, address, &listening, false),
-        _ if is_aside => ok(PORT, format!("{key} {address} is not used until `konsulctl migrate switch` has finished")),
-        _ => port(key, address, &listening, is_running),
+        "peer.listen" => check_port(key, address, &listening, false),
+        _ if is_aside => {
+            ok(PORT_CHECK_NAME, format!("{key} {address} is not used until `konsulctl migrate switch` has finished"))
+        }
+        _ => check_port(key, address, &listening, is_running),
     };
     used.map(look).collect()
 }
 
-fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)], is_expected: bool) -> Finding {
+fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)], is_expected: bool) -> Finding {
     let clash = |found: &SocketAddr| {
         let same_ip = found.ip() == wanted.ip() || found.ip().is_unspecified() || wanted.ip().is_unspecified();
         found.port() == wanted.port() && same_ip
@@ -48,31 +50,42 @@ fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)
         if is_expected && wanted.port() != 0 {
             let remedy = "apply the configuration, as root: systemctl daemon-reload && systemctl stop konsul.service \
                           'konsul-*.socket' && systemctl start konsul";
-            return warning(PORT, format!("{key} {wanted} is configured, but the node does not listen there"), remedy);
+            return warning(
+                PORT_CHECK_NAME,
+                format!("{key} {wanted} is configured, but the node does not listen there"),
+                remedy,
+            );
         }
-        return ok(PORT, format!("{key} {wanted} is free"));
+        return ok(PORT_CHECK_NAME, format!("{key} {wanted} is free"));
     };
     match socket_owner(inode) {
-        Some((_, name)) if OWN_PROCESSES.contains(&name.as_str()) => {
-            ok(PORT, format!("{key} {wanted} is held by {name}"))
+        Some((_, name)) if ALLOWED_PORT_OWNERS.contains(&name.as_str()) => {
+            ok(PORT_CHECK_NAME, format!("{key} {wanted} is held by {name}"))
         }
         Some((pid, name)) => problem(
-            PORT,
+            PORT_CHECK_NAME,
             format!("{key} {wanted} is in use by {name} (process {pid})"),
             format!("stop that process, or give {key} another port"),
         ),
-        None => unknown(PORT, format!("{key} {wanted} is in use; only root can see by which process"), SUDO_REMEDY),
+        None => unknown(
+            PORT_CHECK_NAME,
+            format!("{key} {wanted} is in use; only root can see by which process"),
+            SUDO_REMEDY,
+        ),
     }
 }
 
 /// Returns the addresses on which processes listen, with the inode of each socket.
-fn listening() -> Vec<(SocketAddr, String)> {
+fn listening_sockets() -> Vec<(SocketAddr, String)> {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    [read("/proc/net/tcp"), read("/proc/net/tcp6")].iter().flat_map(|text| text.lines().filter_map(listener)).collect()
+    [read("/proc/net/tcp"), read("/proc/net/tcp6")]
+        .iter()
+        .flat_map(|text| text.lines().filter_map(parse_listening_socket))
+        .collect()
 }
 
 /// Parses a line with `sl local_address rem_address st … inode` (proc(5)).
-fn listener(line: &str) -> Option<(SocketAddr, String)> {
+fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
     let mut fields = line.split_whitespace().skip(1);
     let (local, state) = (fields.next()?, fields.nth(1)?);
     let inode = fields.nth(5)?;
@@ -84,18 +97,18 @@ fn listener(line: &str) -> Option<(SocketAddr, String)> {
         _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?)),
     };
     let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    (state == TCP_LISTEN).then(|| (address, inode.to_owned()))
+    (state == TCP_STATE_LISTEN).then(|| (address, inode.to_owned()))
 }
 
 /// Returns the process that listens on this address.
 pub(super) fn port_owner(address: SocketAddr) -> Option<(u32, String)> {
-    let listening = listening();
+    let listening = listening_sockets();
     let (_, inode) = listening.iter().find(|(found, _)| *found == address)?;
     socket_owner(inode)
 }
 
 /// Returns the id and the name of every process.
-fn processes() -> Vec<(u32, String)> {
+fn list_processes() -> Vec<(u32, String)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let named = |pid| Some((pid, fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned()));
@@ -109,14 +122,14 @@ fn socket_owner(inode: &str) -> Option<(u32, String)> {
         let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         open.filter_map(|fd| fs::read_link(fd.path()).ok()).any(|link| link.as_os_str() == wanted.as_str())
     };
-    let mut holders: Vec<_> = processes().into_iter().filter(|(pid, _)| has(*pid)).collect();
-    holders.sort_by_key(|(_, name)| !OWN_PROCESSES.contains(&name.as_str()));
+    let mut holders: Vec<_> = list_processes().into_iter().filter(|(pid, _)| has(*pid)).collect();
+    holders.sort_by_key(|(_, name)| !ALLOWED_PORT_OWNERS.contains(&name.as_str()));
     holders.into_iter().next()
 }
 
 /// Checks the names in the configuration and those of the cluster's members.
-pub(super) async fn check_names(settings: &Settings, members: Vec<String>) -> Finding {
-    const CHECK: &str = "names";
+pub(super) async fn check_name_resolution(settings: &Settings, members: Vec<String>) -> Finding {
+    const CHECK_NAME: &str = "names";
     let of_members = members.into_iter().map(|address| ("a member", address));
     let names: BTreeSet<(&str, String)> = settings.host_names().into_iter().chain(of_members).collect();
     let mut bad = Vec::new();
@@ -133,10 +146,10 @@ pub(super) async fn check_names(settings: &Settings, members: Vec<String>) -> Fi
         }
     }
     match (bad.is_empty(), names.len()) {
-        (true, 0) => ok(CHECK, "the configuration contains no names"),
-        (true, all) => ok(CHECK, format!("{all} of {all} resolve")),
+        (true, 0) => ok(CHECK_NAME, "the configuration contains no names"),
+        (true, all) => ok(CHECK_NAME, format!("{all} of {all} resolve")),
         (false, _) => problem(
-            CHECK,
+            CHECK_NAME,
             bad.join("; "),
             "correct the name, /etc/hosts or /etc/resolv.conf; every node has to resolve it",
         ),
@@ -145,19 +158,19 @@ pub(super) async fn check_names(settings: &Settings, members: Vec<String>) -> Fi
 
 /// Checks whether applications on this host find services by name.
 pub(super) async fn check_service_dns(settings: &Settings) -> Finding {
-    const CHECK: &str = "dns";
+    const CHECK_NAME: &str = "dns";
     let name = format!("{MEMBERS_SERVICE}.service.{}", settings.domain());
     let response = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
     if response.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
-        return ok(CHECK, format!("applications on this host resolve {name}"));
+        return ok(CHECK_NAME, format!("applications on this host resolve {name}"));
     }
     if Path::new(RESOLVED_DROP_IN).symlink_metadata().is_ok() {
         let remedy =
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
-        return problem(CHECK, format!("{RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
+        return problem(CHECK_NAME, format!("{RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
     }
     let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
-    ok(CHECK, format!("the resolver of this host does not query Konsul; {how}"))
+    ok(CHECK_NAME, format!("the resolver of this host does not query Konsul; {how}"))
 }
 
 #[cfg(test)]
@@ -168,12 +181,15 @@ mod tests {
     fn listening_sockets_are_read_as_the_kernel_writes_them() {
         let line =
             "   0: 0100007F:2134 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0";
-        assert_eq!(listener(line), Some(("127.0.0.1:8500".parse().expect("address"), "4711".to_owned())));
+        assert_eq!(parse_listening_socket(line), Some(("127.0.0.1:8500".parse().expect("address"), "4711".to_owned())));
         let six = "   1: 00000000000000000000000001000000:2134 00000000000000000000000000000000:0000 0A 00000000:00000000 \
                    00:00000000 00000000     0        0 4712 1 0";
-        assert_eq!(listener(six), Some(("[::1]:8500".parse().expect("address"), "4712".to_owned())));
+        assert_eq!(parse_listening_socket(six), Some(("[::1]:8500".parse().expect("address"), "4712".to_owned())));
         let connected = line.replace(" 0A ", " 01 ");
-        assert_eq!(listener(&connected), None);
-        assert_eq!(listener("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt"), None);
+        assert_eq!(parse_listening_socket(&connected), None);
+        assert_eq!(
+            parse_listening_socket("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt"),
+            None
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 use toml::{Table, Value};
 
-const CHECK: &str = "configuration";
+const CHECK_NAME: &str = "configuration";
 
 /// The effective configuration, as far as the doctor checks it.
 #[derive(Debug)]
@@ -34,20 +34,20 @@ impl Settings {
             Ok(message) => message,
             Err(error) => {
                 let found = format!("cannot run {program}: {error}; the other checks use its defaults");
-                return (nothing, problem(CHECK, found, "install konsuld beside konsulctl, or put it into $PATH"));
+                return (nothing, problem(CHECK_NAME, found, "install konsuld beside konsulctl, or put it into $PATH"));
             }
         };
         if !message.status.success() {
             let text = String::from_utf8_lossy(&message.stderr).trim().to_owned();
             let remedy = "correct the configuration; `konsuld --check-config` checks it, and konsul.toml(5) describes \
                           every key";
-            return (nothing, problem(CHECK, text, remedy));
+            return (nothing, problem(CHECK_NAME, text, remedy));
         }
         match String::from_utf8_lossy(&message.stdout).parse::<Table>() {
-            Ok(table) => (Settings { table }, ok(CHECK, "valid")),
+            Ok(table) => (Settings { table }, ok(CHECK_NAME, "valid")),
             Err(error) => {
                 let found = format!("the output of {program} --print-config cannot be read: {error}");
-                (nothing, problem(CHECK, found, "install konsuld and konsulctl of the same version"))
+                (nothing, problem(CHECK_NAME, found, "install konsuld and konsulctl of the same version"))
             }
         }
     }
@@ -61,68 +61,68 @@ impl Settings {
         self.table.get(section)?.get(key)
     }
 
-    fn text(&self, section: &str, key: &str) -> Option<&str> {
+    fn get_str(&self, section: &str, key: &str) -> Option<&str> {
         self.get(section, key)?.as_str()
     }
 
-    fn texts(&self, section: &str, key: &str) -> Vec<&str> {
+    fn get_str_list(&self, section: &str, key: &str) -> Vec<&str> {
         let list = self.get(section, key).and_then(Value::as_array);
         list.into_iter().flatten().filter_map(Value::as_str).collect()
     }
 
-    fn number(&self, section: &str, key: &str) -> Option<u64> {
+    fn get_u64(&self, section: &str, key: &str) -> Option<u64> {
         self.get(section, key)?.as_integer()?.try_into().ok()
     }
 
     /// Returns the DNS domain of Konsul.
     pub(super) fn domain(&self) -> &str {
-        self.text("dns", "domain").unwrap_or("consul")
+        self.get_str("dns", "domain").unwrap_or("consul")
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {
-        PathBuf::from(self.text("storage", "data_dir").unwrap_or("/var/lib/konsul"))
+        PathBuf::from(self.get_str("storage", "data_dir").unwrap_or("/var/lib/konsul"))
     }
 
     /// Returns the file with the key that a node needs to admit others.
-    pub(super) fn sealing_key(&self) -> PathBuf {
+    pub(super) fn sealing_key_path(&self) -> PathBuf {
         let usual = || self.data_dir().join("secrets/sealing.key");
-        self.text("cluster", "sealing_key_file").map_or_else(usual, PathBuf::from)
+        self.get_str("cluster", "sealing_key_file").map_or_else(usual, PathBuf::from)
     }
 
     /// Returns the directory of the state, if it is not in the data directory.
     pub(super) fn state_dir(&self) -> Option<PathBuf> {
-        self.text("storage", "state_dir").map(PathBuf::from)
+        self.get_str("storage", "state_dir").map(PathBuf::from)
     }
 
     pub(super) fn free_reserve_bytes(&self) -> u64 {
-        self.number("storage", "free_reserve").unwrap_or(256 << 20)
+        self.get_u64("storage", "free_reserve").unwrap_or(256 << 20)
     }
 
     pub(super) fn connections_max(&self) -> u64 {
-        self.number("http", "connections_max").unwrap_or(20_000)
+        self.get_u64("http", "connections_max").unwrap_or(20_000)
     }
 
     /// Returns whether the administrators of this host have their own socket.
     pub(super) fn has_admin_socket(&self) -> bool {
-        Path::new(self.text("http", "admin_socket").unwrap_or(ADMIN_SOCKET)).exists()
+        Path::new(self.get_str("http", "admin_socket").unwrap_or(ADMIN_SOCKET)).exists()
     }
 
     pub(super) fn default_token_file(&self) -> Option<&str> {
-        self.text("http", "default_token_file")
+        self.get_str("http", "default_token_file")
     }
 
     /// Returns whether clients must present a certificate on the TLS port.
     pub(super) fn requires_client_cert(&self) -> bool {
-        self.text("https", "client_ca_file").is_some()
+        self.get_str("https", "client_ca_file").is_some()
     }
 
     /// Returns the addresses on which the node listens: for clients, resolvers and other nodes.
     pub(super) fn listen_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let http = self.texts("http", "listen");
+        let http = self.get_str_list("http", "listen");
         let http = if self.get("http", "listen").is_none() { vec!["127.0.0.1:8500"] } else { http };
-        let rpc = self.text("peer", "listen").unwrap_or("0.0.0.0:8300");
-        let dns = self.texts("dns", "listen").into_iter().map(|address| ("dns.listen", address));
-        let https = self.texts("https", "listen").into_iter().map(|address| ("https.listen", address));
+        let rpc = self.get_str("peer", "listen").unwrap_or("0.0.0.0:8300");
+        let dns = self.get_str_list("dns", "listen").into_iter().map(|address| ("dns.listen", address));
+        let https = self.get_str_list("https", "listen").into_iter().map(|address| ("https.listen", address));
         let http = http.into_iter().map(|address| ("http.listen", address)).chain(https);
         let all = http.chain(dns).chain([("peer.listen", rpc)]);
         all.filter_map(|(key, address)| Some((key, address.parse().ok()?))).collect()
@@ -130,23 +130,24 @@ impl Settings {
 
     /// Returns the names and addresses that the node connects to, or announces to others: key and `host:port`.
     pub(super) fn host_names(&self) -> Vec<(&'static str, String)> {
-        let advertised = self.text("peer", "advertise").map(|name| ("peer.advertise", name.to_owned()));
-        let seeds = self.texts("discovery", "seeds").into_iter().map(|seed| ("discovery.seeds", seed.to_owned()));
+        let advertised = self.get_str("peer", "advertise").map(|name| ("peer.advertise", name.to_owned()));
+        let seeds =
+            self.get_str_list("discovery", "seeds").into_iter().map(|seed| ("discovery.seeds", seed.to_owned()));
         // ID=NAME@HOST:PORT
-        let peers = self.texts("cluster", "peers").into_iter();
+        let peers = self.get_str_list("cluster", "peers").into_iter();
         let peers = peers.filter_map(|peer| Some(("cluster.peers", peer.split_once('@')?.1.to_owned())));
         advertised.into_iter().chain(seeds).chain(peers).collect()
     }
 
     /// Returns the lifetime of certificates from the cluster's own CA. The text has the form `259200000ms`.
     pub(super) fn certificate_lifetime(&self) -> Duration {
-        let ms = self.text("cluster", "certificate_life").and_then(|text| text.strip_suffix("ms")?.parse().ok());
+        let ms = self.get_str("cluster", "certificate_life").and_then(|text| text.strip_suffix("ms")?.parse().ok());
         ms.map_or(Duration::ZERO, Duration::from_millis)
     }
 
     /// Returns the certificates that the operator provides: key and file.
-    pub(super) fn certificates(&self) -> Vec<(&'static str, PathBuf)> {
+    pub(super) fn certificate_paths(&self) -> Vec<(&'static str, PathBuf)> {
         let files = [("tls.cert_file", "cert_file"), ("tls.ca_file", "ca_file")];
-        files.into_iter().filter_map(|(key, name)| Some((key, self.text("tls", name)?.into()))).collect()
+        files.into_iter().filter_map(|(key, name)| Some((key, self.get_str("tls", name)?.into()))).collect()
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     output,
     path::Path,
 };
@@ -98,7 +98,7 @@ pub(crate) struct ClientName {
 
 impl ClientName {
     fn path(&self, what: &str) -> Path {
-        Path::below(&format!("/v1/identity/{what}/"), &format!("{}/{}", self.of.tenant, self.id))
+        Path::of_object(&format!("/v1/identity/{what}/"), &format!("{}/{}", self.of.tenant, self.id))
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             create(&client, &request, context).await
         }
         Clients::List(of) => list(&of, context).await,
-        Clients::Show(client) => context.show(&ApiRequest::get(client.path("client")), describe).await,
+        Clients::Show(client) => context.send_and_print(&ApiRequest::get(client.path("client")), describe).await,
         Clients::Set { client, audience, scope, no_scopes } => {
             let request = ClientRequest {
                 audiences: (!audience.is_empty()).then_some(audience),
@@ -117,28 +117,28 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
                 enabled: None,
             };
             if request == ClientRequest::default() {
-                return Err(usage("specify the change with --audience, --scope or --no-scopes"));
+                return Err(usage_error("specify the change with --audience, --scope or --no-scopes"));
             }
-            change(&client, &request, context).await
+            update_client(&client, &request, context).await
         }
-        Clients::Secret { client, delete_old } => secret(&client, delete_old, context).await,
+        Clients::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
         Clients::Disable(client) => {
-            change(&client, &ClientRequest { enabled: Some(false), ..ClientRequest::default() }, context).await
+            update_client(&client, &ClientRequest { enabled: Some(false), ..ClientRequest::default() }, context).await
         }
         Clients::Enable(client) => {
-            change(&client, &ClientRequest { enabled: Some(true), ..ClientRequest::default() }, context).await
+            update_client(&client, &ClientRequest { enabled: Some(true), ..ClientRequest::default() }, context).await
         }
         Clients::Delete(client) => {
             let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
-            context.show(&ApiRequest::delete(client.path("client")), deleted).await
+            context.send_and_print(&ApiRequest::delete(client.path("client")), deleted).await
         }
     }
 }
 
 async fn create(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
-    let made: Client = context.client.json(&ApiRequest::post(client.path("client")).json(request)?).await?;
-    context.output.result(&made, || made.secret.clone().unwrap_or_default())?;
-    let tenant = Path::below("/v1/identity/tenant/", &client.of.tenant);
+    let made: Client = context.client.send_for_json(&ApiRequest::post(client.path("client")).json(request)?).await?;
+    context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
+    let tenant = Path::of_object("/v1/identity/tenant/", &client.of.tenant);
     let Tenant { issuer, .. } = context.client.get(tenant).await?;
     context.output.note(&format!(
         "This is the secret of {}, which is not shown again. The application gets its tokens at {issuer}/token",
@@ -148,7 +148,7 @@ async fn create(client: &ClientName, request: &ClientRequest, context: &Context)
 }
 
 async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::below("/v1/identity/clients/", &of.tenant);
+    let path = Path::of_object("/v1/identity/clients/", &of.tenant);
     let all: Vec<Client> = context.client.get(path).await?;
     let row = |client: &Client| {
         let secrets = client.secrets.last().map(|newest| format!("{}, newest {newest}", client.secrets.len()));
@@ -157,11 +157,11 @@ async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
         output::row(&[&client.id, &output::yes_no(client.enabled), &audiences, &scopes, &secrets])
     };
     let columns = ["CLIENT", "ENABLED", "AUDIENCES", "SCOPES", "SECRETS"];
-    context.output.result(&all, || output::table(&columns, all.iter().map(row)))
+    context.output.print_result(&all, || output::table(&columns, all.iter().map(row)))
 }
 
 fn describe(client: &Client) -> String {
-    output::fields(&[
+    output::format_fields(&[
         ("Client", client.id.clone()),
         ("Enabled", output::yes_no(client.enabled).to_owned()),
         ("Audiences", client.audiences.join(" ")),
@@ -171,19 +171,19 @@ fn describe(client: &Client) -> String {
     ])
 }
 
-async fn change(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
+async fn update_client(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put(client.path("client")).json(request)?;
-    context.show(&request, |_: &Client| format!("changed: {}", client.id)).await
+    context.send_and_print(&request, |_: &Client| format!("changed: {}", client.id)).await
 }
 
-async fn secret(client: &ClientName, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
+async fn add_or_delete_secret(client: &ClientName, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
     let path = client.path("secret");
     if delete_old {
         let deleted = |_: &Client| format!("deleted: only the newest secret of {} is valid", client.id);
-        return context.show(&ApiRequest::delete(path), deleted).await;
+        return context.send_and_print(&ApiRequest::delete(path), deleted).await;
     }
-    let made: Client = context.client.json(&ApiRequest::post(path)).await?;
-    context.output.result(&made, || made.secret.clone().unwrap_or_default())?;
+    let made: Client = context.client.send_for_json(&ApiRequest::post(path)).await?;
+    context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
     context.output.note(
         "The older secret is still valid. When the application uses the new one, delete the older one with \
          --delete-old",

@@ -79,15 +79,15 @@ pub(crate) enum Tenants {
 }
 
 fn path(name: &str) -> Path {
-    Path::below("/v1/identity/tenant/", name)
+    Path::of_object("/v1/identity/tenant/", name)
 }
 
 pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<Exit> {
     match tenants {
         Tenants::Create { name, issuer, ttl } => {
             let request = TenantRequest { issuer: Some(issuer), token_ttl: ttl.map(duration::to_query) };
-            let tenant: Tenant = context.client.json(&ApiRequest::post(path(&name)).json(&request)?).await?;
-            context.output.result(&tenant, || format!("created: {name}"))?;
+            let tenant: Tenant = context.client.send_for_json(&ApiRequest::post(path(&name)).json(&request)?).await?;
+            context.output.print_result(&tenant, || format!("created: {name}"))?;
             context.output.note(&format!(
                 "Applications that accept its tokens need this address: {}\n\
                  Next: konsulctl client create CLIENT --tenant {name} --audience APP",
@@ -98,17 +98,19 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
         Tenants::List => {
             let all: Vec<Tenant> = context.client.get("/v1/identity/tenants").await?;
             let row = |tenant: &Tenant| output::row(&[&tenant.name, &tenant.issuer, &tenant.token_ttl]);
-            context.output.result(&all, || output::table(&["TENANT", "ISSUER", "TOKENS LAST"], all.iter().map(row)))
+            context
+                .output
+                .print_result(&all, || output::table(&["TENANT", "ISSUER", "TOKENS LAST"], all.iter().map(row)))
         }
-        Tenants::Show { name } => context.show(&ApiRequest::get(path(&name)), describe).await,
+        Tenants::Show { name } => context.send_and_print(&ApiRequest::get(path(&name)), describe).await,
         Tenants::Set { name, ttl } => {
             let request = TenantRequest { issuer: None, token_ttl: Some(duration::to_query(ttl)) };
             let changed = |tenant: &Tenant| format!("changed: new tokens of {name} last {}", tenant.token_ttl);
-            context.show(&ApiRequest::put(path(&name)).json(&request)?, changed).await
+            context.send_and_print(&ApiRequest::put(path(&name)).json(&request)?, changed).await
         }
         Tenants::Rotate { name, compromised } => {
-            let at = Path::below("/v1/identity/rotate/", &name);
-            context.show(&ApiRequest::post(at).json(&KeyRotationRequest { compromised })?, describe).await?;
+            let at = Path::of_object("/v1/identity/rotate/", &name);
+            context.send_and_print(&ApiRequest::post(at).json(&KeyRotationRequest { compromised })?, describe).await?;
             if compromised {
                 context.output.note(
                     "Applications with the old keys in their cache refuse new tokens and accept those that a thief \
@@ -118,7 +120,9 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             Ok(Exit::Done)
         }
         Tenants::Delete { name } => {
-            context.show(&ApiRequest::delete(path(&name)), |_: &DeleteResponse| format!("deleted: {name}")).await
+            context
+                .send_and_print(&ApiRequest::delete(path(&name)), |_: &DeleteResponse| format!("deleted: {name}"))
+                .await
         }
     }
 }
@@ -132,7 +136,7 @@ fn describe(tenant: &Tenant) -> String {
         };
         output::row(&[&key.id, &stage, &key.since])
     });
-    let fields = output::fields(&[
+    let fields = output::format_fields(&[
         ("Tenant", tenant.name.clone()),
         ("Issuer", tenant.issuer.clone()),
         ("Token lifetime", tenant.token_ttl.clone()),

@@ -2,7 +2,7 @@
 
 use super::{
     Consistency, get_optional,
-    key::{Key, note_if_unusual},
+    key::{Key, note_if_not_normalized},
 };
 use crate::{
     context::Context,
@@ -57,7 +57,7 @@ enum Format {
 
 impl Format {
     /// Returns the entry, with the separator after the previous one.
-    fn entry(self, entry: Entry<'_>, is_first: bool) -> anyhow::Result<Vec<u8>> {
+    fn encode_entry(self, entry: Entry<'_>, is_first: bool) -> anyhow::Result<Vec<u8>> {
         let encoded = |text: &str| serde_json::to_string(text).context("encode an entry");
         match self {
             Self::Konsul => {
@@ -66,7 +66,7 @@ impl Format {
                 Ok(line)
             }
             Self::Consul => {
-                let Some(key) = entry.text() else {
+                let Some(key) = entry.key_text() else {
                     let name = text::escape_name(&entry.name()?);
                     bail!(
                         "the key '{name}' is not UTF-8 text, which Consul's format cannot hold; export without --format consul"
@@ -84,7 +84,7 @@ impl Format {
     }
 
     /// Returns the text after the last entry.
-    fn end(self, is_empty: bool) -> &'static [u8] {
+    fn trailer(self, is_empty: bool) -> &'static [u8] {
         match (self, is_empty) {
             (Self::Konsul, _) => b"",
             (Self::Consul, true) => b"[]\n",
@@ -95,7 +95,7 @@ impl Format {
 
 pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Exit> {
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
-    let path = export.consistency.add_to(Path::kv(&export.prefix)).flag("recurse", true);
+    let path = export.consistency.add_to(Path::kv(&export.prefix)).with_flag("recurse", true);
     let mut objects = ObjectReader::default();
     let mut doubtful = Vec::new();
     let response = get_optional(context, &path, export.partial).await?;
@@ -106,16 +106,16 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
         );
     }
     if let Some(mut response) = response {
-        let bar = context.output.progress(response.length());
+        let bar = context.output.progress_bar(response.length());
         while let Some(chunk) = response.chunk().await? {
             bar.inc(to_u64(chunk.len()));
             objects.push(&chunk);
-            copy(&mut objects, &mut sink, &mut doubtful, export.format, &bar)?;
+            copy_entries(&mut objects, &mut sink, &mut doubtful, export.format, &bar)?;
         }
-        objects.end().context("the server's response is incomplete; do not use any part of it")?;
+        objects.check_complete().context("the server's response is incomplete; do not use any part of it")?;
         bar.finish_and_clear();
     } else {
-        note_if_unusual(&export.prefix, context);
+        note_if_not_normalized(&export.prefix, context);
     }
     for key in doubtful {
         if get_optional(context, &export.consistency.add_to(Path::kv(&key)), true).await?.is_none() {
@@ -126,14 +126,14 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
         }
     }
     let count = objects.count();
-    sink.write(export.format.end(count == 0))?;
+    sink.write(export.format.trailer(count == 0))?;
     sink.finish()?;
     context.output.note(&format!("{count} keys exported"));
     Ok(Exit::Done)
 }
 
 /// Copies all entries. `doubtful` receives the keys that an older server may have garbled.
-fn copy(
+fn copy_entries(
     objects: &mut ObjectReader,
     sink: &mut Sink,
     doubtful: &mut Vec<String>,
@@ -145,8 +145,8 @@ fn copy(
         let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? else {
             break;
         };
-        doubtful.extend(entry.text().filter(|key| key.contains(char::REPLACEMENT_CHARACTER)).map(str::to_owned));
-        sink.write(&format.entry(entry, is_first)?)?;
+        doubtful.extend(entry.key_text().filter(|key| key.contains(char::REPLACEMENT_CHARACTER)).map(str::to_owned));
+        sink.write(&format.encode_entry(entry, is_first)?)?;
     }
     bar.set_message(format!("{} keys", objects.count()));
     Ok(())
@@ -155,26 +155,26 @@ fn copy(
 /// The destination of the entries.
 enum Sink {
     File(AtomicFile),
-    Stream { to: Stream, buffer: Vec<u8> },
+    Stream { destination: Stream, buffer: Vec<u8> },
 }
 
 impl Sink {
     fn open(path: Option<&std::path::Path>, output: Output) -> anyhow::Result<Self> {
-        let to = match path.map(|path| Destination::open(path, output)).transpose()? {
+        let destination = match path.map(|path| Destination::open(path, output)).transpose()? {
             Some(Destination::File(path)) => return Ok(Self::File(AtomicFile::create(path)?)),
             Some(Destination::Stream(stream)) => stream,
             None => Stream::Stdout(output),
         };
-        Ok(Self::Stream { to, buffer: Vec::new() })
+        Ok(Self::Stream { destination, buffer: Vec::new() })
     }
 
     fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         match self {
             Self::File(file) => file.write(bytes),
-            Self::Stream { to, buffer } => {
+            Self::Stream { destination, buffer } => {
                 buffer.extend_from_slice(bytes);
                 if buffer.len() >= FLUSH_BYTES {
-                    to.write(buffer)?;
+                    destination.write(buffer)?;
                     buffer.clear();
                 }
                 Ok(())
@@ -185,7 +185,7 @@ impl Sink {
     fn finish(self) -> anyhow::Result<()> {
         match self {
             Self::File(file) => file.finish(),
-            Self::Stream { mut to, buffer } => to.write(&buffer),
+            Self::Stream { mut destination, buffer } => destination.write(&buffer),
         }
     }
 }
@@ -203,15 +203,15 @@ mod tests {
         let mut written = Vec::new();
         for (n, entry) in answered.iter().enumerate() {
             let entry = serde_json::from_str(entry).expect("an entry");
-            written.extend(Format::Consul.entry(entry, n == 0).expect("written"));
+            written.extend(Format::Consul.encode_entry(entry, n == 0).expect("written"));
         }
-        written.extend_from_slice(Format::Consul.end(false));
+        written.extend_from_slice(Format::Consul.trailer(false));
         let expected = "[\n\t{\n\t\t\"key\": \"lock\",\n\t\t\"flags\": 3304740253564472344,\n\t\t\"value\": \"bWU=\"\n\t},\n\
                         \t{\n\t\t\"key\": \"a \\\"b\\\"\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"\"\n\t}\n]\n";
         assert_eq!(String::from_utf8(written).expect("text"), expected);
-        assert_eq!(Format::Consul.end(true), b"[]\n");
+        assert_eq!(Format::Consul.trailer(true), b"[]\n");
         let odd = serde_json::from_str(r#"{"Key":"caf\ufffd","KeyBase64":"Y2Fm6Q==","Flags":0}"#).expect("an entry");
-        let error = Format::Consul.entry(odd, true).expect_err("it would be garbled").to_string();
+        let error = Format::Consul.encode_entry(odd, true).expect_err("it would be garbled").to_string();
         assert!(error.contains(r"'caf\xe9' is not UTF-8"), "{error}");
     }
 }

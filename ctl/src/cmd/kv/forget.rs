@@ -4,7 +4,7 @@ use super::{history::no_history_message, key::Key};
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     path::Path,
 };
 use anyhow::{bail, ensure};
@@ -33,8 +33,8 @@ pub(crate) struct Forget {
 pub(super) async fn run(args: &Forget, context: &Context) -> anyhow::Result<Exit> {
     let key = &args.key.clone().unwrap_or_default();
     match (args.all, key.is_empty()) {
-        (true, false) => return Err(usage("--all needs no key; use one of them")),
-        (false, true) => return Err(usage("the key is empty; use --all for all keys")),
+        (true, false) => return Err(usage_error("--all needs no key; use one of them")),
+        (false, true) => return Err(usage_error("the key is empty; use --all for all keys")),
         (true, true) | (false, false) => {}
     }
     let is_tree = args.recurse || args.all;
@@ -42,31 +42,36 @@ pub(super) async fn run(args: &Forget, context: &Context) -> anyhow::Result<Exit
     // A key without changes is probably a typing error, and the old values of another key would stay. But keys may be excluded before they
     // exist.
     let needs_changes = !args.all && (args.always.is_none() || is_like_prefix);
-    if needs_changes && history(key, is_tree, context).await?.changes.is_empty() {
+    if needs_changes && fetch_newest_change(key, is_tree, context).await?.changes.is_empty() {
         let hint = if is_like_prefix { "; to name all keys that start with it, add --recurse" } else { "" };
         bail!("{}{hint}", no_history_message(key));
     }
-    forget(key, is_tree, args.always, context).await?;
+    forget_old_values(key, is_tree, args.always, context).await?;
     let of = if args.all { "all keys".to_owned() } else { key.to_string() };
     if args.always != Some(false) {
-        return context.output.result(&true, || format!("forgot the old values: {of}"));
+        return context.output.print_result(&true, || format!("forgot the old values: {of}"));
     }
-    if let Some(why_not) = history(key, is_tree, context).await?.why_not {
+    if let Some(why_not) = fetch_newest_change(key, is_tree, context).await?.why_not {
         bail!("no old values are kept of {of}: {why_not}");
     }
-    context.output.result(&true, || format!("old values are kept again: {of}"))
+    context.output.print_result(&true, || format!("old values are kept again: {of}"))
 }
 
 /// Returns the newest change of a key, or of all keys under a prefix, and whether old values are kept.
-pub(super) async fn history(key: &Key, is_tree: bool, context: &Context) -> anyhow::Result<History> {
-    let path = Path::history(key).flag("recurse", is_tree).with("limit", "1");
+pub(super) async fn fetch_newest_change(key: &Key, is_tree: bool, context: &Context) -> anyhow::Result<History> {
+    let path = Path::history(key).with_flag("recurse", is_tree).with_param("limit", "1");
     Ok(context.client.get(path).await?)
 }
 
 /// Removes the old values of a key, or of all keys under a prefix. `always` sets whether new ones are kept.
-pub(super) async fn forget(key: &Key, is_tree: bool, always: Option<bool>, context: &Context) -> anyhow::Result<()> {
-    let path = Path::history(key).flag("recurse", is_tree).with_some("always", always);
-    let forgotten: bool = context.client.json(&ApiRequest::delete(path)).await?;
+pub(super) async fn forget_old_values(
+    key: &Key,
+    is_tree: bool,
+    always: Option<bool>,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let path = Path::history(key).with_flag("recurse", is_tree).with_optional_param("always", always);
+    let forgotten: bool = context.client.send_for_json(&ApiRequest::delete(path)).await?;
     ensure!(forgotten, "the old values were not removed");
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::{
     context::Context,
     duration::now_ms,
     exit::Exit,
-    keys::display::{table_value, time, writer},
+    keys::display::{describe_writer, format_time, value_as_table_cell},
     output::{self, ApiName},
     path::Path,
 };
@@ -31,7 +31,7 @@ pub(crate) struct ShowHistory {
     #[arg(long)]
     recurse: bool,
     /// Only changes that are younger than this
-    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse_days)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse_with_days)]
     since: Option<Duration>,
     /// Maximum number of changes, beginning with the newest
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=1000))]
@@ -43,10 +43,10 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
     let since_ms = args.since.map_or(0, |since| now_ms().saturating_sub(millis(since)));
     let limit = usize::from(args.limit);
     let mut history: History = if args.recurse {
-        let path = Path::history(key).flag("recurse", true).with("limit", &args.limit);
-        context.client.get(path.with("since", &since_ms)).await?
+        let path = Path::history(key).with_flag("recurse", true).with_param("limit", &args.limit);
+        context.client.get(path.with_param("since", &since_ms)).await?
     } else {
-        let mut history = fetch(key.non_empty()?, context).await?;
+        let mut history = fetch(key.require_non_empty()?, context).await?;
         history.changes.retain(|change| change.time.is_none_or(|time| time >= since_ms));
         history
     };
@@ -61,12 +61,13 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
     // The server shortens a list. A list of exactly this length may be a short one.
     let may_have_more = history.changes.len() > limit || (args.recurse && history.changes.len() == limit);
     history.changes.truncate(limit);
-    context.output.result(&history, || {
+    context.output.print_result(&history, || {
         if args.recurse {
-            return table(&history.changes, "KEY", |change| text::escape_name(change.name()));
+            return changes_table(&history.changes, "KEY", |change| text::escape_name(change.name()));
         }
-        let value = |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(table_value);
-        table(&history.changes, "OLD VALUE", |change| value(change).unwrap_or_else(|| "-".to_owned()))
+        let value =
+            |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(value_as_table_cell);
+        changes_table(&history.changes, "OLD VALUE", |change| value(change).unwrap_or_else(|| "-".to_owned()))
     })?;
     if may_have_more {
         context.output.note("there may be older changes; --limit shows more");
@@ -81,11 +82,13 @@ pub(super) fn no_history_message(key: &Key) -> String {
 
 /// Returns the history of a key, with all values.
 pub(super) async fn fetch(key: &Key, context: &Context) -> anyhow::Result<History> {
-    Ok(context.client.get(Path::history(key).flag("full", true)).await?)
+    Ok(context.client.get(Path::history(key).with_flag("full", true)).await?)
 }
 
 /// Returns a table of changes. `last` is the name of the last column, and `cell` returns its content.
-fn table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
-    let row = |c: &KeyChange| output::row(&[&time(c.time), &c.index, &writer(&c.writer), &ApiName(c.kind), &cell(c)]);
+fn changes_table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
+    let row = |c: &KeyChange| {
+        output::row(&[&format_time(c.time), &c.index, &describe_writer(&c.writer), &ApiName(c.kind), &cell(c)])
+    };
     output::table(&["TIME", "INDEX", "BY", "CHANGE", last], changes.iter().map(row))
 }

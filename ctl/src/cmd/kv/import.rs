@@ -2,11 +2,11 @@
 
 use crate::{
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     file::display_name,
-    import::kv::{Entries, Options, progress_file::ProgressFile, send_all},
+    import::kv::{EntryReader, Options, progress_file::ProgressFile, send_all},
     interrupt,
-    keys::writes::batches,
+    keys::writes::split_into_batches,
 };
 use anyhow::Context as _;
 use std::{
@@ -24,7 +24,7 @@ use std::{
                   consul kv export app/ | konsulctl kv import --prefix copy/")]
 pub(crate) struct Import {
     /// The file; - is stdin. An @ before its name, which Consul needs, is ignored
-    #[arg(default_value = "-", value_parser = file_name)]
+    #[arg(default_value = "-", value_parser = strip_at_sign)]
     file: String,
     /// Prefix to add to every key
     #[arg(long, default_value = "", hide_default_value = true, value_name = "P")]
@@ -43,14 +43,14 @@ pub(crate) struct Import {
     retry: Duration,
 }
 
-fn file_name(given: &str) -> Result<String, Infallible> {
+fn strip_at_sign(given: &str) -> Result<String, Infallible> {
     Ok(given.strip_prefix('@').unwrap_or(given).to_owned())
 }
 
 pub(super) async fn run(import: &Import, context: &Context) -> anyhow::Result<Exit> {
     let (source, length): (Box<dyn Read>, _) = match import.file.as_str() {
         "-" if io::stdin().is_terminal() => {
-            return Err(usage("name a file, or pipe an export into this command"));
+            return Err(usage_error("name a file, or pipe an export into this command"));
         }
         "-" => (Box::new(io::stdin().lock()), None),
         path => {
@@ -60,29 +60,29 @@ pub(super) async fn run(import: &Import, context: &Context) -> anyhow::Result<Ex
         }
     };
     if length.is_none() && import.resume {
-        return Err(usage(format!("{} cannot be resumed: use a file", display_name(&import.file))));
+        return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     // A stream can be read only once, so its import cannot be resumed.
     let mut state =
         length.map(|size| ProgressFile::open(&import.file, size, &import.prefix, import.resume)).transpose()?;
-    let skipped = state.as_ref().map_or(0, ProgressFile::confirmed);
-    let bar = context.output.progress(length);
-    let entries = Entries::new(bar.wrap_read(source), skipped, import.prefix.clone());
-    let batches = batches(entries, usize::try_from(import.batch).unwrap_or(usize::MAX));
-    let options = Options { in_flight: import.in_flight, retry_timeout: import.retry };
+    let skipped = state.as_ref().map_or(0, ProgressFile::confirmed_entries);
+    let bar = context.output.progress_bar(length);
+    let entries = EntryReader::new(bar.wrap_read(source), skipped, import.prefix.clone());
+    let batches = split_into_batches(entries, usize::try_from(import.batch).unwrap_or(usize::MAX));
+    let options = Options { concurrent_batches: import.in_flight, retry_timeout: import.retry };
     let sending = send_all(batches, skipped, &mut state, options, context);
     if length.is_none() {
         // Ctrl-C must keep its usual effect, because reading a stream may block.
-        return finish(sending.await, None, skipped, context);
+        return report_outcome(sending.await, None, skipped, context);
     }
     // Batches that an interrupt drops may or may not have been written. They are not confirmed, so --resume writes them again.
     let result = interrupt::fail_on_ctrl_c(Box::pin(sending)).await;
     bar.finish_and_clear();
-    finish(result, state, skipped, context)
+    report_outcome(result, state, skipped, context)
 }
 
 /// Prints the outcome, and keeps the progress file if a later run can resume.
-fn finish(
+fn report_outcome(
     result: anyhow::Result<u64>,
     state: Option<ProgressFile>,
     skipped: u64,
@@ -92,16 +92,16 @@ fn finish(
         Ok(total) => {
             state.map_or(Ok(()), ProgressFile::remove)?;
             let response = serde_json::json!({"imported": total - skipped, "skipped": skipped});
-            return context.output.result(&response, || format!("{} keys imported", total - skipped));
+            return context.output.print_result(&response, || format!("{} keys imported", total - skipped));
         }
         Err(e) => e,
     };
     // A file that is not an export gets no progress file.
-    let Some(mut state) = state.filter(|state| state.confirmed() > 0) else { return Err(error) };
+    let Some(mut state) = state.filter(|state| state.confirmed_entries() > 0) else { return Err(error) };
     state.write()?;
     context.output.note(&format!(
         "{} entries were imported; continue with --resume (progress in {})",
-        state.confirmed(),
+        state.confirmed_entries(),
         state.path().display()
     ));
     Err(error)

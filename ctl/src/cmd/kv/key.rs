@@ -1,6 +1,6 @@
 //! Keys: how the command line names them, and how they are printed.
 
-use crate::{context::Context, exit::usage, path};
+use crate::{context::Context, exit::usage_error, path};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use konsul_api::text;
 use std::{fmt, os::unix::ffi::OsStringExt as _};
@@ -20,18 +20,18 @@ impl Key {
     }
 
     /// Returns an error if the key is empty.
-    pub(super) fn non_empty(&self) -> anyhow::Result<&Self> {
-        if self.is_empty() { Err(usage("the key is empty")) } else { Ok(self) }
+    pub(super) fn require_non_empty(&self) -> anyhow::Result<&Self> {
+        if self.is_empty() { Err(usage_error("the key is empty")) } else { Ok(self) }
     }
 
     /// Returns the key that clients of Consul would use, because they clean paths before they send them. `None` if it is the same.
-    pub(super) fn cleaned(&self) -> Option<Self> {
-        path::normalized(&self.0).map(Self)
+    pub(super) fn normalized_if_different(&self) -> Option<Self> {
+        path::normalized_key(&self.0).map(Self)
     }
 
     /// Returns a suggestion for the message that this key does not exist.
-    pub(super) fn hint(&self) -> String {
-        match self.cleaned() {
+    pub(super) fn not_found_hint(&self) -> String {
+        match self.normalized_if_different() {
             None => String::new(),
             Some(clean) if clean.is_empty() => "; use an empty prefix for all keys".to_owned(),
             Some(clean) => format!("; did you mean '{clean}'?"),
@@ -53,8 +53,8 @@ impl fmt::Display for Key {
 }
 
 /// Prints a note about an empty result if clients of Consul could not name this prefix.
-pub(super) fn note_if_unusual(prefix: &Key, context: &Context) {
-    if prefix.cleaned().is_some() {
-        context.output.note(&format!("no key begins with '{prefix}'{}", prefix.hint()));
+pub(super) fn note_if_not_normalized(prefix: &Key, context: &Context) {
+    if prefix.normalized_if_different().is_some() {
+        context.output.note(&format!("no key begins with '{prefix}'{}", prefix.not_found_hint()));
     }
 }

@@ -5,13 +5,13 @@
 
 use super::{
     Consistency, get_optional,
-    key::{Key, note_if_unusual},
+    key::{Key, note_if_not_normalized},
 };
 use crate::{
     context::Context,
     exit::Exit,
     keys::{
-        display::for_stdout,
+        display::escape_if_terminal,
         entries::{Entry, ObjectReader},
     },
     path::Path,
@@ -29,19 +29,22 @@ pub(super) struct ListQuery<'a> {
 }
 
 pub(super) async fn run(wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Exit> {
-    let path = wanted.consistency.add_to(Path::kv(wanted.prefix)).flag("keys", true);
-    let names: Vec<String> = context.client.list(path.with_some("separator", wanted.separator)).await?;
+    let path = wanted.consistency.add_to(Path::kv(wanted.prefix)).with_flag("keys", true);
+    let names: Vec<String> = context.client.list(path.with_optional_param("separator", wanted.separator)).await?;
     if context.output.is_json() {
         context.output.json(&names)?;
         return Ok(Exit::Done);
     }
     if names.is_empty() {
-        note_if_unusual(wanted.prefix, context);
+        note_if_not_normalized(wanted.prefix, context);
         return Ok(Exit::Done);
     }
-    let lines: Vec<Vec<u8>> =
-        exact_keys(names, wanted, context).await?.iter().map(|name| for_stdout(name, text::escape_name)).collect();
-    context.output.line(lines.join(&b'\n'))?;
+    let lines: Vec<Vec<u8>> = exact_keys(names, wanted, context)
+        .await?
+        .iter()
+        .map(|name| escape_if_terminal(name, text::escape_name))
+        .collect();
+    context.output.print_line(lines.join(&b'\n'))?;
     Ok(Exit::Done)
 }
 
@@ -59,7 +62,7 @@ async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Contex
     };
     let below = if below.len() < wanted.prefix.as_ref().len() { wanted.prefix.as_ref().to_vec() } else { below };
     let mut all = BTreeSet::new();
-    let path = wanted.consistency.add_to(Path::kv(&below)).flag("recurse", true);
+    let path = wanted.consistency.add_to(Path::kv(&below)).with_flag("recurse", true);
     let Some(mut response) = get_optional(context, &path, true).await? else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
@@ -73,7 +76,7 @@ async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Contex
             }
         }
     }
-    objects.end().context("the server's response is incomplete")?;
+    objects.check_complete().context("the server's response is incomplete")?;
     all.extend(names.into_iter().filter(|name| !may_be_lossy(name)).map(String::into_bytes));
     Ok(all.into_iter().collect())
 }

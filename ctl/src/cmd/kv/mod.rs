@@ -13,21 +13,21 @@ mod watch;
 use crate::{
     client::{ApiRequest, ApiResponse},
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     file,
-    keys::display::{for_stdout, table_value},
+    keys::display::{escape_if_terminal, value_as_table_cell},
     output,
     path::Path,
 };
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use hyper::StatusCode;
-use key::{Key, note_if_unusual};
+use key::{Key, note_if_not_normalized};
 use konsul_api::{kv::KvEntry, number::to_u64, text};
 use list::ListQuery;
 use serde::de::IgnoredAny;
 use std::io::{self, IsTerminal as _};
-use undoable::{Kind, WriteOutcome};
+use undoable::{MutationKind, WriteOutcome};
 
 /// `konsulctl kv …`.
 #[derive(Debug, clap::Subcommand)]
@@ -82,7 +82,7 @@ pub(crate) struct Consistency {
 
 impl Consistency {
     pub(crate) fn add_to(self, path: Path) -> Path {
-        path.flag("stale", self.stale).flag("consistent", self.consistent).flag("leader", self.leader)
+        path.with_flag("stale", self.stale).with_flag("consistent", self.consistent).with_flag("leader", self.leader)
     }
 }
 
@@ -199,56 +199,60 @@ async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
     if get.recurse {
         return run_get_tree(key, consistency, context).await;
     }
-    let path = consistency.add_to(Path::kv(key.non_empty()?));
+    let path = consistency.add_to(Path::kv(key.require_non_empty()?));
     if get.raw {
-        let Some(response) = get_optional(context, &path.flag("raw", true), true).await? else {
+        let Some(response) = get_optional(context, &path.with_flag("raw", true), true).await? else {
             bail!(not_found_message(key))
         };
-        context.output.raw(&response.bytes().await?)?;
+        context.output.print_raw(&response.bytes().await?)?;
         return Ok(Exit::Done);
     }
-    let Some(entry) = entry(context, path).await? else { bail!(not_found_message(key)) };
+    let Some(entry) = fetch_entry(context, path).await? else { bail!(not_found_message(key)) };
     if context.output.is_json() {
         context.output.json(&entry)?;
     } else if get.detailed {
-        context.output.line(detailed(&entry))?;
+        context.output.print_line(describe_entry(&entry))?;
     } else {
-        context.output.line(for_stdout(&entry.value, text::escape_text))?;
+        context.output.print_line(escape_if_terminal(&entry.value, text::escape_text))?;
     }
     Ok(Exit::Done)
 }
 
 fn not_found_message(key: &Key) -> String {
-    format!("no such key: {key}{}", key.hint())
+    format!("no such key: {key}{}", key.not_found_hint())
 }
 
 async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context) -> anyhow::Result<Exit> {
-    let entries: Vec<KvEntry> = context.client.list(consistency.add_to(Path::kv(prefix)).flag("recurse", true)).await?;
+    let entries: Vec<KvEntry> =
+        context.client.list(consistency.add_to(Path::kv(prefix)).with_flag("recurse", true)).await?;
     if entries.is_empty() {
-        note_if_unusual(prefix, context);
+        note_if_not_normalized(prefix, context);
     }
-    let row =
-        |e: &KvEntry| output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &table_value(&e.value)]);
-    context.output.result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
+    let row = |e: &KvEntry| {
+        output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &value_as_table_cell(&e.value)])
+    };
+    context
+        .output
+        .print_result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
 }
 
 async fn run_put(put: &Put, context: &Context) -> anyhow::Result<Exit> {
-    let key = put.key.non_empty()?;
+    let key = put.key.require_non_empty()?;
     let given = match &put.value {
         Some(given) => given.as_str(),
         None => default_value(put, context).await?,
     };
     reject_likely_typo(key, context).await?;
-    let path = Path::kv(key).with("flags", &put.flags.unwrap_or_default());
-    let value = value(given)?;
+    let path = Path::kv(key).with_param("flags", &put.flags.unwrap_or_default());
+    let value = read_value_argument(given)?;
     let request = |path| ApiRequest::put(path).bytes(value.clone());
-    if !undoable::send(Kind::Write, key, &format!("Replace the value of {key}"), request, path, context)
+    if !undoable::send(MutationKind::Write, key, &format!("Replace the value of {key}"), request, path, context)
         .await?
         .is_applied
     {
         bail!("{key} was not written");
     }
-    context.output.result(&true, || format!("written: {key}"))
+    context.output.print_result(&true, || format!("written: {key}"))
 }
 
 /// Returns the empty value, or an error if a user at a terminal probably forgot the value. In a script, a note reports the empty value:
@@ -261,20 +265,20 @@ async fn default_value(put: &Put, context: &Context) -> anyhow::Result<&'static 
             .note(&format!("{key} gets an empty value, because none is given; to read the value from stdin, use -"));
         return Ok("");
     }
-    if entry(context, Path::kv(key)).await?.is_none_or(|old| old.value.is_empty()) {
+    if fetch_entry(context, Path::kv(key)).await?.is_none_or(|old| old.value.is_empty()) {
         return Ok("");
     }
     let text = format!(
         "no value is given, and {key} would lose its current value; run `konsulctl kv put {key} VALUE`, or `konsulctl \
          kv put {key} ''` for an empty one"
     );
-    Err(usage(text))
+    Err(usage_error(text))
 }
 
 /// Returns an error if the key does not exist and clients of Consul could not name it, because that is probably a typing error.
 async fn reject_likely_typo(key: &Key, context: &Context) -> anyhow::Result<()> {
-    if key.cleaned().is_some() && entry(context, Path::kv(key)).await?.is_none() {
-        bail!("the key {key} does not exist, and clients of Consul cannot use such a name{}", key.hint());
+    if key.normalized_if_different().is_some() && fetch_entry(context, Path::kv(key)).await?.is_none() {
+        bail!("the key {key} does not exist, and clients of Consul cannot use such a name{}", key.not_found_hint());
     }
     Ok(())
 }
@@ -284,18 +288,18 @@ async fn run_delete(delete: &Delete, context: &Context) -> anyhow::Result<Exit> 
     if delete.all || delete.recurse {
         return run_delete_tree(key, delete, context).await;
     }
-    reject_likely_typo(key.non_empty()?, context).await?;
-    let path = Path::kv(key).with_some("cas", delete.cas);
-    if !send_deletion(Kind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
+    reject_likely_typo(key.require_non_empty()?, context).await?;
+    let path = Path::kv(key).with_optional_param("cas", delete.cas);
+    if !send_deletion(MutationKind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
         bail!("{key} was not deleted: {}", describe_index(context, key).await?);
     }
     forget_deleted(key, delete, context).await?;
-    context.output.result(&true, || format!("deleted: {key}"))
+    context.output.print_result(&true, || format!("deleted: {key}"))
 }
 
 /// Deletes a key or a tree. With `--forget`, the old values are not wanted.
 async fn send_deletion(
-    kind: Kind,
+    kind: MutationKind,
     key: &Key,
     what: &str,
     path: Path,
@@ -304,7 +308,7 @@ async fn send_deletion(
 ) -> anyhow::Result<WriteOutcome> {
     if delete.forget {
         return Ok(WriteOutcome {
-            is_applied: context.client.json(&ApiRequest::delete(path)).await?,
+            is_applied: context.client.send_for_json(&ApiRequest::delete(path)).await?,
             is_undoable: false,
         });
     }
@@ -316,7 +320,7 @@ async fn forget_deleted(key: &Key, delete: &Delete, context: &Context) -> anyhow
     if !delete.forget {
         return Ok(());
     }
-    let forgotten = forget::forget(key, delete.all || delete.recurse, None, context).await;
+    let forgotten = forget::forget_old_values(key, delete.all || delete.recurse, None, context).await;
     forgotten.context("deleted, but the history still has the old values; run `konsulctl kv forget`")
 }
 
@@ -324,65 +328,68 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
     let all = delete.all;
     match (all, prefix.is_empty()) {
         (true, false) => {
-            return Err(usage(format!("--all deletes every key, not only those under {prefix}; use one of them")));
+            return Err(usage_error(format!(
+                "--all deletes every key, not only those under {prefix}; use one of them"
+            )));
         }
         (false, true) => {
-            return Err(usage("the prefix is empty, so every key would be deleted; use --all to confirm this"));
+            return Err(usage_error("the prefix is empty, so every key would be deleted; use --all to confirm this"));
         }
         (true, true) | (false, false) => {}
     }
     // The server does not return a count. A key that is created after this count is deleted as well.
-    let keys: Vec<IgnoredAny> = context.client.list(Path::kv(prefix).flag("keys", true)).await?;
-    let count = output::counted(to_u64(keys.len()), "key");
+    let keys: Vec<IgnoredAny> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
+    let count = output::count_with_noun(to_u64(keys.len()), "key");
     let what = if all { format!("Delete {count}") } else { format!("Delete {count} under {prefix}") };
-    let path = Path::kv(prefix).flag("recurse", true);
-    let sent = send_deletion(Kind::DeleteTree, prefix, &what, path, delete, context).await?;
+    let path = Path::kv(prefix).with_flag("recurse", true);
+    let sent = send_deletion(MutationKind::DeleteTree, prefix, &what, path, delete, context).await?;
     if !sent.is_applied {
         bail!("the keys under {prefix} were not deleted");
     }
     forget_deleted(prefix, delete, context).await?;
     if keys.is_empty() {
-        note_if_unusual(prefix, context);
+        note_if_not_normalized(prefix, context);
     } else if sent.is_undoable {
         context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`"));
     }
-    context
-        .output
-        .result(&true, || if all { format!("deleted {count}") } else { format!("deleted {count} under {prefix}") })
+    context.output.print_result(&true, || {
+        if all { format!("deleted {count}") } else { format!("deleted {count} under {prefix}") }
+    })
 }
 
 async fn run_cas(cas: &Cas, context: &Context) -> anyhow::Result<Exit> {
-    let key = cas.key.non_empty()?;
+    let key = cas.key.require_non_empty()?;
     reject_likely_typo(key, context).await?;
-    let path = Path::kv(key).with("flags", &cas.flags).with("cas", &cas.index);
-    let written: bool = context.client.json(&ApiRequest::put(path).bytes(value(&cas.value)?)).await?;
+    let path = Path::kv(key).with_param("flags", &cas.flags).with_param("cas", &cas.index);
+    let written: bool =
+        context.client.send_for_json(&ApiRequest::put(path).bytes(read_value_argument(&cas.value)?)).await?;
     if !written {
         bail!("{key} was not written: {}", describe_index(context, key).await?);
     }
-    context.output.result(&true, || format!("written: {key}"))
+    context.output.print_result(&true, || format!("written: {key}"))
 }
 
 /// Describes the current index of a key, after a conditional change has failed.
 async fn describe_index(context: &Context, key: &Key) -> anyhow::Result<String> {
-    Ok(match entry(context, Path::kv(key)).await? {
+    Ok(match fetch_entry(context, Path::kv(key)).await? {
         Some(entry) => format!("its current index is {}", entry.modify_index),
         None => "it does not exist".to_owned(),
     })
 }
 
-async fn entry(context: &Context, path: Path) -> anyhow::Result<Option<KvEntry>> {
+async fn fetch_entry(context: &Context, path: Path) -> anyhow::Result<Option<KvEntry>> {
     Ok(context.client.list(path).await?.pop())
 }
 
 /// Returns the response, or `None` if nothing was found. With `partial`, it may omit entries that the client's token may not read.
 async fn get_optional<'a>(context: &'a Context, path: &Path, partial: bool) -> anyhow::Result<Option<ApiResponse<'a>>> {
-    let response = context.client.send_accepting(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
+    let response = context.client.send_allowing_status(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
     let response = if partial { response } else { response.require_unfiltered()? };
     Ok(Some(response).filter(|response| response.status != StatusCode::NOT_FOUND))
 }
 
 /// Reads a value in the notation of the command line.
-fn value(given: &str) -> anyhow::Result<Bytes> {
+fn read_value_argument(given: &str) -> anyhow::Result<Bytes> {
     Ok(match given.strip_prefix('@') {
         Some(path) => Bytes::from(file::read(path)?),
         None if given == "-" => Bytes::from(file::read("-")?),
@@ -390,7 +397,7 @@ fn value(given: &str) -> anyhow::Result<Bytes> {
     })
 }
 
-fn detailed(entry: &KvEntry) -> String {
+fn describe_entry(entry: &KvEntry) -> String {
     let mut pairs = vec![
         ("Key", text::escape_name(entry.name())),
         ("Flags", entry.flags.to_string()),
@@ -403,5 +410,5 @@ fn detailed(entry: &KvEntry) -> String {
     }
     pairs.push(("Bytes", entry.value.len().to_string()));
     pairs.push(("Value", text::escape_text(&entry.value)));
-    output::fields(&pairs)
+    output::format_fields(&pairs)
 }

@@ -3,19 +3,19 @@
 //! Both are ordinary writes that only apply if no other client changed the key meanwhile.
 
 use super::{
-    entry,
+    fetch_entry,
     history::{fetch, no_history_message},
     key::Key,
 };
 use crate::{
     context::Context,
-    difference::difference,
+    difference::diff_lines,
     exit::Exit,
     keys::{
-        display::{time, writer},
-        writes::{BATCH_WRITES_MAX, Write, batches, send},
+        display::{describe_writer, format_time},
+        writes::{BATCH_WRITES_MAX, Write, send, split_into_batches},
     },
-    output::counted,
+    output::count_with_noun,
     path::Path,
     prompt,
 };
@@ -32,7 +32,7 @@ use std::{collections::HashSet, time::Duration};
 /// The audit has its row of a deletion within this time.
 const AUDIT_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The parts of one large deletion follow each other within this time.
-const PART_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const DELETION_PART_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Changes in one response of the server.
 const PAGE_SIZE: &str = "1000";
 
@@ -61,13 +61,13 @@ pub(super) async fn run(undo: &Undo, context: &Context) -> anyhow::Result<Exit> 
 }
 
 fn is_confirmed(undo: &Undo, prompt: &str, context: &Context) -> anyhow::Result<bool> {
-    Ok(undo.yes || prompt::is_confirmed(prompt, "use --yes to confirm the change", context.output)?)
+    Ok(undo.yes || prompt::ask_confirmation(prompt, "use --yes to confirm the change", context.output)?)
 }
 
 async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
-    let key = undo.key.non_empty()?;
+    let key = undo.key.require_non_empty()?;
     // Read before the history, so that a change in between makes the write fail.
-    let now = entry(context, Path::kv(key)).await?;
+    let now = fetch_entry(context, Path::kv(key)).await?;
     let history = fetch(key, context).await?;
     let change = change_to_undo(undo, now.as_ref(), &history)?;
     let Some((old, value)) = change.old.as_ref().and_then(|old| Some((old, old.value.as_ref()?))) else {
@@ -76,18 +76,18 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     if has_value(now.as_ref(), old) {
         bail!("{key} already has its old value");
     }
-    for line in difference(now.as_ref().map(|now| now.value.as_slice()), value) {
+    for line in diff_lines(now.as_ref().map(|now| now.value.as_slice()), value) {
         context.output.note(&line);
     }
     if !is_confirmed(undo, &format!("Restore the value that {key} had before {}?", describe(change)), context)? {
         bail!("{key} was not changed");
     }
     let index = Some(now.map_or(0, |now| now.modify_index));
-    let write = Write { key: key.as_ref().to_vec(), value: Some((value.clone(), old.flags)), index };
+    let write = Write { key: key.as_ref().to_vec(), value_and_flags: Some((value.clone(), old.flags)), index };
     if send(vec![write], false, context).await? == 0 {
         bail!("{key} was not changed, because another client changed it at the same time");
     }
-    context.output.result(&true, || format!("{key} has its value of {} again", time(old.time)))
+    context.output.print_result(&true, || format!("{key} has its value of {} again", format_time(old.time)))
 }
 
 /// Returns the change that the command line names, or the last one. The last one is refused if it was an undo itself: of two operators who
@@ -126,7 +126,7 @@ fn has_value(now: Option<&KvEntry>, old: &OldValue) -> bool {
 
 /// Names a change in a sentence.
 fn describe(change: &KeyChange) -> String {
-    format!("the change of {} ({})", time(change.time), writer(&change.writer))
+    format!("the change of {} ({})", format_time(change.time), describe_writer(&change.writer))
 }
 
 /// Explains why there is no value from before a change.
@@ -165,14 +165,14 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
         context.output.note(&text);
     }
     let deleted = keys_of_deletion(&last, prefix, context).await?;
-    let keys = |count: usize| counted(to_u64(count), "key");
+    let keys = |count: usize| count_with_noun(to_u64(count), "key");
     let count = keys(deleted.len());
     if !is_confirmed(undo, &format!("Restore {count} under '{prefix}', deleted by {}?", describe(&last)), context)? {
         bail!("nothing was changed");
     }
     let _busy = context.output.spinner(format!("restoring {count}"));
     let mut written = 0;
-    for batch in batches(deleted.iter().map(|change| Ok(restoring_write(change))), BATCH_WRITES_MAX) {
+    for batch in split_into_batches(deleted.iter().map(|change| Ok(restoring_write(change))), BATCH_WRITES_MAX) {
         written += send(batch?, false, context).await?;
     }
     if written == 0 {
@@ -181,8 +181,8 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     if written < deleted.len() {
         context.output.note(&format!("not changed, because they exist again: {}", keys(deleted.len() - written)));
     }
-    let has_more = has_earlier_part(&last, prefix, context).await;
-    context.output.result(&serde_json::json!({ "written": written, "more": has_more }), || {
+    let has_more = deletion_has_earlier_part(&last, prefix, context).await;
+    context.output.print_result(&serde_json::json!({ "written": written, "more": has_more }), || {
         let more =
             if has_more { ". That client deleted more keys just before: repeat this command for them" } else { "" };
         format!("restored {}, deleted by {}{more}", keys(written), describe(&last))
@@ -190,22 +190,23 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Returns whether the deletion that is the last one now may belong to the same command as the undone one.
-async fn has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
+async fn deletion_has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
     let Ok(Some(earlier)) = last_deletion(prefix, context).await else { return false };
     let apart_ms = undone.time.zip(earlier.time).map(|(undone, earlier)| undone.saturating_sub(earlier));
-    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(PART_INTERVAL_MAX))
+    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(DELETION_PART_INTERVAL_MAX))
 }
 
 /// Returns the changes under a prefix before this index and key, newest first. After the last one, the response is empty.
-async fn page(
+async fn fetch_history_page(
     prefix: &Key,
     before: Option<(u64, &[u8])>,
     full: bool,
     context: &Context,
 ) -> anyhow::Result<Vec<KeyChange>> {
-    let mut path = Path::history(prefix).flag("recurse", true).flag("full", full).with("limit", PAGE_SIZE);
+    let mut path =
+        Path::history(prefix).with_flag("recurse", true).with_flag("full", full).with_param("limit", PAGE_SIZE);
     if let Some((index, key)) = before {
-        path = path.with("before", &index).with_bytes("before_key", key);
+        path = path.with_param("before", &index).with_bytes_param("before_key", key);
     }
     let history: History = context.client.get(path).await?;
     Ok(history.changes)
@@ -214,9 +215,9 @@ async fn page(
 /// Returns a key of the last deletion whose keys do not exist again. So a deletion with several parts is undone by repeating the command.
 async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option<KeyChange>> {
     // If the history had no space, it lacks the keys that were restored.
-    let existing: Vec<String> = context.client.list(Path::kv(prefix).flag("keys", true)).await?;
+    let existing: Vec<String> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
     let existing: HashSet<String> = existing.into_iter().collect();
-    let mut changes = page(prefix, None, false, context).await?;
+    let mut changes = fetch_history_page(prefix, None, false, context).await?;
     let mut is_undone = false;
     while let Some(last) = changes.last() {
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Deleted) {
@@ -225,7 +226,7 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
             }
             is_undone = true;
         }
-        changes = page(prefix, Some((last.index, last.name())), false, context).await?;
+        changes = fetch_history_page(prefix, Some((last.index, last.name())), false, context).await?;
     }
     if is_undone {
         bail!("nothing was restored, because the keys that were deleted exist again");
@@ -236,7 +237,8 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
 /// Returns a newer deletion of keys under the prefix, from the audit, if the client may read that. The history would have it if it had kept
 /// the values.
 async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> Option<AuditRow> {
-    let path = Path::new("/v1/cluster/audit").with("after", &format!("{}.0", last.index)).with("limit", "10000");
+    let path =
+        Path::new("/v1/cluster/audit").with_param("after", &format!("{}.0", last.index)).with_param("limit", "10000");
     let rows: Vec<AuditRow> = context.client.get(path).await.ok()?;
     let own_until = rfc3339(last.time? + millis(AUDIT_DELAY_MAX));
     let prefix: &[u8] = prefix.as_ref();
@@ -250,7 +252,7 @@ async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context
 /// Returns every key that was deleted together with this one, with its value.
 async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context) -> anyhow::Result<Vec<KeyChange>> {
     let mut deleted = Vec::new();
-    let mut changes = page(prefix, Some((deletion.index + 1, b"".as_slice())), true, context).await?;
+    let mut changes = fetch_history_page(prefix, Some((deletion.index + 1, b"".as_slice())), true, context).await?;
     while let Some(last) = changes.last().cloned() {
         // Deletions by other clients may have the same index.
         let is_part = |change: &KeyChange| {
@@ -260,7 +262,7 @@ async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context)
         if last.index < deletion.index {
             break;
         }
-        changes = page(prefix, Some((last.index, last.name())), true, context).await?;
+        changes = fetch_history_page(prefix, Some((last.index, last.name())), true, context).await?;
     }
     Ok(deleted)
 }
@@ -269,5 +271,9 @@ async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context)
 fn restoring_write(change: &KeyChange) -> Write {
     let old = change.old.as_ref();
     let value = old.and_then(|old| old.value.clone()).unwrap_or_default();
-    Write { key: change.name().to_vec(), value: Some((value, old.map_or(0, |old| old.flags))), index: Some(0) }
+    Write {
+        key: change.name().to_vec(),
+        value_and_flags: Some((value, old.map_or(0, |old| old.flags))),
+        index: Some(0),
+    }
 }

@@ -1,6 +1,6 @@
 //! Changes that `kv undo` can undo. If the history cannot keep the old values, the user decides.
 
-use super::{forget::history, key::Key};
+use super::{forget::fetch_newest_change, key::Key};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
@@ -12,11 +12,11 @@ use anyhow::bail;
 use hyper::StatusCode;
 
 /// The words of a server whose cluster version has no history yet.
-const NO_HISTORY: &str = "and this needs version";
+const HISTORY_UNSUPPORTED_TEXT: &str = "and this needs version";
 
 /// What a change does to the old values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MutationKind {
     Write,
     Delete,
     DeleteTree,
@@ -34,36 +34,40 @@ pub(super) struct WriteOutcome {
 /// Sends a change of a key or a tree. If it would end values for good, a user at a terminal is asked first, and in
 /// a script a note says so. `what` names the change in the prompt.
 pub(super) async fn send(
-    kind: Kind,
+    kind: MutationKind,
     key: &Key,
     what: &str,
     request: impl Fn(Path) -> ApiRequest,
     path: Path,
     context: &Context,
 ) -> anyhow::Result<WriteOutcome> {
-    let can_ask = prompt::is_possible(context.output);
+    let can_ask = prompt::is_interactive(context.output);
     // Programs write some keys all the time. The history keeps their old values within its bounds.
-    if !can_ask && kind != Kind::DeleteTree {
-        return Ok(WriteOutcome { is_applied: context.client.json(&request(path)).await?, is_undoable: false });
+    if !can_ask && kind != MutationKind::DeleteTree {
+        return Ok(WriteOutcome {
+            is_applied: context.client.send_for_json(&request(path)).await?,
+            is_undoable: false,
+        });
     }
-    let error = match context.client.json(&request(path.clone().flag("undoable", true))).await {
+    let error = match context.client.send_for_json(&request(path.clone().with_flag("undoable", true))).await {
         Ok(is_applied) => return Ok(WriteOutcome { is_applied, is_undoable: true }),
         Err(error) => error,
     };
-    let Some(why) = refusal(&error) else { return Err(error.into()) };
+    let Some(why) = not_undoable_reason(&error) else { return Err(error.into()) };
     // Where a client has excluded keys from the history, a write is no surprise.
-    if kind != Kind::Write || history(key, false, context).await?.enabled {
+    if kind != MutationKind::Write || fetch_newest_change(key, false, context).await?.enabled {
         context.output.note(&format!("this cannot be undone: {why}"));
-        if can_ask && !prompt::is_confirmed(&format!("{what} for good?"), "", context.output)? {
+        if can_ask && !prompt::ask_confirmation(&format!("{what} for good?"), "", context.output)? {
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");
         }
     }
-    Ok(WriteOutcome { is_applied: context.client.json(&request(path)).await?, is_undoable: false })
+    Ok(WriteOutcome { is_applied: context.client.send_for_json(&request(path)).await?, is_undoable: false })
 }
 
 /// Returns the reason why the history cannot keep the old values; `None`: the request failed for another reason.
-fn refusal(error: &ClientError) -> Option<&str> {
-    let ClientError::Status { status: StatusCode::CONFLICT, text, .. } = error else { return None };
-    no_undo_reason(text)
-        .or_else(|| text.contains(NO_HISTORY).then_some("the history of keys begins with the next cluster version"))
+fn not_undoable_reason(error: &ClientError) -> Option<&str> {
+    let ClientError::ErrorStatus { status: StatusCode::CONFLICT, text, .. } = error else { return None };
+    no_undo_reason(text).or_else(|| {
+        text.contains(HISTORY_UNSUPPORTED_TEXT).then_some("the history of keys begins with the next cluster version")
+    })
 }

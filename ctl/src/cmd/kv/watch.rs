@@ -5,15 +5,15 @@
 
 use super::{
     Consistency,
-    key::{Key, note_if_unusual},
+    key::{Key, note_if_not_normalized},
 };
 use crate::{
     client::is_transient,
     context::Context,
     exit::Exit,
-    feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decoded},
+    feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decode_or_default},
     interrupt,
-    keys::display::{for_stdout, table_value},
+    keys::display::{escape_if_terminal, value_as_table_cell},
     output::ApiName,
     path::Path,
 };
@@ -58,7 +58,7 @@ enum Event {
 
 /// A line of `--json`. Fields are `null` if the key no longer exists.
 #[derive(Debug, Serialize)]
-struct Line<'a> {
+struct JsonEventLine<'a> {
     event: Event,
     key: Cow<'a, str>,
     /// The key in base64, if it is not text.
@@ -89,7 +89,7 @@ async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
         pause = RETRY_DELAY_MIN;
         let is_first = index.is_none();
         if is_first && entries.is_empty() {
-            watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_unusual(key, context));
+            watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_not_normalized(key, context));
         }
         let changed = print_changes(&mut seen, &entries, is_first, context)?;
         if watch.once && changed && !is_first {
@@ -104,12 +104,12 @@ async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
 async fn poll_entries(watch: &Watch, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
     let path = match (&watch.key, &watch.prefix) {
         (Some(key), _) => Path::kv(key),
-        (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).flag("recurse", true),
+        (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).with_flag("recurse", true),
     };
     // If the token loses a permission during the watch, the missing keys would look deleted.
     let (body, index) =
         feed::blocking_query(&watch.consistency.add_to(path), after, BLOCKING_WAIT, !watch.partial, context).await?;
-    Ok((decoded(&body)?, index))
+    Ok((decode_or_default(&body)?, index))
 }
 
 /// Prints the difference to the previous state, and returns whether there was one.
@@ -139,10 +139,11 @@ fn print(event: Event, key: &[u8], entry: Option<&KvEntry>, context: &Context) -
         let value = entry.map(|e| STANDARD.encode(&e.value));
         let key_base64 = std::str::from_utf8(key).is_err().then(|| STANDARD.encode(key));
         let (flags, index) = (entry.map(|e| e.flags), entry.map(|e| e.modify_index));
-        let line = Line { event, key: String::from_utf8_lossy(key), key_base64, value, flags, index };
+        let line = JsonEventLine { event, key: String::from_utf8_lossy(key), key_base64, value, flags, index };
         return context.output.json_line(&line);
     }
     let word = format!("{} ", ApiName(event));
-    let rest = entry.map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, table_value(&entry.value)));
-    context.output.line([word.as_bytes(), &for_stdout(key, text::escape_name), rest.as_bytes()].concat())
+    let rest = entry
+        .map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, value_as_table_cell(&entry.value)));
+    context.output.print_line([word.as_bytes(), &escape_if_terminal(key, text::escape_name), rest.as_bytes()].concat())
 }

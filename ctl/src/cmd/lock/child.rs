@@ -2,7 +2,7 @@
 
 use crate::{
     child::{Child, ChildOutcome},
-    exit::code_of,
+    exit::child_exit_code,
 };
 use anyhow::Context as _;
 use rustix::{
@@ -71,7 +71,7 @@ pub(super) async fn run(
             }
         }
     };
-    let Some(kill_at) = kill_at else { return Ok(ChildOutcome::Exited(code_of(status))) };
+    let Some(kill_at) = kill_at else { return Ok(ChildOutcome::Exited(child_exit_code(status))) };
     // Processes that the command started may continue without it. They get the same time to end.
     if has_group {
         while test_kill_process_group(pid).is_ok() && Instant::now() < kill_at {
@@ -79,7 +79,7 @@ pub(super) async fn run(
         }
         send(Signal::KILL);
     }
-    Ok(ChildOutcome::Stopped)
+    Ok(ChildOutcome::StoppedByParent)
 }
 
 /// Returns the next signal that this process has to forward to the command.

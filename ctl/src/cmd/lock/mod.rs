@@ -10,7 +10,7 @@ use crate::{
     child::ChildOutcome,
     context::Context,
     duration,
-    exit::{Exit, ExitError, unmet, usage},
+    exit::{Exit, ExitError, precondition_error, usage_error},
     interrupt::StopSignals,
 };
 use anyhow::bail;
@@ -46,7 +46,7 @@ pub(crate) struct Lock {
     #[arg(value_name = "KEY")]
     key: String,
     /// The lock is lost when it cannot be renewed for this time, 10s to 24h
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Name of the session [default: the command]
     #[arg(long)]
@@ -62,14 +62,14 @@ pub(crate) struct Lock {
     command: Vec<OsString>,
 }
 
-fn ttl(text: &str) -> Result<Duration, String> {
+fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration::parse(text)?;
     if (TTL_MIN..=TTL_MAX).contains(&ttl) { Ok(ttl) } else { Err("a TTL is between 10s and 24h".to_owned()) }
 }
 
 impl Lock {
     /// Returns the keys of which one is to be locked.
-    fn slots(&self) -> Vec<String> {
+    fn candidate_keys(&self) -> Vec<String> {
         match self.limit {
             1 => vec![self.key.clone()],
             limit => (1..=limit).map(|n| format!("{}/{n}", self.key.trim_end_matches('/'))).collect(),
@@ -83,24 +83,24 @@ impl Lock {
 
 pub(crate) async fn run(args: &Lock, context: &Context) -> anyhow::Result<Exit> {
     if args.key.is_empty() {
-        return Err(usage("the key is empty"));
+        return Err(usage_error("the key is empty"));
     }
     let session = Session::create(&args.name(), args.ttl, context).await?;
-    let ended = hold(args, &session, context).await;
+    let ended = acquire_and_run(args, &session, context).await;
     session.end().await;
     ended
 }
 
-async fn hold(args: &Lock, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
+async fn acquire_and_run(args: &Lock, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
     let mut stop = StopSignals::listen()?;
-    let slots = args.slots();
+    let slots = args.candidate_keys();
     let taken = tokio::select! {
         why = session.keep_alive() => bail!("while waiting for the lock: {why}"),
         taken = session.acquire(&slots, args.acquire_timeout) => taken?,
         () = stop.recv() => return Ok(Exit::Interrupted),
     };
     let Some(taken) = taken else {
-        return Err(unmet(format!(
+        return Err(precondition_error(format!(
             "{} is locked{}; the command was not run",
             args.key,
             session.describe_holder(&slots[0]).await
@@ -119,7 +119,7 @@ async fn run_command(
     context: &Context,
 ) -> anyhow::Result<Exit> {
     let environment = [
-        ("KONSUL_LOCK_INDEX", taken.lock_index.to_string()),
+        ("KONSUL_LOCK_INDEX", taken.fencing_token.to_string()),
         ("KONSUL_LOCK_KEY", taken.key.clone()),
         ("KONSUL_LOCK_SESSION", session.id.clone()),
     ];
@@ -132,9 +132,9 @@ async fn run_command(
     };
     Ok(match child::run(&args.command, environment, lost).await? {
         ChildOutcome::Exited(code) => Exit::ChildCode(code),
-        ChildOutcome::Stopped => {
+        ChildOutcome::StoppedByParent => {
             let text = format!("the lock on {} was lost, and the command was stopped", taken.key);
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
     })
 }

@@ -3,7 +3,7 @@
 use crate::{
     client::{ApiRequest, Client, ClientError, is_transient},
     context::Context,
-    feed::{self, decoded},
+    feed::{self, decode_or_default},
     path::Path,
     server::host_name,
 };
@@ -20,7 +20,7 @@ use std::{cell::Cell, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Consul's own clients mark locks with these flags, and refuse to lock keys with other flags.
-const FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
+const CONSUL_LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// Pause between two attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of one blocking query.
@@ -35,26 +35,26 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lock that this session has acquired.
 pub(super) struct AcquiredLock {
     pub(super) key: String,
-    pub(super) lock_index: u64,
+    pub(super) fencing_token: u64,
 }
 
 enum AttemptResult {
     Acquired(AcquiredLock),
-    Held,
+    HeldByOther,
     /// The last holder ended a moment ago, and the lock delay has not passed.
-    Delayed,
+    InLockDelay,
 }
 
 pub(super) struct Session<'c> {
     pub(super) id: String,
     ttl: Duration,
     /// The description of the holder, written into the key for operators.
-    holder: String,
+    holder_description: String,
     /// The time when the last successful renewal was sent.
-    renewed: Cell<Instant>,
+    renewed_at: Cell<Instant>,
     context: &'c Context,
     /// Renews the session. After a failure, the next server is tried, so that one unresponsive server does not cost the lock.
-    renewer: Client,
+    renewal_client: Client,
 }
 
 impl<'c> Session<'c> {
@@ -68,26 +68,27 @@ impl<'c> Session<'c> {
             let sent = Instant::now();
             let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
             // If the response is lost, the session that was created expires by itself.
-            match context.client.json::<SessionCreated>(&request).await.context("create a session") {
+            match context.client.send_for_json::<SessionCreated>(&request).await.context("create a session") {
                 Ok(created) => break (sent, created),
-                Err(error) if is_election(&error, begun) => sleep(RETRY_DELAY).await,
+                Err(error) if may_elect_leader_soon(&error, begun) => sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
         };
-        let holder = format!("{}, process {}", host_name(), std::process::id());
-        let renewer = context.client.with_servers(context.client.servers().to_vec(), ttl / 4);
-        Ok(Self { id: created.id, ttl, holder, renewed: Cell::new(sent), context, renewer })
+        let holder_description = format!("{}, process {}", host_name(), std::process::id());
+        let renewal_client = context.client.with_servers(context.client.servers().to_vec(), ttl / 4);
+        Ok(Self { id: created.id, ttl, holder_description, renewed_at: Cell::new(sent), context, renewal_client })
     }
 
     /// Renews the session in time. Returns when the session is lost, with the reason.
     pub(super) async fn keep_alive(&self) -> String {
         loop {
-            sleep_until(self.renewed.get() + self.ttl / 3).await;
-            let (sent, lost_at) = (Instant::now(), self.renewed.get() + self.ttl);
+            sleep_until(self.renewed_at.get() + self.ttl / 3).await;
+            let (sent, lost_at) = (Instant::now(), self.renewed_at.get() + self.ttl);
             let request = ApiRequest::put(format!("/v1/session/renew/{}", self.id));
-            let failed = match timeout_at(lost_at, self.renewer.json::<Vec<IgnoredAny>>(&request)).await {
+            let failed = match timeout_at(lost_at, self.renewal_client.send_for_json::<Vec<IgnoredAny>>(&request)).await
+            {
                 Ok(Ok(_session)) => {
-                    self.renewed.set(sent);
+                    self.renewed_at.set(sent);
                     continue;
                 }
                 Ok(Err(error)) if error.status() == Some(404) => return "its session has ended".to_owned(),
@@ -97,7 +98,7 @@ impl<'c> Session<'c> {
             if Instant::now() + RETRY_DELAY >= lost_at {
                 return format!("its session could not be renewed for {:?}: {failed}", self.ttl);
             }
-            self.renewer.skip_server();
+            self.renewal_client.skip_server();
             sleep(RETRY_DELAY).await;
         }
     }
@@ -117,17 +118,17 @@ impl<'c> Session<'c> {
             let tried = match self.index(slots, 0, Duration::ZERO).await {
                 Ok(index) => {
                     seen = Some(index);
-                    self.try_all(slots).await
+                    self.try_lock_any(slots).await
                 }
                 Err(error) => Err(error),
             };
             let is_delayed = match tried {
                 Ok(AttemptResult::Acquired(taken)) => return Ok(Some(taken)),
-                Ok(AttemptResult::Held) => false,
-                Ok(AttemptResult::Delayed) => true,
+                Ok(AttemptResult::HeldByOther) => false,
+                Ok(AttemptResult::InLockDelay) => true,
                 Err(error) if has_waited && is_transient(&error) => true,
                 // It is not known yet whether the lock is free.
-                Err(error) if is_election(&error, begun) => {
+                Err(error) if may_elect_leader_soon(&error, begun) => {
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
@@ -138,7 +139,7 @@ impl<'c> Session<'c> {
                 return Ok(None);
             }
             if !has_waited {
-                self.context.output.waiting(&format!("waiting for the lock on {}", slots[0]));
+                self.context.output.print_wait_notice(&format!("waiting for the lock on {}", slots[0]));
                 has_waited = true;
             }
             let pause =
@@ -154,21 +155,21 @@ impl<'c> Session<'c> {
     async fn index(&self, slots: &[String], after: u64, wait: Duration) -> anyhow::Result<u64> {
         let path = match slots {
             [key] => Path::kv(key),
-            [first, ..] => Path::kv(first.trim_end_matches('1')).flag("keys", true),
+            [first, ..] => Path::kv(first.trim_end_matches('1')).with_flag("keys", true),
             [] => bail!("there is nothing to lock"),
         };
         Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
     }
 
-    async fn try_all(&self, slots: &[String]) -> anyhow::Result<AttemptResult> {
-        let mut tried = AttemptResult::Held;
+    async fn try_lock_any(&self, slots: &[String]) -> anyhow::Result<AttemptResult> {
+        let mut tried = AttemptResult::HeldByOther;
         // Clients start with different slots, to avoid conflicts on the first one.
         let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
         for slot in slots[first..].iter().chain(&slots[..first]) {
-            match self.try_one(slot).await? {
+            match self.try_lock_key(slot).await? {
                 AttemptResult::Acquired(taken) => return Ok(AttemptResult::Acquired(taken)),
-                AttemptResult::Delayed => tried = AttemptResult::Delayed,
-                AttemptResult::Held => {}
+                AttemptResult::InLockDelay => tried = AttemptResult::InLockDelay,
+                AttemptResult::HeldByOther => {}
             }
         }
         Ok(tried)
@@ -177,7 +178,8 @@ impl<'c> Session<'c> {
     /// Returns an error if the key holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
     async fn ensure_no_data(&self, key: &str) -> anyhow::Result<()> {
         let entries: Vec<KvEntry> = self.context.client.list(Path::kv(key)).await?;
-        let is_data = |entry: &KvEntry| entry.lock_index == 0 && entry.flags != FLAGS && !entry.value.is_empty();
+        let is_data =
+            |entry: &KvEntry| entry.lock_index == 0 && entry.flags != CONSUL_LOCK_FLAGS && !entry.value.is_empty();
         if entries.iter().any(is_data) {
             bail!("{key} has a value that a lock would overwrite; choose another key");
         }
@@ -185,26 +187,29 @@ impl<'c> Session<'c> {
     }
 
     /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
-    async fn try_one(&self, key: &str) -> anyhow::Result<AttemptResult> {
+    async fn try_lock_key(&self, key: &str) -> anyhow::Result<AttemptResult> {
         self.ensure_no_data(key).await?;
         let op = KvOp {
             verb: "lock".to_owned(),
             key: key.to_owned(),
-            value: self.holder.clone().into_bytes(),
-            flags: FLAGS,
+            value: self.holder_description.clone().into_bytes(),
+            flags: CONSUL_LOCK_FLAGS,
             index: 0,
             session: self.id.clone(),
         };
         let request = ApiRequest::put("/v1/txn").json(&[TxnOp { kv: op }])?;
         let response: TxnResponse =
-            self.context.client.send_accepting(&request, StatusCode::CONFLICT).await?.json().await?;
+            self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?.json().await?;
         if let Some(locked) = response.results.unwrap_or_default().into_iter().next() {
-            return Ok(AttemptResult::Acquired(AcquiredLock { key: key.to_owned(), lock_index: locked.kv.lock_index }));
+            return Ok(AttemptResult::Acquired(AcquiredLock {
+                key: key.to_owned(),
+                fencing_token: locked.kv.lock_index,
+            }));
         }
         let why = response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
         match why.as_str() {
-            why if why.ends_with("lock is already held") => Ok(AttemptResult::Held),
-            why if why.ends_with("due to lock delay") => Ok(AttemptResult::Delayed),
+            why if why.ends_with("lock is already held") => Ok(AttemptResult::HeldByOther),
+            why if why.ends_with("due to lock delay") => Ok(AttemptResult::InLockDelay),
             why => bail!("lock {key}: {why}"),
         }
     }
@@ -226,9 +231,9 @@ impl<'c> Session<'c> {
 
     async fn holder_of(&self, key: &str, index: u64) -> anyhow::Result<(u64, Option<String>)> {
         // The leader is asked, because a lagging follower may not know yet that this session holds the key.
-        let path = Path::kv(key).flag("leader", true);
+        let path = Path::kv(key).with_flag("leader", true);
         let (body, index) = feed::blocking_query(&path, index, BLOCKING_WAIT, false, self.context).await?;
-        let entries: Vec<KvEntry> = decoded(&body)?;
+        let entries: Vec<KvEntry> = decode_or_default(&body)?;
         Ok((index, entries.into_iter().next().and_then(|entry| entry.session)))
     }
 
@@ -239,7 +244,9 @@ impl<'c> Session<'c> {
         held.map_or_else(String::new, |entry| {
             let session = entry.session.unwrap_or_default();
             match String::from_utf8(entry.value) {
-                Ok(owner) if !owner.is_empty() && entry.flags == FLAGS => format!(" by {owner} (session {session})"),
+                Ok(owner) if !owner.is_empty() && entry.flags == CONSUL_LOCK_FLAGS => {
+                    format!(" by {owner} (session {session})")
+                }
                 _ => format!(" by session {session}"),
             }
         })
@@ -247,8 +254,8 @@ impl<'c> Session<'c> {
 
     /// Releases a lock. If that fails, the lock is released when the session ends.
     pub(super) async fn release(&self, taken: &AcquiredLock) {
-        let path = Path::kv(&taken.key).with("release", &self.id).with("flags", &FLAGS);
-        self.send_cleanup(ApiRequest::put(path).bytes(self.holder.clone())).await;
+        let path = Path::kv(&taken.key).with_param("release", &self.id).with_param("flags", &CONSUL_LOCK_FLAGS);
+        self.send_cleanup(ApiRequest::put(path).bytes(self.holder_description.clone())).await;
     }
 
     /// Ends the session. If that fails, it expires by itself.
@@ -264,11 +271,11 @@ impl<'c> Session<'c> {
 }
 
 /// Returns whether the cluster may elect a leader soon. A server that cannot be reached, or is in no cluster, is reported at once.
-fn is_election(error: &anyhow::Error, begun: Instant) -> bool {
+fn may_elect_leader_soon(error: &anyhow::Error, begun: Instant) -> bool {
     let may_pass = match error.downcast_ref::<ClientError>() {
         Some(ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) => true,
         // The leader failed after it received the request. A session whose id this client never received expires by itself.
-        Some(ClientError::Status { text, .. }) if text.contains("outcome unknown") => true,
+        Some(ClientError::ErrorStatus { text, .. }) if text.contains("outcome unknown") => true,
         Some(error) => error.is_leaderless(),
         None => false,
     };

@@ -4,10 +4,10 @@ use crate::{
     context::Context,
     exit::Exit,
     migration::{
-        cancel::{check, leave},
+        cancel::{check_preconditions, leave_cluster},
         host::{
             Installation,
-            removal::{self, SERVICE},
+            removal::{self, MIGRATION_UNIT},
             system::{self, systemctl},
         },
     },
@@ -36,31 +36,31 @@ pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit
     system::require_root()?;
     if !system::state_path("").exists() {
         return output
-            .result(&json!({ "deleted": [] }), || "This host is not prepared; nothing was changed.".to_owned());
+            .print_result(&json!({ "deleted": [] }), || "This host is not prepared; nothing was changed.".to_owned());
     }
-    check(&context.client).await?;
+    check_preconditions(&context.client).await?;
     let deleted: Vec<String> = removal::prepared_files()?.iter().map(|path| path.display().to_string()).collect();
     if !args.yes {
         let prompt =
             format!("This stops Konsul, and deletes:\n  {}\nCancel the move on this host?", deleted.join("\n  "));
         let refusal = "this deletes the data of Konsul on this host; confirm it with --yes";
-        ensure!(prompt::is_confirmed(&prompt, refusal, output)?, "not confirmed; nothing was changed");
+        ensure!(prompt::ask_confirmation(&prompt, refusal, output)?, "not confirmed; nothing was changed");
     }
     // An attempt may have begun meanwhile. Without the service, none can stop Consul here.
-    systemctl(&["stop", SERVICE]).await?;
-    if let Err(refusal) = check(&context.client).await {
-        systemctl(&["start", SERVICE]).await?;
+    systemctl(&["stop", MIGRATION_UNIT]).await?;
+    if let Err(refusal) = check_preconditions(&context.client).await {
+        systemctl(&["start", MIGRATION_UNIT]).await?;
         return Err(refusal);
     }
     if let Ok(host) = Installation::load()
-        && let Err(error) = leave(&context.client).await
+        && let Err(error) = leave_cluster(&context.client).await
     {
         let step =
             format!("if other hosts stay prepared, run `sudo konsulctl cluster remove {}` on a server", host.name);
         output.warn(&format!("{error:#}; {step}"));
     }
     removal::undo_preparation().await?;
-    output.result(&json!({ "deleted": deleted }), || {
+    output.print_result(&json!({ "deleted": deleted }), || {
         "The move is cancelled on this host. Backups outside of /var/lib/konsul-backup were not deleted.".to_owned()
     })
 }

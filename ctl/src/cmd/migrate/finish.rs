@@ -2,10 +2,10 @@
 
 use crate::{
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     migration::{
-        finish::{Responses, request, require_server},
-        record::{self, Dependencies, FinishPhase, PROTOCOL_VERSION, Record, State, Step},
+        finish::{HostResponses, request_finish_phase, require_server},
+        record::{self, Dependencies, FinishPhase, MigrationState, PROTOCOL_VERSION, Step, StoredState},
     },
     prompt,
 };
@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
+const DEPENDENCY_LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Servers may have to restart one after the other.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -42,9 +42,9 @@ pub(crate) struct Finish {
     yes: bool,
 }
 
-impl Responses {
+impl HostResponses {
     /// Returns a paragraph in which equal lines of several hosts appear once.
-    fn section(&self, heading: &str, list: impl Fn(&Dependencies) -> &BTreeSet<String>) -> String {
+    fn merged_paragraph(&self, heading: &str, list: impl Fn(&Dependencies) -> &BTreeSet<String>) -> String {
         let mut hosts = BTreeMap::<_, Vec<&str>>::new();
         for (name, dependencies) in &self.hosts {
             list(dependencies).iter().for_each(|line| hosts.entry(line).or_default().push(name));
@@ -52,13 +52,13 @@ impl Responses {
         paragraph(heading, hosts.iter().map(|(line, names)| format!("on {}, {line}", names.join(", "))))
     }
 
-    fn open_points(&self, heading_of_missing: &str) -> String {
-        self.section("Change these yourself before you remove Consul", |it| &it.remaining)
+    fn describe_remaining_work(&self, heading_of_missing: &str) -> String {
+        self.merged_paragraph("Change these yourself before you remove Consul", |it| &it.remaining)
             + &paragraph(heading_of_missing, self.missing.iter().map(|(name, why)| format!("{name} {why}")))
     }
 
-    fn outcome(&self) -> String {
-        self.open_points("These hosts finish when possible")
+    fn describe_outcome(&self) -> String {
+        self.describe_remaining_work("These hosts finish when possible")
             + "The move is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed"
             + if self.missing.is_empty() { "." } else { " from the other hosts." }
     }
@@ -71,8 +71,8 @@ fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
 
 pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
-    Record::read_with_retry(LISTING_TIMEOUT, konsul).await?;
-    let mut record = Record::read(konsul).await?;
+    StoredState::read_with_retry(DEPENDENCY_LIST_TIMEOUT, konsul).await?;
+    let mut record = StoredState::read(konsul).await?;
     require_server(konsul).await?;
     if !record.state.is_finished() {
         show_dependencies(&mut record, context).await?;
@@ -80,54 +80,54 @@ pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit
             return Ok(Exit::Done);
         }
         let refusal = "there is no way back to Consul afterwards; confirm that with --yes";
-        let is_confirmed = args.yes || prompt::is_confirmed("Finish the move?", refusal, context.output)?;
+        let is_confirmed = args.yes || prompt::ask_confirmation("Finish the move?", refusal, context.output)?;
         ensure!(is_confirmed, "not confirmed; nothing was changed");
-        request(&mut record, FinishPhase::Decided, konsul).await?;
+        request_finish_phase(&mut record, FinishPhase::Decided, konsul).await?;
     }
     let timeout = if args.dry_run { Duration::ZERO } else { TAKEOVER_TIMEOUT };
-    let responses = Responses::wait_for_all(timeout, &record.state, context).await?;
-    context.output.step("done", &responses, || responses.outcome())?;
-    Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::Partial })
+    let responses = HostResponses::wait_for_all(timeout, &record.state, context).await?;
+    context.output.print_step("done", &responses, || responses.describe_outcome())?;
+    Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }
 
-async fn show_dependencies(record: &mut Record, context: &Context) -> anyhow::Result<()> {
+async fn show_dependencies(record: &mut StoredState, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
     if record.state.step != Step::Switched {
-        return Err(unmet(format!(
+        return Err(precondition_error(format!(
             "the move can be finished only after the switch; now: {}",
             record.state.step.describe()
         )));
     }
-    let running = Responses::read(&record.state, konsul).await?.awaited.into_iter();
+    let running = HostResponses::read(&record.state, konsul).await?.awaited.into_iter();
     let older: Vec<String> = running.filter(|(_, it)| it.version < PROTOCOL_VERSION).map(|(name, _)| name).collect();
     if !older.is_empty() {
-        return Err(unmet(format!(
+        return Err(precondition_error(format!(
             "these hosts have an older Konsul: {}. Upgrade it, and run `sudo systemctl enable --now konsul-migrate` there",
             older.join(", ")
         )));
     }
-    request(record, FinishPhase::Proposed { round: record.index }, konsul).await?;
-    let mut responses = Responses::wait_for_all(LISTING_TIMEOUT, &record.state, context).await?;
+    request_finish_phase(record, FinishPhase::Proposed { round: record.index }, konsul).await?;
+    let mut responses = HostResponses::wait_for_all(DEPENDENCY_LIST_TIMEOUT, &record.state, context).await?;
     for name in &record.state.without - &record::joined_hosts(konsul).await? {
         responses
             .missing
             .insert(name, "was left out; `migrate prepare` takes it over only until the move is finished".into());
     }
-    context.output.step("dependencies", &responses, || {
-        responses.section("Depends on Consul, and is taken over", |it| &it.taken_over)
-            + &responses.open_points("The dependencies of these hosts are unknown")
+    context.output.print_step("dependencies", &responses, || {
+        responses.merged_paragraph("Depends on Consul, and is taken over", |it| &it.taken_over)
+            + &responses.describe_remaining_work("The dependencies of these hosts are unknown")
             + "Finishing disables konsul-migrate.service and deletes the tokens that the move has created. Afterwards, the \
                files in Consul's directory have no effect, and there is no way back."
     })
 }
 
 /// Replaces `migrate status` after the decision, with the same fields.
-pub(super) async fn status(state: &State, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn show_status(state: &MigrationState, context: &Context) -> anyhow::Result<Exit> {
     require_server(&context.client).await?;
-    let responses = Responses::read(state, &context.client).await?;
+    let responses = HostResponses::read(state, &context.client).await?;
     let mut hosts = responses.missing.clone();
     hosts.extend(responses.hosts.keys().map(|name| (name.clone(), "finished".to_owned())));
     let status = json!({ "step": state.step, "finished": true, "hosts": hosts, "failure": null, "stays_behind": [],
         "differences": [], "unknown": null });
-    context.output.result(&status, || responses.outcome())
+    context.output.print_result(&status, || responses.describe_outcome())
 }

@@ -3,7 +3,7 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     journal,
     migration::{
         cluster::LiveCluster,
@@ -24,25 +24,27 @@ pub(crate) struct Follow {
 
 pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit> {
     if args.can_restart {
-        let is_relaying = host::blocked_by()?.is_some() && host::is_konsul_aside();
+        let is_relaying = host::attempt_blocking_consul()?.is_some() && host::is_konsul_on_side_ports();
         if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_transient()) {
-            return Err(unmet("`konsulctl migrate switch` or `back` is running"));
+            return Err(precondition_error("`konsulctl migrate switch` or `back` is running"));
         }
-        return konsul.output.result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
+        return konsul.output.print_result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
     }
     journal::connect("migrate");
     let installation = Installation::load()?;
     let host = LiveHost::new(&installation, &konsul.client)?;
-    let cluster = LiveCluster { host: &installation, konsul };
+    let cluster = LiveCluster { installation: &installation, konsul };
     tokio::select! {
         biased;
         failed = Box::pin(host::serve_reloads(&installation)) => match failed? {},
-        failed = Box::pin(protocol::run_host(host, &cluster, installation.report())) => match failed? {},
+        failed = Box::pin(protocol::run_host(host, &cluster, installation.base_report())) => match failed? {},
     }
 }
 
-pub(super) async fn reload(konsul: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn reload_service_files(konsul: &Context) -> anyhow::Result<Exit> {
     Installation::load()?;
     konsul.client.send_ok(&ApiRequest::put("/v1/agent/reload")).await?;
-    konsul.output.result(&json!({ "reloaded": true }), || "Konsul has read the service files of Consul".to_owned())
+    konsul
+        .output
+        .print_result(&json!({ "reloaded": true }), || "Konsul has read the service files of Consul".to_owned())
 }

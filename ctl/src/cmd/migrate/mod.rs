@@ -41,13 +41,13 @@ pub(crate) enum Migrate {
 
 pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<Exit> {
     // The environment of an operator usually names Consul.
-    let konsul = &Context::new(host::konsul(), context.output);
+    let konsul = &Context::new(host::konsul_admin_client(), context.output);
     // A host that has finished has no files of the move, and would count as not prepared.
     if !matches!(migrate, Migrate::Plan(_) | Migrate::Finish(_) | Migrate::Follow(_))
         && let Some(state) = record::state_if_reachable(&konsul.client).await
     {
         if state.is_finished() && matches!(migrate, Migrate::Status) {
-            return Box::pin(finish::status(&state, konsul)).await;
+            return Box::pin(finish::show_status(&state, konsul)).await;
         }
         state.refuse_finished()?;
     }
@@ -55,11 +55,11 @@ pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<
         Migrate::Plan(args) => Box::pin(plan::run(args, context)).await,
         Migrate::Prepare(args) => Box::pin(prepare::run(args, konsul)).await,
         Migrate::Status => Box::pin(status::run(konsul)).await,
-        Migrate::Switch(args) => Box::pin(request::switch(args, konsul)).await,
-        Migrate::Back(args) => Box::pin(request::back(args, konsul)).await,
+        Migrate::Switch(args) => Box::pin(request::switch_to_konsul(args, konsul)).await,
+        Migrate::Back(args) => Box::pin(request::switch_back_to_consul(args, konsul)).await,
         Migrate::Finish(args) => Box::pin(finish::run(args, konsul)).await,
         Migrate::Cancel(args) => Box::pin(cancel::run(args, konsul)).await,
-        Migrate::Reload => Box::pin(follow::reload(konsul)).await,
+        Migrate::Reload => Box::pin(follow::reload_service_files(konsul)).await,
         Migrate::Follow(args) => Box::pin(follow::run(args, konsul)).await,
     }
 }

@@ -3,19 +3,19 @@
 use crate::{
     client::Client,
     context::Context,
-    exit::{Exit, is_unmet},
+    exit::{Exit, is_precondition_error},
     import::transfer,
     migration::{
         consul::{
-            configuration::{self, Document},
-            finding::{self, Finding, Verdict},
+            configuration::{self, ConfigSource},
+            finding::{self, Finding, MigrationImpact},
             objects,
             process::{self, Process},
         },
         host::{self, Setup, config::validation},
         loss::LossKind,
     },
-    output::counted,
+    output::count_with_noun,
     server::{self, Server},
 };
 use konsul_api::number::to_u64;
@@ -28,7 +28,7 @@ use std::{
 };
 
 /// The subject of findings about the part that needs the running agent.
-const HOST_SUBJECT: &str = "the unit, ports and certificates of Consul";
+const HOST_FINDING_SUBJECT: &str = "the unit, ports and certificates of Consul";
 
 /// `konsulctl migrate plan`.
 #[derive(Debug, clap::Args)]
@@ -57,7 +57,7 @@ pub(crate) struct Plan {
 
 /// The findings by their verdicts, for `--json`.
 #[derive(Debug, Default, Serialize)]
-struct Verdicts<'f> {
+struct GroupedFindings<'f> {
     comes_along: Vec<FindingRow<'f>>,
     not_needed: Vec<FindingRow<'f>>,
     differs: Vec<FindingRow<'f>>,
@@ -77,27 +77,32 @@ struct FindingRow<'f> {
 }
 
 pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> {
-    let documents =
-        if args.config.is_empty() { configuration::read_agents()? } else { configuration::read_paths(&args.config)? };
-    let agents = process::agents()?;
+    let documents = if args.config.is_empty() {
+        configuration::read_all_agent_configs()?
+    } else {
+        configuration::read_paths(&args.config)?
+    };
+    let agents = process::find_running_agents()?;
     let (from, source) = source(args, &agents, &documents, context)?;
     // First, so that a URL is verified: a setup accepts every certificate unless TLS is already in use.
-    let mut findings = Box::pin(objects::forecast(&source, &from)).await?;
-    match setup(args, &agents).await {
+    let mut findings = Box::pin(objects::cluster_findings(&source, &from)).await?;
+    match derive_setup(args, &agents).await {
         Ok(setup) => findings.extend(setup.findings),
-        Err(obstacle) => findings.extend(validation::file_findings(&documents).await?.into_iter().chain([obstacle])),
+        Err(obstacle) => {
+            findings.extend(validation::config_file_findings(&documents).await?.into_iter().chain([obstacle]))
+        }
     }
-    let findings = objects::resolve_features(findings);
-    let verdicts = Verdicts::from_findings(&findings);
-    context.output.result(&verdicts, || describe(&findings))?;
-    Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })
+    let findings = objects::resolve_feature_losses(findings);
+    let verdicts = GroupedFindings::from_findings(&findings);
+    context.output.print_result(&verdicts, || describe(&findings))?;
+    Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }
 
 /// Returns the address of Consul, and a client for it. Any user can open a free port, so an address that the caller has not named is guarded.
 fn source(
     args: &Plan,
     agents: &[Process],
-    documents: &[Document],
+    documents: &[ConfigSource],
     context: &Context,
 ) -> anyhow::Result<(Server, Client)> {
     let client = |server| transfer::source(server, args.token_file.as_deref(), context);
@@ -105,29 +110,30 @@ fn source(
         return Ok((named.clone(), client(named)?));
     }
     let agent = agents.first().filter(|_| agents.len() == 1 && args.config.is_empty());
-    let found = agent.and_then(|agent| host::find_api(agent, documents));
+    let found = agent.and_then(|agent| host::find_api_address(agent, documents));
     let agent = agent.filter(|_| found.is_some()).cloned();
-    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, server::PORT));
+    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, server::DEFAULT_HTTP_PORT));
     let (server, address) =
         found.unwrap_or_else(|| (Server::Tcp { host: usual.ip().to_string(), port: usual.port(), tls: false }, usual));
     // Root and the caller can read the token anyway. They may publish the port of a container, or run a tunnel.
-    let owners = agents.iter().flat_map(Process::owner).map(|(user, _)| user);
+    let owners = agents.iter().flat_map(Process::uid_and_gid).map(|(user, _)| user);
     let trusted: Vec<u32> = owners.chain([0, geteuid().as_raw()]).collect();
-    let guarded = client(&server)?.guarded(Arc::new(move || check_port(address, agent.as_ref(), &trusted)));
+    let guarded =
+        client(&server)?.with_port_owner_check(Arc::new(move || check_port_owner(address, agent.as_ref(), &trusted)));
     Ok((server, guarded))
 }
 
 /// Fails unless the port belongs to one of these users, and to the agent if its sockets are visible.
-fn check_port(address: SocketAddr, agent: Option<&Process>, users: &[u32]) -> Result<(), String> {
+fn check_port_owner(address: SocketAddr, agent: Option<&Process>, users: &[u32]) -> Result<(), String> {
     let is_trusted = process::listening_users(address).iter().all(|user| users.contains(user));
-    if is_trusted && agent.is_none_or(|agent| agent.listens(address)) {
+    if is_trusted && agent.is_none_or(|agent| agent.listens_on(address)) {
         return Ok(());
     }
     Err("this port does not belong to Consul; name the URL of Consul".to_owned())
 }
 
 /// Derives the setup as `prepare` does, or returns the reason why only Consul's files can be judged.
-async fn setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
+async fn derive_setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
     let why = if !args.config.is_empty() || agents.is_empty() {
         "run the command on the host of the agent, without --config"
     } else if !geteuid().is_root() {
@@ -135,28 +141,32 @@ async fn setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
     } else if agents.iter().all(|agent| agent.unit().is_none()) {
         "it is no service of systemd, which `prepare` needs; from-consul.md describes the move without systemd"
     } else {
-        return Box::pin(Setup::examine()).await.map_err(|error| {
+        return Box::pin(Setup::derive_despite_blockers()).await.map_err(|error| {
             // The settings for TLS to a named URL may not suit the local agent.
-            let verdict = if is_unmet(&error) || args.from.is_none() { Verdict::Fatal } else { Verdict::NotExamined };
-            verdict.finding("this host", format!("{error:#}"))
+            let verdict = if is_precondition_error(&error) || args.from.is_none() {
+                MigrationImpact::BlocksPrepare
+            } else {
+                MigrationImpact::NotExamined
+            };
+            verdict.into_finding("this host", format!("{error:#}"))
         });
     };
-    Err(Verdict::NotExamined.finding(HOST_SUBJECT, why))
+    Err(MigrationImpact::NotExamined.into_finding(HOST_FINDING_SUBJECT, why))
 }
 
-impl<'f> Verdicts<'f> {
+impl<'f> GroupedFindings<'f> {
     fn from_findings(findings: &'f [Finding]) -> Self {
         let mut all = Self::default();
         for finding in findings {
-            let line = FindingRow { what: &finding.what, detail: &finding.detail, kind: finding.loss() };
-            match finding.verdict {
-                Verdict::ComesAlong => all.comes_along.push(line),
-                Verdict::NotNeeded | Verdict::OnlyForFeature(_) => all.not_needed.push(line),
-                Verdict::Differs => all.differs.push(line),
-                Verdict::UntilFinish => all.until_finish.push(line),
-                Verdict::NotExamined => all.not_examined.push(line),
-                Verdict::StaysBehind(_) | Verdict::Unreadable => all.stays_behind.push(line),
-                Verdict::Fatal => {
+            let line = FindingRow { what: &finding.subject, detail: &finding.detail, kind: finding.loss_kind() };
+            match finding.impact {
+                MigrationImpact::Copied => all.comes_along.push(line),
+                MigrationImpact::NotNeeded | MigrationImpact::LostIfFeatureUsed(_) => all.not_needed.push(line),
+                MigrationImpact::BehaviorDiffers => all.differs.push(line),
+                MigrationImpact::NeedsConsulUntilFinish => all.until_finish.push(line),
+                MigrationImpact::NotExamined => all.not_examined.push(line),
+                MigrationImpact::Lost(_) | MigrationImpact::UnreadableConfig => all.stays_behind.push(line),
+                MigrationImpact::BlocksPrepare => {
                     all.stays_behind.push(line);
                     all.stops.push(line);
                 }
@@ -169,30 +179,30 @@ impl<'f> Verdicts<'f> {
 /// Lists the worst last, where it remains on the screen.
 fn describe(findings: &[Finding]) -> String {
     let lines = |verdict| {
-        let own = findings.iter().filter(|it| it.verdict == verdict);
-        own.map(|it| format!("  {}", it.line())).collect::<Vec<_>>().join("\n")
+        let own = findings.iter().filter(|it| it.impact == verdict);
+        own.map(|it| format!("  {}", it.report_line())).collect::<Vec<_>>().join("\n")
     };
-    let losses = finding::losses(findings);
+    let losses = finding::collect_losses(findings);
     let groups = [
-        ("Comes along", lines(Verdict::ComesAlong)),
-        ("Not needed", lines(Verdict::NotNeeded)),
-        ("Works differently", lines(Verdict::Differs)),
-        ("Needs Consul's files until `migrate finish` takes it over", lines(Verdict::UntilFinish)),
-        ("Not examined", lines(Verdict::NotExamined)),
-        ("Cannot be read", lines(Verdict::Unreadable)),
+        ("Comes along", lines(MigrationImpact::Copied)),
+        ("Not needed", lines(MigrationImpact::NotNeeded)),
+        ("Works differently", lines(MigrationImpact::BehaviorDiffers)),
+        ("Needs Consul's files until `migrate finish` takes it over", lines(MigrationImpact::NeedsConsulUntilFinish)),
+        ("Not examined", lines(MigrationImpact::NotExamined)),
+        ("Cannot be read", lines(MigrationImpact::UnreadableConfig)),
         ("Stays behind", losses.to_string()),
-        ("Stops the move", lines(Verdict::Fatal)),
+        ("Stops the move", lines(MigrationImpact::BlocksPrepare)),
     ];
-    let has = |verdict| findings.iter().any(|it| it.verdict == verdict);
-    let summary = if has(Verdict::Fatal) {
+    let has = |verdict| findings.iter().any(|it| it.impact == verdict);
+    let summary = if has(MigrationImpact::BlocksPrepare) {
         "`migrate prepare` would refuse this host.".to_owned()
-    } else if has(Verdict::Unreadable) {
+    } else if has(MigrationImpact::UnreadableConfig) {
         "The plan is incomplete without these settings.".to_owned()
     } else if losses.is_empty() {
-        let scope = if has(Verdict::NotExamined) { " of what was examined" } else { "" };
+        let scope = if has(MigrationImpact::NotExamined) { " of what was examined" } else { "" };
         format!("Nothing stays behind{scope}. Check whether a client depends on what works differently.")
     } else {
-        let count = counted(to_u64(losses.lines().len()), "item");
+        let count = count_with_noun(to_u64(losses.lines().len()), "item");
         format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_flag())
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
@@ -208,18 +218,18 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let user = geteuid().as_raw();
-        let [own, ended] = ["/proc/self", "/proc/0"].map(|dir| Process { dir: dir.into(), arguments: Vec::new() });
-        assert_eq!(check_port(address, Some(&own), &[user]), Ok(()));
-        check_port(address, Some(&ended), &[user]).unwrap_err();
-        check_port(address, None, &[user + 1]).unwrap_err();
+        let [own, ended] = ["/proc/self", "/proc/0"].map(|dir| Process { proc_dir: dir.into(), arguments: Vec::new() });
+        assert_eq!(check_port_owner(address, Some(&own), &[user]), Ok(()));
+        check_port_owner(address, Some(&ended), &[user]).unwrap_err();
+        check_port_owner(address, None, &[user + 1]).unwrap_err();
     }
 
     #[test]
     fn the_settings_of_a_feature_stay_behind_only_if_the_cluster_uses_it() {
-        let findings = objects::resolve_features(vec![
-            Verdict::OnlyForFeature(LossKind::Mesh).finding("connect", "a"),
-            Verdict::OnlyForFeature(LossKind::Datacenters).finding("retry_join_wan", "b"),
-            Verdict::StaysBehind(LossKind::Datacenters).finding("dc2", "c"),
+        let findings = objects::resolve_feature_losses(vec![
+            MigrationImpact::LostIfFeatureUsed(LossKind::Mesh).into_finding("connect", "a"),
+            MigrationImpact::LostIfFeatureUsed(LossKind::Datacenters).into_finding("retry_join_wan", "b"),
+            MigrationImpact::Lost(LossKind::Datacenters).into_finding("dc2", "c"),
         ]);
         let expected = "Not needed:\n  connect: a, and this cluster has none\n\n\
                         Stays behind:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\

@@ -3,21 +3,21 @@
 use crate::{
     bearer,
     context::Context,
-    exit::{Exit, unmet, usage},
+    exit::{Exit, precondition_error, usage_error},
     migration::{
         cluster::LiveCluster,
         host::{
             self, Installation, LiveHost, Setup,
-            system::{self, Readers, save},
+            system::{self, ReadableBy, write_file_durably},
         },
         loss::{LossKind, Losses},
         prepare::{
             LiveSetup, START_TIMEOUT, TOKEN_SEPARATOR, check_first_server, check_same_cluster, create_join_tokens,
-            create_token, is_member, join_token, wait_for_takeover,
+            create_token, is_member, join_token_for_host, wait_until_consul_replaced,
         },
         protocol,
-        record::{self, Record, Step},
-        seam::Target,
+        record::{self, Step, StoredState},
+        seam::PortTarget,
     },
     prompt::read_token,
 };
@@ -67,49 +67,60 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     let konsul = &context.client;
     system::require_root()?;
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let is_blocked = host::blocked_by()?.is_some();
+    let is_blocked = host::attempt_blocking_consul()?.is_some();
     if step == Step::Switched && args.join.is_none() && Installation::load()?.is_server {
         return print_late_join_token(context).await;
     } else if is_blocked || step.is_transient() {
-        return Err(unmet("the switch has begun or is over; see `sudo konsulctl migrate status`"));
+        return Err(precondition_error("the switch has begun or is over; see `sudo konsulctl migrate status`"));
     }
     let setup = Box::pin(Setup::derive()).await?;
-    let host = &setup.installation;
+    let installation = &setup.installation;
     // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
-    if !setup.reaches_servers && host.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
-        return Err(unmet(format!(
+    if !setup.can_reach_consul_servers && installation.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
+        return Err(precondition_error(format!(
             "this would stay behind; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
-            host.losses,
-            host.losses.accept_flag()
+            installation.losses,
+            installation.losses.accept_flag()
         )));
     }
-    let join = args.join.clone().map(|given| join_token(&read_token(Some(given), None, context)?, host)).transpose()?;
+    let join = args
+        .join
+        .clone()
+        .map(|given| join_token_for_host(&read_token(Some(given), None, context)?, installation))
+        .transpose()?;
     let is_member = is_member(konsul).await?;
     if let Some(token) = join.as_ref().filter(|_| is_member) {
         check_same_cluster(&Token::parse(token)?, konsul).await?;
     }
     let is_first = join.is_none() && !is_member;
     let token =
-        args.token_file.as_deref().map(bearer::read_token_file).transpose()?.or(bearer::token().map_err(usage)?);
-    let consul = host.consul(Target::PortOwner, token.unwrap_or_else(|| HeaderValue::from_static("")));
-    let has_state = is_member && Record::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
+        args.token_file.as_deref().map(bearer::read_token_file).transpose()?.or(bearer::token().map_err(usage_error)?);
+    let consul =
+        installation.consul_client(PortTarget::PortOwner, token.unwrap_or_else(|| HeaderValue::from_static("")));
+    let has_state = is_member && StoredState::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
     let begins = join.is_none() && (!has_state || args.token_file.is_some());
     if begins {
-        check_first_server(host, &consul, is_first).await?;
+        check_first_server(installation, &consul, is_first).await?;
     }
     let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
-    save(&system::state_path("environment"), variables.collect::<String>(), Readers::Root)?;
-    let invites = host.is_server && join.is_none();
+    write_file_durably(&system::state_path("environment"), variables.collect::<String>(), ReadableBy::Root)?;
+    let invites = installation.is_server && join.is_none();
     let mut live = LiveSetup { setup: &setup, context, join_token: join, is_member, consul: begins.then_some(consul) };
-    let cluster = LiveCluster { host, konsul: context };
-    Box::pin(protocol::prepare(&mut live, &mut LiveHost::new(host, konsul)?, &cluster, &host.report())).await?;
-    let token = if invites { create_join_tokens(host, konsul).await? } else { None };
-    let prepared = PrepareResult { host: host.name.clone(), stays_behind: host.losses.lines(), token };
-    let is_late = Record::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
+    let cluster = LiveCluster { installation, konsul: context };
+    Box::pin(protocol::prepare(
+        &mut live,
+        &mut LiveHost::new(installation, konsul)?,
+        &cluster,
+        &installation.base_report(),
+    ))
+    .await?;
+    let token = if invites { create_join_tokens(installation, konsul).await? } else { None };
+    let prepared = PrepareResult { host: installation.name.clone(), stays_behind: installation.losses.lines(), token };
+    let is_late = StoredState::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
     if is_late {
-        wait_for_takeover(konsul).await?;
+        wait_until_consul_replaced(konsul).await?;
     }
-    context.output.result(&prepared, || describe(&prepared, &host.losses, is_late))
+    context.output.print_result(&prepared, || describe(&prepared, &installation.losses, is_late))
 }
 
 /// Prints a token for the clients of Consul that the switch has left out.
@@ -117,7 +128,7 @@ async fn print_late_join_token(context: &Context) -> anyhow::Result<Exit> {
     let token = format!("{TOKEN_SEPARATOR}{}", create_token(JoinRole::Agent, None, &context.client).await?);
     let prepared =
         PrepareResult { host: Installation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
-    context.output.result(&prepared, || {
+    context.output.print_result(&prepared, || {
         format!(
             "The switch is over. On a client of Consul that was left out, run `sudo konsulctl migrate prepare -` and paste \
              this token. Konsul then replaces Consul there at once, which ends the sessions of that host.\n\n{token}"

@@ -4,17 +4,18 @@ use super::status::server_installation;
 use crate::{
     bearer,
     context::Context,
-    exit::{Exit, ExitError, unmet},
+    exit::{Exit, ExitError, precondition_error},
     import::discovery::mirror,
     migration::{
         consul::raft,
         copy,
         loss::{LossKind, Losses},
-        record::{Record, State, Step},
+        record::{MigrationState, Step, StoredState},
         request::{
-            Options, Outcome, PROGRESS_TIMEOUT, check_back, check_hosts, read, request, wait_for_hosts, wait_for_leader,
+            AttemptOutcome, Options, PROGRESS_TIMEOUT, check_hosts, check_switch_back, read_state, request_attempt,
+            wait_for_hosts, wait_for_leader,
         },
-        seam::Target,
+        seam::PortTarget,
     },
 };
 use serde_json::json;
@@ -75,84 +76,90 @@ impl AttemptArgs {
     }
 }
 
-pub(super) async fn switch(args: &Switch, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn switch_to_konsul(args: &Switch, context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
-    let mut record = read(konsul).await?;
+    let mut record = read_state(konsul).await?;
     if record.state.step == Step::Prepared {
-        let consul = host.consul(Target::PortOwner, record.state.token(konsul).await?);
+        let consul = host.consul_client(PortTarget::PortOwner, record.state.read_management_token(konsul).await?);
         wait_for_leader(&host, &consul).await?;
-        let servers = raft::servers(&consul).await?;
+        let servers = raft::read_servers(&consul).await?;
         let names = servers.iter().map(|server| server.node.clone()).collect();
-        check_hosts(&mirror::members(&consul).await?, &names, &options, konsul).await?;
-        let leader = servers.iter().find(|server| server.leader).ok_or_else(|| unmet("Consul has no leader"))?;
+        check_hosts(&mirror::read_member_names(&consul).await?, &names, &options, konsul).await?;
+        let leader =
+            servers.iter().find(|server| server.leader).ok_or_else(|| precondition_error("Consul has no leader"))?;
         record.state.has_one_server = servers.iter().filter(|server| server.voter).count() == 1;
         if record.state.has_one_server && !options.excluded_hosts.is_empty() {
-            return Err(unmet(
+            return Err(precondition_error(
                 "a single server of Consul cannot be kept from accepting the writes of a host in --without; \
                               prepare that host, or remove it from Consul",
             ));
         }
-        request(&mut record, Step::Copying, &leader.node, &options, konsul).await?;
+        request_attempt(&mut record, Step::Copying, &leader.node, &options, konsul).await?;
     }
-    watch(record.state, Step::Switched, context).await
+    watch_attempt(record.state, Step::Switched, context).await
 }
 
-pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn switch_back_to_consul(args: &Back, context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
-    let mut record = read(konsul).await?;
+    let mut record = read_state(konsul).await?;
     record.state.refuse_finished()?;
     if record.state.step == Step::Switched {
-        check_back(&options, konsul).await?;
+        check_switch_back(&options, konsul).await?;
         if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
             copy::offer_token(&bearer::read_token_file(path)?, &mut record.state, konsul).await?;
         }
-        record.state.token(konsul).await?;
-        request(&mut record, Step::StartingConsul, &host.name, &options, konsul).await?;
+        record.state.read_management_token(konsul).await?;
+        request_attempt(&mut record, Step::StartingConsul, &host.name, &options, konsul).await?;
     }
-    watch(record.state, Step::Prepared, context).await
+    watch_attempt(record.state, Step::Prepared, context).await
 }
 
 /// Shows the steps until the attempt is over, and then waits for the hosts to finish.
-async fn watch(mut state: State, goal: Step, context: &Context) -> anyhow::Result<Exit> {
+async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context) -> anyhow::Result<Exit> {
     let (konsul, output) = (&context.client, context.output);
     if state.step.is_transient() && state.step.rollback_step() == goal {
-        return Err(unmet(format!("an attempt in the other direction is running: {}", state.step.describe())));
+        return Err(precondition_error(format!(
+            "an attempt in the other direction is running: {}",
+            state.step.describe()
+        )));
     }
     let (mut seen, mut shown, mut has_paused) = (0, None, false);
     let was_over = !state.step.is_transient();
     while state.step.is_transient() {
         if shown.replace(state.step) != Some(state.step) {
             let name = json!(state.step);
-            output.step(name.as_str().unwrap_or_default(), &json!({}), || state.step.describe().to_owned())?;
+            output.print_step(name.as_str().unwrap_or_default(), &json!({}), || state.step.describe().to_owned())?;
         }
         has_paused |= state.step.pauses_clients();
-        let record = match Record::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
+        let record = match StoredState::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
             Ok(record) => record,
-            Err(_restarting) => read(konsul).await?,
+            Err(_restarting) => read_state(konsul).await?,
         };
         (state, seen) = (record.state, record.index);
     }
     let losses = if was_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
         let heading = if state.step == goal { "Stayed behind, or differs" } else { "Would stay behind, or differs" };
-        output.step("losses", &json!({ "stays_behind": losses.lines(), "by_kind": losses.by_kind() }), || {
-            format!("{heading}:\n{losses}")
-        })?;
+        output.print_step(
+            "losses",
+            &json!({ "stays_behind": losses.lines(), "by_kind": losses.lines_by_kind() }),
+            || format!("{heading}:\n{losses}"),
+        )?;
     }
     if state.step != goal {
         let why = state.failure.as_deref().unwrap_or("the attempt has failed");
-        let exit = if has_paused { Exit::Failed } else { Exit::Precondition };
+        let exit = if has_paused { Exit::Failed } else { Exit::UnmetPrecondition };
         return Err(ExitError::with_code(exit, format!("{why}\n{}, as before.", state.step.describe())));
     }
-    output.step("decided", &json!({}), || goal.describe().to_owned())?;
-    let outcome = Outcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
+    output.print_step("decided", &json!({}), || goal.describe().to_owned())?;
+    let outcome = AttemptOutcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
     let pause = outcome.pause_ms.filter(|_| !was_over).map(Duration::from_millis);
     let pause = pause.map(|pause| format!("; writes paused for up to {pause:.1?}")).unwrap_or_default();
-    output.step("done", &outcome, || match outcome.unfinished.as_slice() {
+    output.print_step("done", &outcome, || match outcome.unfinished.as_slice() {
         [] => format!("all hosts have finished{pause}"),
         names => format!("{} will finish when possible; see `sudo konsulctl migrate status`", names.join(", ")),
     })?;
-    Ok(if outcome.unfinished.is_empty() { Exit::Done } else { Exit::Partial })
+    Ok(if outcome.unfinished.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }

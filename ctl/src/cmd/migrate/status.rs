@@ -2,13 +2,13 @@
 
 use crate::{
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     import::discovery::mirror,
     migration::{
         host::Installation,
         loss::Losses,
-        record::{self, PROTOCOL_VERSION, Progress, Record, Report, State, Step},
-        seam::Target,
+        record::{self, HostReport, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredState},
+        seam::PortTarget,
     },
     output,
 };
@@ -37,13 +37,13 @@ struct Status {
 pub(super) fn server_installation() -> anyhow::Result<Installation> {
     Some(Installation::load()?)
         .filter(|host| host.is_server)
-        .ok_or_else(|| unmet("this host is an agent; run this on a server"))
+        .ok_or_else(|| precondition_error("this host is an agent; run this on a server"))
 }
 
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
-    let Record { state, .. } = Record::read(konsul).await?;
-    let reports = record::prepared_hosts(konsul).await?;
+    let StoredState { state, .. } = StoredState::read(konsul).await?;
+    let reports = record::reports_of_current_hosts(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
     let mut names = record::joined_hosts(konsul).await?;
     names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
@@ -61,9 +61,12 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         reports.iter().for_each(|(name, report)| losses.merge_host(name, &report.losses));
         status.stays_behind = losses.lines();
         let compared = async {
-            let consul = host.consul(Target::PortOwner, state.token(konsul).await?);
+            let consul = host.consul_client(PortTarget::PortOwner, state.read_management_token(konsul).await?);
             let prepared: BTreeSet<String> = reports.keys().cloned().collect();
-            anyhow::Ok((mirror::members(&consul).await?, mirror::differences(&prepared, &consul, konsul).await?))
+            anyhow::Ok((
+                mirror::read_member_names(&consul).await?,
+                mirror::catalog_differences(&prepared, &consul, konsul).await?,
+            ))
         };
         match Box::pin(compared).await {
             Ok((members, differences)) => {
@@ -79,7 +82,7 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
         status.hosts.insert(name.clone(), HostState::from_report(reports.get(&name), is_silent, &state));
     }
-    context.output.result(&status, || describe(&status, &losses))
+    context.output.print_result(&status, || describe(&status, &losses))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -87,7 +90,7 @@ enum HostState {
     NotPrepared,
     Silent,
     Failed(String),
-    Outdated,
+    NeedsPrepareAgain,
     Prepared,
     WaitingForConsul,
     Switched,
@@ -97,20 +100,20 @@ enum HostState {
 }
 
 impl HostState {
-    fn from_report(report: Option<&Report>, is_silent: bool, state: &State) -> Self {
+    fn from_report(report: Option<&HostReport>, is_silent: bool, state: &MigrationState) -> Self {
         let Some(report) = report else { return Self::NotPrepared };
         match (report.progress_in(state), state.step) {
             _ if is_silent => Self::Silent,
-            (Progress::Failed(why), _) => Self::Failed(why.clone()),
-            (Progress::Done, Step::Prepared) if report.is_outdated || report.version < PROTOCOL_VERSION => {
-                Self::Outdated
+            (StepProgress::Failed(why), _) => Self::Failed(why.clone()),
+            (StepProgress::Done, Step::Prepared) if report.is_outdated || report.version < PROTOCOL_VERSION => {
+                Self::NeedsPrepareAgain
             }
-            (Progress::Done, Step::Prepared) => Self::Prepared,
-            (Progress::Working, Step::Prepared) => Self::WaitingForConsul,
-            (Progress::Done, Step::Switched) => Self::Switched,
-            (Progress::Working, Step::Switched) => Self::WaitingForRestart,
-            (Progress::Done, _) => Self::StepDone,
-            (Progress::Working, _) => Self::StepRunning,
+            (StepProgress::Done, Step::Prepared) => Self::Prepared,
+            (StepProgress::Working, Step::Prepared) => Self::WaitingForConsul,
+            (StepProgress::Done, Step::Switched) => Self::Switched,
+            (StepProgress::Working, Step::Switched) => Self::WaitingForRestart,
+            (StepProgress::Done, _) => Self::StepDone,
+            (StepProgress::Working, _) => Self::StepRunning,
         }
     }
 }
@@ -122,7 +125,7 @@ impl fmt::Display for HostState {
             Self::NotPrepared => "not prepared",
             Self::Silent => "does not respond",
             Self::Failed(why) => return write!(formatter, "failed: {why}"),
-            Self::Outdated => "needs `migrate prepare` again",
+            Self::NeedsPrepareAgain => "needs `migrate prepare` again",
             Self::Prepared => "prepared",
             Self::WaitingForConsul => "waits for Consul",
             Self::Switched => "switched",

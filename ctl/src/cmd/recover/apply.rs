@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, precondition_error},
     prompt,
 };
 use konsul_api::recover::{RecoverPlan, RecoverResponse};
@@ -33,18 +33,18 @@ pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     if apply.dry_run {
         let here = apply.node.inspect(None)?;
         if (here.node_id, here.last) != (plan.survivor.node_id, plan.survivor.last) {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "the plan is for {} at index {}, this host holds {} at index {}",
                 plan.survivor.name, plan.survivor.last.index, here.name, here.last.index
             )));
         }
-        return context.output.result(&plan, || format!("{}\n\nNothing was changed", describe(&plan)));
+        return context.output.print_result(&plan, || format!("{}\n\nNothing was changed", describe(&plan)));
     }
     if !apply.yes && !is_confirmed(&plan, context)? {
         anyhow::bail!("not confirmed; nothing was changed");
     }
     let done = apply.node.recover(&plan)?;
-    context.output.result(&done, || {
+    context.output.print_result(&done, || {
         format!(
             "{}\n\nStart it:            systemctl start konsul\nOn each other host:  move the data directory away, then start it",
             describe_recovery(&done)
@@ -62,5 +62,5 @@ pub(super) fn describe_recovery(done: &RecoverResponse) -> String {
 fn is_confirmed(plan: &RecoverPlan, context: &Context) -> anyhow::Result<bool> {
     let prompt = format!("{}\n\nAre all other nodes of this cluster off, or unreachable for clients?", describe(plan));
     let refusal = "this cannot be undone once the node has started; use --yes to confirm it";
-    prompt::is_confirmed(&prompt, refusal, context.output)
+    prompt::ask_confirmation(&prompt, refusal, context.output)
 }

@@ -89,11 +89,11 @@ pub(crate) async fn run(recover: Recover, context: &Context) -> anyhow::Result<E
         Recover::Rejoin(rejoin) => rejoin::run(rejoin, context).await,
         Recover::Inspect { dir, node } => {
             let left = node.inspect(dir.as_deref())?;
-            context.output.result(&left, || describe(&left))
+            context.output.print_result(&left, || describe(&left))
         }
         Recover::Plan { sources, node } => {
-            let plan = plan::plan(node.read_all(&sources)?)?;
-            context.output.result(&plan, || plan::describe(&plan))
+            let plan = plan::plan(node.inspect_sources(&sources)?)?;
+            context.output.print_result(&plan, || plan::describe(&plan))
         }
         Recover::Apply(apply) => apply::run(&apply, context),
     }
@@ -113,5 +113,5 @@ fn describe(left: &StoppedNode) -> String {
     ];
     fields.extend(left.damage.iter().map(|damage| ("Damaged", damage.clone())));
     fields.extend(left.left_behind.iter().map(|why| ("Left behind", why.clone())));
-    output::fields(&fields)
+    output::format_fields(&fields)
 }

@@ -1,7 +1,8 @@
 //! The data of the node on this host, which the daemon's binary reads.
 
 use crate::{
-    backup::archive::daemon::run_json, cmd::konsuld::KonsuldArgs, exit::is_unmet, file::text_file, precondition,
+    backup::archive::daemon::run_json, cmd::konsuld::KonsuldArgs, exit::is_precondition_error, file::read_any_encoding,
+    precondition,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -14,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const CONFIG: &str = "/etc/konsul/konsul.toml";
+const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 
 /// The node on this host.
 #[derive(Debug, clap::Args)]
@@ -29,8 +30,8 @@ pub(crate) struct Node {
 impl Node {
     /// Checks the permissions of this user before the node is stopped.
     pub(super) fn check_readable(&self) -> anyhow::Result<()> {
-        let config = self.config.as_deref().unwrap_or_else(|| Path::new(CONFIG));
-        precondition::readable(config, "use another file with --config")
+        let config = self.config.as_deref().unwrap_or_else(|| Path::new(DEFAULT_CONFIG_PATH));
+        precondition::require_readable(config, "use another file with --config")
     }
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
@@ -42,18 +43,18 @@ impl Node {
     pub(super) fn inspect_if_stopped(&self) -> anyhow::Result<Option<StoppedNode>> {
         match self.inspect(None) {
             Ok(data) => Ok(Some(data)),
-            Err(error) if is_unmet(&error) => Ok(None),
+            Err(error) if is_precondition_error(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Asks these members in the name of this node, which may be running.
-    pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<MemberSurvey> {
-        self.run_with_input(&["survey"], &serde_json::to_vec(members)?)
+    pub(super) fn survey_members(&self, members: &[ArchivedMember]) -> anyhow::Result<MemberSurvey> {
+        self.run_data_command(&["survey"], &serde_json::to_vec(members)?)
     }
 
     /// Reads data directories, and saved responses of `recover inspect`.
-    pub(super) fn read_all(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
+    pub(super) fn inspect_sources(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
         sources
             .iter()
             .map(|source| if source.is_dir() { self.inspect(Some(source)) } else { read_report(source, "inspect") })
@@ -71,11 +72,11 @@ impl Node {
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
     pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinResponse> {
         let work: &[&str] = if allow_lost_writes { &["rejoin", "--allow-lost-writes"] } else { &["rejoin"] };
-        self.run_with_input(work, token.as_bytes())
+        self.run_data_command(work, token.as_bytes())
     }
 
     /// Runs `konsuld data WORK` with this standard input.
-    fn run_with_input<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
+    fn run_data_command<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
         let (reader, mut writer) = io::pipe()?;
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
@@ -86,7 +87,7 @@ impl Node {
 
 /// Reads a saved response of `konsulctl recover COMMAND --json`.
 pub(super) fn read_report<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
-    let text = text_file(file).with_context(|| format!("read {}", file.display()))?;
+    let text = read_any_encoding(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_str(&text)
         .with_context(|| format!("{} is not the output of `konsulctl recover {command} --json`", file.display()))
 }

@@ -2,7 +2,7 @@
 
 use super::risks::{last_position, unreachable_reason};
 use crate::{
-    exit::{Exit, ExitError, unmet, usage},
+    exit::{Exit, ExitError, precondition_error, usage_error},
     output,
 };
 use konsul_api::{
@@ -24,24 +24,24 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
                  the cluster. If the hosts that continued are lost, run `konsulctl recover run --allow-two-clusters` there",
                 node.name
             );
-            return Err(unmet(text));
+            return Err(precondition_error(text));
         }
         let text = "none of these nodes has undamaged data; restore a backup with `konsulctl snapshot restore`";
-        return Err(ExitError::with_code(Exit::Damaged, text));
+        return Err(ExitError::with_code(Exit::DamagedArchive, text));
     };
     if let Some(other) = nodes.iter().filter(usable).find(|node| node.cluster_id != survivor.cluster_id) {
         let text = format!(
             "{} belongs to cluster {}, but {} to cluster {}: use only nodes of one cluster",
             survivor.name, survivor.cluster_id, other.name, other.cluster_id
         );
-        return Err(usage(text));
+        return Err(usage_error(text));
     }
     if let Some(other) = nodes.iter().filter(usable).find(|node| are_conflicting(node.epoch, survivor.epoch)) {
         let text = format!(
             "{} and {} continue the cluster after different take-overs: use only nodes of the side that is to continue",
             survivor.name, other.name
         );
-        return Err(usage(text));
+        return Err(usage_error(text));
     }
     let voters: Vec<_> = survivor.members.iter().filter(|member| member.voter).collect();
     let majority = majority(voters.len());
@@ -56,12 +56,12 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
             voters.len(),
             there.join(", ")
         );
-        return Err(unmet(text));
+        return Err(precondition_error(text));
     }
     let missing: Vec<String> =
         voters.iter().filter(|member| !is_there(member.id)).map(|member| member.name.clone()).collect();
     let mut warnings = warnings(&survivor, &nodes, &missing, majority);
-    warnings.extend(unread_learners(&survivor, &nodes));
+    warnings.extend(uninspected_learner_warning(&survivor, &nodes));
     Ok(RecoverPlan {
         cluster_id: survivor.cluster_id.clone(),
         epoch: survivor.epoch,
@@ -88,7 +88,7 @@ pub(super) fn with_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) 
     plan
 }
 
-fn unread_learners(survivor: &StoppedNode, nodes: &[StoppedNode]) -> Option<String> {
+fn uninspected_learner_warning(survivor: &StoppedNode, nodes: &[StoppedNode]) -> Option<String> {
     let is_seen = |id: u64| nodes.iter().any(|node| node.node_id == id);
     let unseen = survivor.members.iter().filter(|member| !member.voter && !is_seen(member.id));
     let unseen: Vec<&str> = unseen.map(|member| member.name.as_str()).collect();
@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    fn exit_of(nodes: Vec<StoppedNode>) -> Exit {
+    fn plan_exit_code(nodes: Vec<StoppedNode>) -> Exit {
         plan(nodes).expect_err("refused").downcast_ref::<ExitError>().expect("an exit code of its own").exit
     }
 
@@ -188,8 +188,8 @@ mod tests {
     #[test]
     fn nothing_is_recovered_while_a_majority_has_its_data() {
         assert_eq!(
-            exit_of(vec![stopped_node(1, 3, 9), stopped_node(2, 3, 9), stopped_node(4, 3, 7)]),
-            Exit::Precondition
+            plan_exit_code(vec![stopped_node(1, 3, 9), stopped_node(2, 3, 9), stopped_node(4, 3, 7)]),
+            Exit::UnmetPrecondition
         );
         let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..stopped_node(4, 3, 10) };
         let found =
@@ -228,11 +228,11 @@ mod tests {
     #[test]
     fn a_plan_needs_an_undamaged_node_and_a_single_cluster() {
         let damaged = StoppedNode { damage: Some("a hole".to_owned()), ..stopped_node(1, 3, 9) };
-        assert_eq!(exit_of(vec![damaged]), Exit::Damaged);
+        assert_eq!(plan_exit_code(vec![damaged]), Exit::DamagedArchive);
         let other = StoppedNode { cluster_id: "d".to_owned(), ..stopped_node(2, 3, 9) };
-        assert_eq!(exit_of(vec![stopped_node(1, 3, 9), other]), Exit::Usage);
+        assert_eq!(plan_exit_code(vec![stopped_node(1, 3, 9), other]), Exit::Usage);
         let rivals =
             [(1, 1_000_001), (2, 1_000_002)].map(|(id, epoch)| StoppedNode { epoch, ..stopped_node(id, 3, 9) });
-        assert_eq!(exit_of(rivals.into()), Exit::Usage);
+        assert_eq!(plan_exit_code(rivals.into()), Exit::Usage);
     }
 }

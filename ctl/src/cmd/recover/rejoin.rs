@@ -4,7 +4,7 @@ use super::{
     node::Node,
     service::{Service, check_recovery_needed},
 };
-use crate::{context::Context, exit::Exit, output::counted, prompt::read_token};
+use crate::{context::Context, exit::Exit, output::count_with_noun, prompt::read_token};
 use konsul_api::{recover::DiscardedWrites, token::Token};
 use std::path::PathBuf;
 
@@ -37,18 +37,18 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     let mut halted = service.halt(is_running, context.output)?;
     let done = match halted.run_step(|| node.rejoin(&token, allow_lost_writes)).await {
         Ok(done) => done,
-        Err(error) => return Err(halted.resume_after_error(error)),
+        Err(error) => return Err(halted.restart_after_error(error)),
     };
     let discarded = describe(&done.discarded);
     let text = format!("{} joins with the token; its former data stays in {}\n{discarded}", done.name, done.data_dir);
-    context.output.step("rejoin", &done, || text)?;
+    context.output.print_step("rejoin", &done, || text)?;
     halted.start("the node joins again", context).await?;
-    context.output.step("ready", &done.name, || format!("{} is a member again", done.name))?;
+    context.output.print_step("ready", &done.name, || format!("{} is a member again", done.name))?;
     Ok(Exit::Done)
 }
 
 fn describe(DiscardedWrites { count, file, incomplete }: &DiscardedWrites) -> String {
-    let writes = counted(*count, "write");
+    let writes = count_with_noun(*count, "write");
     match (file, incomplete) {
         (None, None) => "Discarded: no write of this host".to_owned(),
         (None, Some(why)) => format!("Discarded: an unknown number of writes; {why}"),

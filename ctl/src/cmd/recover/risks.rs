@@ -3,7 +3,7 @@
 //! Two take-overs at the same time exclude each other without a lock. Each stops its own node, and only then asks the other one for the last
 //! time. So at least one of them finds a member that does not answer, and refuses.
 
-use crate::exit::unmet;
+use crate::exit::precondition_error;
 use konsul_api::{
     number::majority,
     recover::{LogPosition, MemberReply, MemberSurvey, StoppedNode, SurveyedMember},
@@ -28,7 +28,7 @@ pub(super) struct Risks {
 }
 
 /// Returns the names of the members whose reply meets the condition, or `None` if there is no such member.
-fn names(survey: &MemberSurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> Option<String> {
+fn member_names_where(survey: &MemberSurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> Option<String> {
     let names: Vec<&str> = survey.members.iter().filter(|it| is_meant(it)).map(|it| it.name.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
@@ -47,11 +47,11 @@ pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
     }
 }
 
-fn working_majority(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn working_majority_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     let responses = |member: &SurveyedMember| {
         member.voter && (last_position(member).is_some() || member.reply == MemberReply::Expired)
     };
-    let others = names(survey, responses)?;
+    let others = member_names_where(survey, responses)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
     let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
     let available = survey.members.iter().filter(|member| responses(member)).count() + usize::from(votes);
@@ -63,7 +63,7 @@ fn working_majority(here: &StoppedNode, survey: &MemberSurvey) -> Option<String>
     })
 }
 
-fn newer_writes(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn lost_writes_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     let (last, name) = survey.members.iter().filter_map(|member| Some((last_position(member)?, &member.name))).max()?;
     (last > here.last).then(|| {
         format!(
@@ -73,21 +73,21 @@ fn newer_writes(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     })
 }
 
-fn other_cluster(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
-    if let Some(names) = names(survey, |member| member.reply == MemberReply::Removed) {
+fn two_clusters_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+    if let Some(names) = member_names_where(survey, |member| member.reply == MemberReply::Removed) {
         return Some(format!(
             "according to {names}, the cluster has removed {} and continued without it: run this on a member",
             here.name
         ));
     }
-    let names = names(survey, |member| member.reply == MemberReply::NewerEpoch)?;
+    let names = member_names_where(survey, |member| member.reply == MemberReply::NewerEpoch)?;
     Some(format!(
         "the cluster was recovered already, and continues on {names}: create a token there, and run `konsulctl recover \
          rejoin -` here"
     ))
 }
 
-fn missing_key(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn missing_sealing_key_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     survey.lacks_sealing_key.then(|| {
         format!(
             "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
@@ -98,25 +98,25 @@ fn missing_key(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
 }
 
 /// Returns an error with all reasons, each with the option that overrides it.
-fn refuse(reasons: impl IntoIterator<Item = (Option<String>, &'static str)>) -> anyhow::Result<()> {
+fn refuse_if_any(reasons: impl IntoIterator<Item = (Option<String>, &'static str)>) -> anyhow::Result<()> {
     let lines = reasons.into_iter().filter_map(|(why, option)| Some(format!("\n- {} (override: {option})", why?)));
     let lines: String = lines.collect();
-    if lines.is_empty() { Ok(()) } else { Err(unmet(format!("no take-over; nothing was changed{lines}"))) }
+    if lines.is_empty() { Ok(()) } else { Err(precondition_error(format!("no take-over; nothing was changed{lines}"))) }
 }
 
 impl Risks {
     /// Checks the replies. `here`: the node of this host.
     pub(super) fn check(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
-        let majority = working_majority(here, survey).filter(|_| !self.allow_ending_majority);
-        let recovered = other_cluster(here, survey).filter(|_| !self.allow_two_clusters);
+        let majority = working_majority_risk(here, survey).filter(|_| !self.allow_ending_majority);
+        let recovered = two_clusters_risk(here, survey).filter(|_| !self.allow_two_clusters);
         // The advice to run the command on another host would be wrong while a cluster works.
         let is_needed = majority.is_none() && recovered.is_none();
-        refuse([
+        refuse_if_any([
             (majority, "--allow-ending-majority"),
             (recovered, "--allow-two-clusters"),
-            (newer_writes(here, survey).filter(|_| is_needed && !self.allow_lost_writes), "--allow-lost-writes"),
+            (lost_writes_risk(here, survey).filter(|_| is_needed && !self.allow_lost_writes), "--allow-lost-writes"),
             (
-                missing_key(here, survey).filter(|_| is_needed && !self.allow_missing_sealing_key),
+                missing_sealing_key_risk(here, survey).filter(|_| is_needed && !self.allow_missing_sealing_key),
                 "--allow-missing-sealing-key",
             ),
         ])
@@ -124,26 +124,26 @@ impl Risks {
 
     /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
     /// of `here` is that of the take-over.
-    pub(super) fn check_resumed(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
+    pub(super) fn check_resumed_recovery(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
         let has_more =
             |member: &SurveyedMember| last_position(member).is_some_and(|last| last.index >= here.last.index);
-        let newer = names(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
+        let newer = member_names_where(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
             format!(
                 "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
                  `konsulctl recover rejoin --allow-lost-writes -` here with a token from there"
             )
         });
-        let other = other_cluster(here, survey).filter(|_| !self.allow_two_clusters);
-        refuse([(newer, "--allow-lost-writes"), (other, "--allow-two-clusters")])
+        let other = two_clusters_risk(here, survey).filter(|_| !self.allow_two_clusters);
+        refuse_if_any([(newer, "--allow-lost-writes"), (other, "--allow-two-clusters")])
     }
 
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
     pub(super) fn check_still_reachable(&self, again: &MemberSurvey) -> anyhow::Result<()> {
         let is_gone = |member: &SurveyedMember| unreachable_reason(member).is_some();
-        let why = names(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
+        let why = member_names_where(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
             format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
         });
-        refuse([(why, "--allow-two-clusters")])
+        refuse_if_any([(why, "--allow-two-clusters")])
     }
 
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
@@ -163,7 +163,7 @@ impl Risks {
                 )
             })
         });
-        refuse([(why, "--allow-two-clusters")])
+        refuse_if_any([(why, "--allow-two-clusters")])
     }
 }
 

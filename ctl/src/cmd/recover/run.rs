@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    exit::{Exit, is_unmet, unmet},
+    exit::{Exit, is_precondition_error, precondition_error},
     output::Output,
 };
 use konsul_api::{
@@ -46,9 +46,9 @@ pub(crate) struct Run {
 
 /// The work that is left.
 enum RemainingWork {
-    TakeOver(Box<RecoverPlan>),
+    BecomeOnlyVoter(Box<RecoverPlan>),
     /// An earlier run has made the node with this name the only voter.
-    Start(String),
+    StartRecoveredNode(String),
 }
 
 pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
@@ -65,12 +65,12 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
         }
         match running::inspect(&run.node, context).await? {
             Some((here, survey)) => {
-                let work = run.decide(&here, || Ok(survey.clone()))?;
-                if matches!(work, RemainingWork::TakeOver(_)) {
+                let work = run.plan_remaining_work(&here, || Ok(survey.clone()))?;
+                if matches!(work, RemainingWork::BecomeOnlyVoter(_)) {
                     check_space(&survey)?;
                 }
                 if run.dry_run {
-                    return run.show(&work, output);
+                    return run.show_plan(&work, output);
                 }
                 earlier = Some(survey);
             }
@@ -82,19 +82,19 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
     let mut halted = run.service.halt(stopped.is_none(), output)?;
     let decided = halted.run_step(|| {
         let here = stopped.map_or_else(|| run.node.inspect(None), Ok)?;
-        let work = run.decide(&here, || run.survey(&here, earlier))?;
-        run.show(&work, output)?;
+        let work = run.plan_remaining_work(&here, || run.survey_members(&here, earlier))?;
+        run.show_plan(&work, output)?;
         Ok(work)
     });
     let decided = decided.await;
     let work = match halted.check_signals().await.and(decided) {
         Ok(work) => work,
-        Err(error) => return Err(halted.resume_after_error(error)),
+        Err(error) => return Err(halted.restart_after_error(error)),
     };
     if run.dry_run {
-        return halted.resume().map(|()| Exit::Done);
+        return halted.restart_if_was_running().map(|()| Exit::Done);
     }
-    complete(work, &run.node, halted, context).await
+    complete_recovery(work, &run.node, halted, context).await
 }
 
 /// Checks the space for the copy of the data, in a dry run and before the node is stopped. For a node that is stopped already, the copy is
@@ -103,7 +103,7 @@ fn check_space(survey: &MemberSurvey) -> anyhow::Result<()> {
     if survey.missing_bytes == 0 {
         return Ok(());
     }
-    Err(unmet(format!(
+    Err(precondition_error(format!(
         "a take-over first copies the log, and the disk of {} has no space for that; nothing was changed. Free at least \
          {} MiB there",
         survey.data_dir,
@@ -111,20 +111,20 @@ fn check_space(survey: &MemberSurvey) -> anyhow::Result<()> {
     )))
 }
 
-async fn complete(
+async fn complete_recovery(
     work: RemainingWork,
     node: &Node,
     mut halted: StoppedService<'_>,
     context: &Context,
 ) -> anyhow::Result<Exit> {
     let name = match work {
-        RemainingWork::Start(name) => name,
-        RemainingWork::TakeOver(plan) => match halted.run_step(|| node.recover(&plan)).await {
+        RemainingWork::StartRecoveredNode(name) => name,
+        RemainingWork::BecomeOnlyVoter(plan) => match halted.run_step(|| node.recover(&plan)).await {
             Ok(done) => {
-                context.output.step("recover", &done, || describe_recovery(&done))?;
+                context.output.print_step("recover", &done, || describe_recovery(&done))?;
                 done.name
             }
-            Err(error) if is_unmet(&error) => return Err(halted.resume_after_error(error)),
+            Err(error) if is_precondition_error(&error) => return Err(halted.restart_after_error(error)),
             // The data may be half changed.
             Err(error) => {
                 return Err(error.context("the node is stopped; run this command again to complete the take-over"));
@@ -133,38 +133,38 @@ async fn complete(
     };
     halted.start("the cluster was recovered", context).await?;
     let text = "the node leads. On each other host: sudo konsulctl recover rejoin -    # with a token from here";
-    context.output.step("ready", &name, || text.to_owned())?;
+    context.output.print_step("ready", &name, || text.to_owned())?;
     Ok(Exit::Done)
 }
 
 impl Run {
     /// Prints the plan, and in a dry run the steps that would follow.
-    fn show(&self, work: &RemainingWork, output: Output) -> anyhow::Result<Exit> {
+    fn show_plan(&self, work: &RemainingWork, output: Output) -> anyhow::Result<Exit> {
         let start = &self.service.start_with;
         let text = match work {
-            RemainingWork::TakeOver(plan) => {
-                output.step("plan", plan, || plan::describe(plan))?;
+            RemainingWork::BecomeOnlyVoter(plan) => {
+                output.print_step("plan", plan, || plan::describe(plan))?;
                 format!("would make this node the only voter, after a copy of its data, and run: {start}")
             }
-            RemainingWork::Start(name) => {
+            RemainingWork::StartRecoveredNode(name) => {
                 output.note(&format!("{name} is the only voter already"));
                 format!("would run: {start}")
             }
         };
         if self.dry_run {
-            output.step("start", start, || text)?;
+            output.print_step("start", start, || text)?;
         }
         Ok(Exit::Done)
     }
 
     /// Asks the other members while this node is stopped. After an `earlier` survey, only those that answered are asked again.
-    fn survey(&self, here: &StoppedNode, earlier: Option<MemberSurvey>) -> anyhow::Result<MemberSurvey> {
-        let Some(mut survey) = earlier else { return self.node.survey(&here.members) };
+    fn survey_members(&self, here: &StoppedNode, earlier: Option<MemberSurvey>) -> anyhow::Result<MemberSurvey> {
+        let Some(mut survey) = earlier else { return self.node.survey_members(&here.members) };
         let has_answered = |member: &&ArchivedMember| {
             survey.members.iter().any(|it| it.name == member.name && last_position(it).is_some())
         };
         let answered: Vec<ArchivedMember> = here.members.iter().filter(has_answered).cloned().collect();
-        let again = self.node.survey(&answered)?;
+        let again = self.node.survey_members(&answered)?;
         self.risks.check_still_reachable(&again)?;
         survey.members.retain(|member| last_position(member).is_none());
         survey.members.extend(again.members);
@@ -172,7 +172,7 @@ impl Run {
     }
 
     /// Decides whether this node continues. `here`: the node on this host. `ask`: returns the replies of the other members.
-    fn decide(
+    fn plan_remaining_work(
         &self,
         here: &StoppedNode,
         ask: impl FnOnce() -> anyhow::Result<MemberSurvey>,
@@ -181,48 +181,48 @@ impl Run {
         let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
         if here.epoch > 0 && is_alone && here.damage.is_none() && here.left_behind.is_none() {
-            self.check_cluster(&here.cluster_id)?;
-            self.risks.check_resumed(here, &ask()?)?;
-            return Ok(RemainingWork::Start(here.name.clone()));
+            self.check_cluster_id(&here.cluster_id)?;
+            self.risks.check_resumed_recovery(here, &ask()?)?;
+            return Ok(RemainingWork::StartRecoveredNode(here.name.clone()));
         }
         let mut all = vec![here.clone()];
-        all.extend(self.node.read_all(&self.sources)?);
+        all.extend(self.node.inspect_sources(&self.sources)?);
         let plan = plan::plan(all)?;
         let (name, survivor) = (&here.name, &plan.survivor.name);
         if name != survivor {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "{survivor} has more of the log than {name}: run this on the host of {survivor}"
             )));
         }
-        self.check_cluster(&plan.cluster_id)?;
+        self.check_cluster_id(&plan.cluster_id)?;
         let survey = ask()?;
         self.risks.check(here, &survey)?;
         let plan = plan::with_replies(plan, &survey.members);
         if self.dry_run {
             check_space(&survey)?;
         } else {
-            self.check_dead(&plan, &survey)?;
+            self.check_dead_are_confirmed(&plan, &survey)?;
             let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
             self.risks
                 .check_none_stopped(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
         }
-        Ok(RemainingWork::TakeOver(Box::new(plan)))
+        Ok(RemainingWork::BecomeOnlyVoter(Box::new(plan)))
     }
 
-    fn check_cluster(&self, id: &str) -> anyhow::Result<()> {
+    fn check_cluster_id(&self, id: &str) -> anyhow::Result<()> {
         match self.cluster.as_deref().filter(|named| !self.dry_run && *named != id) {
-            Some(named) => Err(unmet(format!("this is cluster {id}, not {named}: nothing was changed"))),
+            Some(named) => Err(precondition_error(format!("this is cluster {id}, not {named}: nothing was changed"))),
             None => Ok(()),
         }
     }
 
     /// Checks that the user has confirmed the loss of each lost voter.
-    fn check_dead(&self, plan: &RecoverPlan, survey: &MemberSurvey) -> anyhow::Result<()> {
+    fn check_dead_are_confirmed(&self, plan: &RecoverPlan, survey: &MemberSurvey) -> anyhow::Result<()> {
         let survivor = &plan.survivor.name;
         let is_other =
             |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);
         if let Some(name) = self.dead.iter().find(|name| !is_other(name)) {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "--dead {name}: the cluster has no other member with this name; nothing was changed"
             )));
         }
@@ -231,13 +231,13 @@ impl Run {
         };
         let mut unconfirmed = plan.missing.iter().filter(|name| !self.dead.contains(name));
         if let Some(name) = unconfirmed.clone().find(is_up) {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "according to the plan, {name} is lost, but its host may be up: start its node there with `sudo systemctl \
                  start konsul`. If it cannot run, make sure that it stays off, then add --dead {name}"
             )));
         }
         match unconfirmed.next() {
-            Some(name) => Err(unmet(format!(
+            Some(name) => Err(precondition_error(format!(
                 "according to the plan, {name} is lost: make sure that it is off and stays off, then add --dead {name}"
             ))),
             None => Ok(()),

@@ -15,7 +15,7 @@ pub(super) async fn inspect(node: &Node, context: &Context) -> anyhow::Result<Op
         |it: &Member| ArchivedMember { id: it.id, name: it.name.clone(), rpc: it.rpc.clone(), voter: it.voter };
     let members: Vec<ArchivedMember> = status.members.iter().map(member).collect();
     // Without a status, this still refuses a host that is not a member, before its service is stopped.
-    let survey = node.survey(&members)?;
+    let survey = node.survey_members(&members)?;
     if members.is_empty() || status.cluster_id != survey.cluster_id || status.node.id != survey.node_id {
         return Ok(None);
     }

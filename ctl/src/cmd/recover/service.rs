@@ -1,9 +1,9 @@
 //! The service of the node on this host. It has to stop while a command changes its data.
 
 use crate::{
-    cluster::health,
+    cluster::fetch_health,
     context::Context,
-    exit::{Exit, ExitError, unmet},
+    exit::{Exit, ExitError, precondition_error},
     interrupt::StopSignals,
     output::Output,
 };
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for the runtime to deliver a signal that arrived while this program waited for a child process.
-const SIGNAL_DELAY: Duration = Duration::from_millis(2);
+const SIGNAL_DELIVERY_DELAY: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Service {
@@ -39,8 +39,8 @@ pub(super) struct StoppedService<'s> {
 
 /// Fails if a working member answers, which must neither stop nor be recovered. `advice`: the end of the message.
 pub(super) async fn check_recovery_needed(context: &Context, advice: &str) -> anyhow::Result<()> {
-    match health(&context.client, "/health/ready").await {
-        Ok(health) if health.ok => Err(unmet(format!(
+    match fetch_health(&context.client, "/health/ready").await {
+        Ok(health) if health.ok => Err(precondition_error(format!(
             "the node that answers is a working member of its cluster: nothing has to be recovered{advice}"
         ))),
         Ok(_) | Err(_) => Ok(()),
@@ -56,10 +56,10 @@ impl Service {
             signals: StopSignals::listen()?,
             output,
         };
-        if is_running && !run(&self.stop_with, output)? {
-            let error = unmet(format!("this command did not stop the node: {}", self.stop_with));
+        if is_running && !run_user_command(&self.stop_with, output)? {
+            let error = precondition_error(format!("this command did not stop the node: {}", self.stop_with));
             // An interrupted command may have stopped it nevertheless. If the node still runs, a failed start is harmless.
-            run(&self.start_with, output)?;
+            run_user_command(&self.start_with, output)?;
             return Err(error);
         }
         Ok(halted)
@@ -79,24 +79,24 @@ impl StoppedService<'_> {
 
     /// Returns an error if this program was asked to end.
     pub(super) async fn check_signals(&mut self) -> anyhow::Result<()> {
-        match timeout(SIGNAL_DELAY, self.signals.recv()).await {
+        match timeout(SIGNAL_DELIVERY_DELAY, self.signals.recv()).await {
             Ok(()) => Err(ExitError::with_code(Exit::Interrupted, "interrupted")),
             Err(_none) => Ok(()),
         }
     }
 
     /// Starts the node again if it ran before.
-    pub(super) fn resume(self) -> anyhow::Result<()> {
-        if self.was_running && !run(self.start_command, self.output)? {
+    pub(super) fn restart_if_was_running(self) -> anyhow::Result<()> {
+        if self.was_running && !run_user_command(self.start_command, self.output)? {
             let text = format!("this command did not start the node again: {}", self.start_command);
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         Ok(())
     }
 
     /// Starts the node again after this error. Returns the error to report.
-    pub(super) fn resume_after_error(self, error: anyhow::Error) -> anyhow::Error {
-        match self.resume() {
+    pub(super) fn restart_after_error(self, error: anyhow::Error) -> anyhow::Error {
+        match self.restart_if_was_running() {
             Ok(()) => error,
             Err(not_started) => not_started.context(format!("{error:#}")),
         }
@@ -104,9 +104,9 @@ impl StoppedService<'_> {
 
     /// Starts the node, and waits until it serves requests. `done`: what has succeeded, for an error.
     pub(super) async fn start(mut self, done: &str, context: &Context) -> anyhow::Result<()> {
-        if !run(self.start_command, self.output)? {
+        if !run_user_command(self.start_command, self.output)? {
             let text = format!("{done}, but this command did not start the node: {}", self.start_command);
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         let _busy = self.output.spinner("waiting until the node is ready".to_owned());
         tokio::select! {
@@ -122,21 +122,21 @@ async fn wait_until_ready(done: &str, context: &Context) -> anyhow::Result<()> {
     let end = Instant::now() + START_TIMEOUT;
     loop {
         // The socket may not have existed when this program started.
-        let why = match health(&context.client.recreate(), "/health/ready").await {
+        let why = match fetch_health(&context.client.recreate(), "/health/ready").await {
             Ok(health) if health.ok => return Ok(()),
             Ok(health) => health.reasons.join("; "),
             Err(error) => format!("{error:#}"),
         };
         if Instant::now() >= end {
             let text = format!("{done}, but the node is not ready after {START_TIMEOUT:?}: {why}");
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs a command of the user, and returns whether it succeeded.
-fn run(line: &str, output: Output) -> anyhow::Result<bool> {
+fn run_user_command(line: &str, output: Output) -> anyhow::Result<bool> {
     let mut command = Command::new("bash");
     output.redirect_child_output(command.arg("-c").arg(line))?;
     Ok(command.status().is_ok_and(|status| status.success()))

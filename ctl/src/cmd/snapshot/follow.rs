@@ -43,11 +43,11 @@ pub(crate) struct FollowArgs {
 impl FollowArgs {
     fn options(&self) -> FollowOptions {
         FollowOptions {
-            to: self.to.clone(),
+            destination: self.to.clone(),
             scheduled: self.scheduled,
-            every: self.every,
+            segment_interval: self.every,
             once: self.once,
-            bounds: self.bounds.options(),
+            log_limits: self.bounds.options(),
             recipients: self.recipients.options(),
             konsuld: self.konsuld.options(),
             check_settings: settings::check,

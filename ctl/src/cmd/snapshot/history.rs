@@ -5,12 +5,12 @@ use super::{options::IdentityArgs, restore::omitted_keys_note};
 use crate::{
     backup::{
         destination::location::Location,
-        point_in_time::{PointInTime, Source},
+        point_in_time::{PointInTime, RestoreSource},
         time_parser,
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, unmet, usage},
+    exit::{Exit, precondition_error, usage_error},
     keys::{display, entries::Entry, writes},
     output, precondition,
 };
@@ -38,7 +38,7 @@ struct PointArgs {
 struct PastStateArgs {
     /// Backup destination: the directory or bucket of `snapshot save --to` and `snapshot follow`
     #[arg(value_name = "WHERE")]
-    place: Location,
+    destination: Location,
     #[command(flatten)]
     at: PointArgs,
     /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
@@ -85,25 +85,25 @@ pub(crate) struct Diff {
 }
 
 /// Maps each key to its value in base64 and its flags.
-type Keys = BTreeMap<Vec<u8>, (String, u64)>;
+type ValuesByKey = BTreeMap<Vec<u8>, (String, u64)>;
 
 /// The keys of an earlier point in time.
 struct PastKeys {
-    keys: Keys,
+    keys: ValuesByKey,
     /// The keys that existed only while a session held them.
-    ephemeral: BTreeSet<Vec<u8>>,
+    session_bound_keys: BTreeSet<Vec<u8>>,
     cluster_id: String,
 }
 
 impl PastKeys {
-    fn read(entries: Vec<Value>, cluster_id: String) -> anyhow::Result<Self> {
-        let mut then = Self { keys: Keys::new(), ephemeral: BTreeSet::new(), cluster_id };
+    fn from_entries(entries: Vec<Value>, cluster_id: String) -> anyhow::Result<Self> {
+        let mut then = Self { keys: ValuesByKey::new(), session_bound_keys: BTreeSet::new(), cluster_id };
         for entry in entries {
             let is_ephemeral = entry["ephemeral"] == true;
             let entry = Entry::deserialize(&entry)?;
             let key = entry.name()?.into_owned();
             if is_ephemeral {
-                then.ephemeral.insert(key.clone());
+                then.session_bound_keys.insert(key.clone());
             }
             then.keys.insert(key, (entry.value.unwrap_or_default().into_owned(), entry.flags));
         }
@@ -118,7 +118,7 @@ fn display_key(key: &[u8]) -> String {
 
 impl PastStateArgs {
     /// Returns the keys with this prefix at a point in time.
-    async fn keys(&self, at: &PointArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
+    async fn keys_at(&self, at: &PointArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
         let point = PointInTime {
             to_time: at.at,
             to_index: at.at_index,
@@ -126,15 +126,19 @@ impl PastStateArgs {
             of_epoch: self.of_epoch,
         };
         let then = point
-            .build_state(Source::of(&self.place, &self.identity.options(), &self.konsuld.options()), context)
+            .build_state(
+                RestoreSource::for_own_cluster(&self.destination, &self.identity.options(), &self.konsuld.options()),
+                context,
+            )
             .await?;
         context.output.note(&then.describe());
-        PastKeys::read(then.keys(prefix, &self.konsuld.options())?, then.replay.archive.cluster_id)
+        PastKeys::from_entries(then.keys(prefix, &self.konsuld.options())?, then.replay.archive.cluster_id)
     }
 }
 
 pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
-    let PastKeys { keys: mut found, ephemeral, cluster_id } = args.past.keys(&args.past.at, &args.key, context).await?;
+    let PastKeys { keys: mut found, session_bound_keys, cluster_id } =
+        args.past.keys_at(&args.past.at, &args.key, context).await?;
     if !args.key.ends_with('/') && !args.key.is_empty() {
         found.retain(|key, _| *key == args.key.as_bytes());
     }
@@ -143,59 +147,59 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
     }
     if args.restore {
         if !args.allow_cluster_change {
-            check_cluster(&cluster_id, context).await?;
+            check_same_cluster(&cluster_id, context).await?;
         }
         let all = found.len();
         // Nothing would delete such a key again, and it may have another holder now.
-        found.retain(|key, _| !ephemeral.contains(key));
+        found.retain(|key, _| !session_bound_keys.contains(key));
         return write_back(&found, to_u64(all - found.len()), context).await;
     }
     if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
         let value = STANDARD.decode(value)?;
         let printed = if args.raw {
-            context.output.raw(&value)
+            context.output.print_raw(&value)
         } else {
-            context.output.line(display::for_stdout(&value, escape_text))
+            context.output.print_line(display::escape_if_terminal(&value, escape_text))
         };
         return printed.map(|()| Exit::Done);
     }
     if args.raw {
-        return Err(usage(format!("--raw prints one value, but {} has {} keys", args.key, found.len())));
+        return Err(usage_error(format!("--raw prints one value, but {} has {} keys", args.key, found.len())));
     }
     let by_name: BTreeMap<String, &(String, u64)> =
         found.iter().map(|(key, entry)| (display_key(key), entry)).collect();
-    context.output.result(&by_name, || {
-        let value = |value: &str| display::table_value(&STANDARD.decode(value).unwrap_or_default());
+    context.output.print_result(&by_name, || {
+        let value = |value: &str| display::value_as_table_cell(&STANDARD.decode(value).unwrap_or_default());
         output::table(&["KEY", "VALUE"], by_name.iter().map(|(key, (text, _))| output::row(&[key, &value(text)])))
     })
 }
 
 /// Checks that the keys belong to the cluster to which they would be written.
-async fn check_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
-    let ours = precondition::cluster(context).await?.cluster_id;
+async fn check_same_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
+    let ours = precondition::require_working_cluster(context).await?.cluster_id;
     if ours == of {
         return Ok(());
     }
-    Err(unmet(format!(
+    Err(precondition_error(format!(
         "the keys belong to cluster {of}, but this is cluster {ours}; nothing was written. To write them into this \
          cluster anyway, add --allow-cluster-change"
     )))
 }
 
 /// Writes these keys into the cluster. `omitted` is the number of keys that existed only while a session held them.
-async fn write_back(found: &Keys, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
+async fn write_back(found: &ValuesByKey, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
     let left_out = omitted_keys_note(omitted);
     if found.is_empty() {
         bail!("nothing was restored{left_out}");
     }
     let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
-        Ok(writes::Write { key: key.clone(), value: Some((STANDARD.decode(value)?, *flags)), index: None })
+        Ok(writes::Write { key: key.clone(), value_and_flags: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
-    for batch in writes::batches(found.iter().map(write), writes::BATCH_WRITES_MAX) {
+    for batch in writes::split_into_batches(found.iter().map(write), writes::BATCH_WRITES_MAX) {
         writes::send(batch?, false, context).await?;
     }
     let names: Vec<String> = found.keys().map(|key| display_key(key)).collect();
-    context.output.result(&names, || format!("restored: {} keys{left_out}", names.len()))
+    context.output.print_result(&names, || format!("restored: {} keys{left_out}", names.len()))
 }
 
 /// The change of a key.
@@ -206,9 +210,9 @@ struct Change {
 }
 
 pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit> {
-    let before = args.past.keys(&args.past.at, &args.prefix, context).await?.keys;
+    let before = args.past.keys_at(&args.past.at, &args.prefix, context).await?.keys;
     let later = PointArgs { at: Some(args.and), at_index: None };
-    let after = args.past.keys(&later, &args.prefix, context).await?.keys;
+    let after = args.past.keys_at(&later, &args.prefix, context).await?.keys;
     let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
     let rest = after.iter().filter_map(|(key, now)| match before.get(key) {
         None => Some((key, "created")),
@@ -220,5 +224,5 @@ pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit>
     let changes: Vec<Change> =
         changes.into_iter().map(|(key, change)| Change { key: display_key(key), change }).collect();
     let row = |change: &Change| output::row(&[&change.change, &change.key]);
-    context.output.result(&changes, || output::table(&["CHANGE", "KEY"], changes.iter().map(row)))
+    context.output.print_result(&changes, || output::table(&["CHANGE", "KEY"], changes.iter().map(row)))
 }

@@ -17,7 +17,7 @@ mod verify;
 pub(crate) use options::SafetyArgs;
 pub(crate) use restore::Restore;
 pub(crate) use save::SaveArgs;
-pub(crate) use settings::mistakes;
+pub(crate) use settings::find_mistakes;
 
 use super::konsuld::KonsuldArgs;
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
 };
 use konsul_api::archive::BackupOperation;
 use options::IdentityArgs;
-use show::fields;
+use show::describe_archive;
 
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
@@ -168,7 +168,7 @@ pub(crate) enum Snapshot {
 
 impl Snapshot {
     /// Returns the job, if a service runs this command.
-    fn job(&self) -> Option<BackupOperation> {
+    fn scheduled_job(&self) -> Option<BackupOperation> {
         match self {
             Self::Save(_) | Self::Backup(_) | Self::Prune(_) => Some(BackupOperation::Saved),
             Self::Verify(_) => Some(BackupOperation::Verified),
@@ -180,7 +180,7 @@ impl Snapshot {
 }
 
 pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(job) = snapshot.job() {
+    if let Some(job) = snapshot.scheduled_job() {
         journal::connect(job.as_str());
     }
     match snapshot {
@@ -196,7 +196,7 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
         }
         Snapshot::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
         Snapshot::Report(args) => report::run(&args, context).await,
-        Snapshot::Status => report::status(context).await,
+        Snapshot::Status => report::show_status(context).await,
         Snapshot::List { destination } => show::list(&destination, context).await,
         Snapshot::Prune(prune) => prune::run(&prune, context).await,
     }
@@ -204,10 +204,10 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
 
 fn inspect(archive: &ArchiveFile, konsuld: &Konsuld, context: &Context) -> anyhow::Result<Exit> {
     match archive.format()? {
-        Format::Consul => show::consul_archive(&consul::verify(archive)?, context),
+        Format::Consul => show::print_consul_archive(&consul::verify(archive)?, context),
         Format::Konsul => {
             let facts = konsuld.inspect(archive)?;
-            context.output.result(&facts, || fields(&facts))
+            context.output.print_result(&facts, || describe_archive(&facts))
         }
     }
 }

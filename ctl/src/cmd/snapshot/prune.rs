@@ -10,7 +10,7 @@ use crate::{
         scheduled_node,
     },
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     output,
 };
 use konsul_api::archive::BackupOperation;
@@ -33,16 +33,18 @@ pub(crate) struct Prune {
 
 pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit> {
     if prune.keep.options().keeps_nothing() {
-        return Err(usage("specify what to keep with --keep-last, --keep-daily, --keep-weekly or --keep-monthly"));
+        return Err(usage_error(
+            "specify what to keep with --keep-last, --keep-daily, --keep-weekly or --keep-monthly",
+        ));
     }
     if prune.scheduled
-        && prune.destination.is_shared()
+        && prune.destination.is_shared_by_nodes()
         && let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &prune.destination, context).await?
     {
-        return show::skipped(&why, context);
+        return show::print_skip_reason(&why, context);
     }
     let fates = apply_retention(&prune.destination, prune.keep.options(), prune.dry_run, context.output).await?;
-    context.output.result(&fates, || describe(&fates, prune.dry_run))
+    context.output.print_result(&fates, || describe(&fates, prune.dry_run))
 }
 
 pub(crate) fn describe(fates: &[PruneDecision], dry_run: bool) -> String {
@@ -51,6 +53,6 @@ pub(crate) fn describe(fates: &[PruneDecision], dry_run: bool) -> String {
         (false, true) => "would remove",
         (false, false) => "removed",
     };
-    let rows = fates.iter().map(|fate| [output::row(&[&word(fate.kept)]), show::row(&fate.archive)].concat());
+    let rows = fates.iter().map(|fate| [output::row(&[&word(fate.kept)]), show::archive_row(&fate.archive)].concat());
     output::table(&["", "Created", "Index", "Epoch", "Bytes", "File"], rows)
 }

@@ -2,7 +2,7 @@
 
 use super::settings;
 use crate::{
-    backup::report::{cluster_status, fail, resolve},
+    backup::report::{clear_failure, cluster_status, send_failure_cause},
     backup_conf::BackupConf,
     client::ApiRequest,
     cluster::host_settings::{self, BACKUP_PATH},
@@ -41,7 +41,7 @@ fn parse_kind(word: String) -> Result<BackupOperation, String> {
 pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Exit> {
     match report.service_result.as_deref() {
         None => {
-            resolve(report.job, context).await?;
+            clear_failure(report.job, context).await?;
             if report.job == BackupOperation::Log {
                 let switched_off =
                     BackupSettings { log: Some(BackupDestination::default()), ..BackupSettings::default() };
@@ -63,11 +63,11 @@ async fn report_unit_failure(kind: BackupOperation, result: &str, context: &Cont
         return Ok(());
     }
     // The environment, because systemd may give no credentials to the command that ends a unit.
-    let mistake = settings::mistakes(&BackupConf::read()).into_iter().next();
+    let mistake = settings::find_mistakes(&BackupConf::read()).into_iter().next();
     let hint = mistake.map_or_else(|| "its journal has the reason".to_owned(), |text| format!("backup.conf: {text}"));
     let cause = format!("the service has ended with the result {result}; {hint}");
     context.output.error(&cause);
-    fail(kind, &cause, context).await
+    send_failure_cause(kind, &cause, context).await
 }
 
 pub(crate) fn describe_period(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
@@ -110,9 +110,9 @@ fn describe(status: &BackupStatus) -> String {
         };
         rows.push(("Failed", format!("{job} on {node}, since {}: {cause}", output::with_age(since, now_ms()))));
     }
-    output::fields(&rows)
+    output::format_fields(&rows)
 }
 
-pub(super) async fn status(context: &Context) -> anyhow::Result<Exit> {
-    context.show(&ApiRequest::get(BACKUP_PATH), describe).await
+pub(super) async fn show_status(context: &Context) -> anyhow::Result<Exit> {
+    context.send_and_print(&ApiRequest::get(BACKUP_PATH), describe).await
 }

@@ -3,7 +3,7 @@
 use super::{
     options::{IdentityArgs, PointInTimeArgs, SafetyArgs},
     restore_summary::{self as summary, revoked_tokens_warning},
-    show::fields,
+    show::describe_archive,
 };
 use crate::{
     backup::{
@@ -14,12 +14,12 @@ use crate::{
             format::Format,
         },
         destination::location::Location,
-        point_in_time::Source,
+        point_in_time::RestoreSource,
         restore::{RestoreOptions, RestoredArchive, replace_state, send, send_full_archive},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
     path, prompt, shell,
 };
 use konsul_api::archive::{AclRestoreResponse, OfflineRestoreResponse};
@@ -52,13 +52,13 @@ pub(crate) struct Restore {
 
 impl Restore {
     /// Returns the options without which a suggested command would change more than this one, or something else.
-    fn repeated_options(&self) -> String {
+    fn options_for_hints(&self) -> String {
         let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
         let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
         options.extend(self.point_in_time.options().of_cluster.as_ref().map(|id| option("of-cluster", id)));
         options.extend(self.empty_host.then_some(" --empty-host"));
         options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
-        options + &self.how.options().repeated_options()
+        options + &self.how.options().options_for_hints()
     }
 
     /// Returns the options of `konsulctl cluster snapshot restore`.
@@ -77,7 +77,7 @@ impl Restore {
 }
 
 pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
-    let options = &restore.repeated_options();
+    let options_for_hints = &restore.options_for_hints();
     let Restore { file, point_in_time, identity, how, only, empty_host, config, konsuld } = restore;
     let point_in_time = point_in_time.options();
     let identity = identity.options();
@@ -89,18 +89,18 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         let (identity, konsuld) = (&identity, &konsuld);
         // If all nodes are lost, there is no node to ask.
         let may_query_node = !empty_host;
-        let source = Source {
+        let source = RestoreSource {
             destination: &file,
             identity,
             konsuld,
             may_query_node,
             is_cross_cluster: how.allow_cluster_change,
-            options,
+            options_for_hints,
         };
         let made = then.insert(point_in_time.build_state(source, context).await?);
         context.output.note(&made.describe());
         if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
-            earlier.check(&made.archive, options, konsuld, context)?;
+            earlier.check_chosen_archive(&made.archive, options_for_hints, konsuld, context)?;
         }
         &made.archive
     } else {
@@ -114,12 +114,12 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         return Box::pin(restore_acl(readable, &only, how, context)).await;
     }
     if how.dry_run || !how.yes {
-        let Some(what) = preview(readable, how, &konsuld, context).await? else { return Ok(Exit::Done) };
+        let Some(what) = verify_and_preview(readable, how, &konsuld, context).await? else { return Ok(Exit::Done) };
         let prompt = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
         confirm(&prompt, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
     let restored = replace_state(readable, how, &konsuld, context).await?;
-    context.output.result(&restored, || restored.describe(readable.name()))
+    context.output.print_result(&restored, || restored.describe(readable.name()))
 }
 
 impl RestoredArchive {
@@ -166,17 +166,17 @@ fn restore_empty_host(
     context: &Context,
 ) -> anyhow::Result<Exit> {
     let mut command = konsuld.command(config);
-    archive.pass_to(command.args(["data", "restore"]))?;
+    archive.add_path_argument(command.args(["data", "restore"]))?;
     let done: OfflineRestoreResponse = daemon::run_json(&mut command)?;
-    context.output.result(&done, || {
-        let mut notes = vec![summary::newest_write(&done.archive)];
+    context.output.print_result(&done, || {
+        let mut notes = vec![summary::describe_newest_write(&done.archive)];
         notes.extend(revoked_tokens_warning(done.tokens, &done.archive.created));
         notes.extend(summary::datacenter_warning(&done.archive, &done.datacenter));
         let notes = notes.join("\n");
         format!(
             "{}\nRestored: {} is the only member of cluster {}, in epoch {}, from index {} on\n{notes}\n\n\
              Start it:            systemctl start konsul\nOn each other host:  start it with an empty data directory",
-            fields(&done.archive),
+            describe_archive(&done.archive),
             done.name,
             done.cluster_id,
             done.epoch,
@@ -187,7 +187,7 @@ fn restore_empty_host(
 
 /// Verifies an archive, and returns a description of it for the confirmation. A dry run prints it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
-pub(super) async fn preview(
+pub(super) async fn verify_and_preview(
     readable: &ArchiveFile,
     how: RestoreOptions,
     konsuld: &Konsuld,
@@ -196,7 +196,9 @@ pub(super) async fn preview(
     if readable.format()? == Format::Consul {
         if how.dry_run {
             let name = readable.name();
-            return Err(usage(format!("{name} is in Consul's format, and --dry-run supports only Konsul's archives")));
+            return Err(usage_error(format!(
+                "{name} is in Consul's format, and --dry-run supports only Konsul's archives"
+            )));
         }
         return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
     }
@@ -209,12 +211,12 @@ pub(super) async fn preview(
         let keys = would.keys;
         return Ok(Some(format!("the {keys} keys of {} (now {})", would.archive.created, would.keys_before)));
     }
-    context.output.result(&would, || {
+    context.output.print_result(&would, || {
         let left_out = omitted_keys_note(would.keys_left_out);
         let summary = summary::describe(&would);
         format!(
             "{}\nWould replace {} keys of cluster {} at index {} by {}{left_out}; nothing was changed\n{summary}",
-            fields(&would.archive),
+            describe_archive(&would.archive),
             would.keys_before,
             would.cluster_id,
             would.index,
@@ -232,26 +234,27 @@ async fn restore_acl(
     context: &Context,
 ) -> anyhow::Result<Exit> {
     if archive.format()? == Format::Consul {
-        return Err(usage(format!(
+        return Err(usage_error(format!(
             "{} is in Consul's format, and --only supports only Konsul's archives",
             archive.name()
         )));
     }
-    let path = || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with("only", name));
+    let path =
+        || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with_param("only", name));
     let in_words = |response: &AclRestoreResponse| match (response.restored.as_slice(), response.dry_run) {
         ([], _) => "The cluster has them as in the archive; nothing was changed".to_owned(),
-        (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::objects(all)),
-        (all, false) => format!("Restored these, and kept everything else:\n{}", summary::objects(all)),
+        (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::list_acl_objects(all)),
+        (all, false) => format!("Restored these, and kept everything else:\n{}", summary::list_acl_objects(all)),
     };
     if !how.dry_run && !how.yes {
         context.output.note(&in_words(&send(path(), archive, RestoreOptions { dry_run: true, ..how }, context).await?));
         confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
     }
     let response: AclRestoreResponse = send(path(), archive, how, context).await?;
-    context.output.result(&response, || in_words(&response))
+    context.output.print_result(&response, || in_words(&response))
 }
 
 fn confirm(prompt: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {
-    anyhow::ensure!(prompt::is_confirmed(prompt, refusal, context.output)?, "not confirmed; nothing was restored");
+    anyhow::ensure!(prompt::ask_confirmation(prompt, refusal, context.output)?, "not confirmed; nothing was restored");
     Ok(())
 }

@@ -5,12 +5,12 @@ use crate::{duration::now_ms, output};
 use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
 
 /// Maximum number of policies, roles and tokens that are named.
-const LISTED_MAX: usize = 20;
+const LISTED_ACL_OBJECTS_MAX: usize = 20;
 
 pub(super) fn describe(response: &RestoreResponse) -> String {
     let acl = if response.access_control.is_some() { "" } else { "policies, roles, tokens, " };
     let mut lines = vec![
-        newest_write(&response.archive),
+        describe_newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
         "Added if missing: services, checks, prepared queries and tenants".to_owned(),
         format!("Kept as they are now: {acl}existing registrations, members, certificates, join tokens and the audit"),
@@ -20,7 +20,7 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         lines.push(format!(
             "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
             first.object,
-            objects(&response.acl_not_restored)
+            list_acl_objects(&response.acl_not_restored)
         ));
     }
     if response.archive.maker.datacenter.is_some() || response.archive.cluster_id != response.cluster_id {
@@ -29,7 +29,7 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
     lines.join("\n")
 }
 
-pub(super) fn newest_write(archive: &ArchiveInfo) -> String {
+pub(super) fn describe_newest_write(archive: &ArchiveInfo) -> String {
     if archive.until.is_empty() {
         return format!("Newest write: before {}", output::with_age(&archive.created, now_ms()));
     }
@@ -52,13 +52,14 @@ pub(super) fn datacenter_warning(archive: &ArchiveInfo, ours: &str) -> Option<St
 }
 
 /// Lists policies, roles and tokens, one on each line.
-pub(super) fn objects(all: &[AclDifference]) -> String {
+pub(super) fn list_acl_objects(all: &[AclDifference]) -> String {
     let line = |it: &AclDifference| {
         let change = if it.missing { "deleted" } else { "changed" };
-        format!("  {} ({change}) {}", it.object, output::shortened(&it.description)).trim_end().to_owned()
+        format!("  {} ({change}) {}", it.object, output::shorten_for_cell(&it.description)).trim_end().to_owned()
     };
-    let more = (all.len() > LISTED_MAX).then(|| format!("  and {} more, which --json lists", all.len() - LISTED_MAX));
-    all.iter().take(LISTED_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
+    let more = (all.len() > LISTED_ACL_OBJECTS_MAX)
+        .then(|| format!("  and {} more, which --json lists", all.len() - LISTED_ACL_OBJECTS_MAX));
+    all.iter().take(LISTED_ACL_OBJECTS_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
 }
 
 /// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.

@@ -12,18 +12,18 @@ use crate::{
             listing,
             location::Location,
         },
-        point_in_time::{Source, suggest_older_archive},
-        predecessor::Predecessor,
+        point_in_time::{RestoreSource, suggest_older_archive},
+        predecessor::PredecessorCluster,
         report,
         restore::{RestoreOptions, replace_state},
         save::{self, SaveOptions},
-        scheduled_node::Outcome,
+        scheduled_node::JobOutcome,
     },
     cluster::silent_agents,
     cmd::{compare, konsuld::KonsuldArgs},
     context::Context,
     duration::now_ms,
-    exit::{Exit, ExitError, unmet},
+    exit::{Exit, ExitError, precondition_error},
     precondition,
 };
 use anyhow::anyhow;
@@ -64,8 +64,8 @@ pub(crate) struct Rollback {
 }
 
 pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result<Exit> {
-    let cluster_id = rollback.check(context).await?;
-    let archive = rollback.archive(&cluster_id, context).await?;
+    let cluster_id = rollback.check_preconditions(context).await?;
+    let archive = rollback.choose_archive(&cluster_id, context).await?;
     let Rollback { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
     let how = RestoreOptions { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
     // Before the backup, which would become the newest archive and make the corrected command ambiguous.
@@ -76,7 +76,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     let backup = if rollback.no_backup { "without a backup of it" } else { "after a backup of it" };
     context.output.note(&format!("Replacing the state of cluster {cluster_id} by {archive}, {backup}"));
     if !rollback.no_backup {
-        rollback.save(context).await?;
+        rollback.save_current_state(context).await?;
     }
     let restored = replace_state(&readable, how, &rollback.konsuld.options(), context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
@@ -86,23 +86,23 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
         context.output.error(&text);
     }
     let restored = restored?;
-    context.output.step("restore", &restored, || restored.describe(readable.name()))?;
+    context.output.print_step("restore", &restored, || restored.describe(readable.name()))?;
     report_silent_agents(context).await?;
     compare_nodes(context).await
 }
 
 impl Rollback {
     /// Checks all preconditions, and returns the id of the cluster if it is the named one.
-    async fn check(&self, context: &Context) -> anyhow::Result<String> {
+    async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
         match (&self.archive, &self.from) {
-            (Some(Location::Path(file)), _) => precondition::readable(file, "use another archive")?,
-            (None, Location::Path(dir)) => precondition::free_space(dir, 0, "--from")?,
+            (Some(Location::Path(file)), _) => precondition::require_readable(file, "use another archive")?,
+            (None, Location::Path(dir)) => precondition::require_free_space(dir, 0, "--from")?,
             (Some(Location::Bucket(_)), _) | (None, Location::Bucket(_)) => {}
         }
-        self.identity.options().check("use another file with --identity")?;
-        let cluster_id = precondition::cluster(context).await?.cluster_id;
+        self.identity.options().check_readable("use another file with --identity")?;
+        let cluster_id = precondition::require_working_cluster(context).await?.cluster_id;
         match &self.cluster {
-            Some(named) if *named != cluster_id => Err(unmet(format!(
+            Some(named) if *named != cluster_id => Err(precondition_error(format!(
                 "this is cluster {cluster_id}, not {named}: nothing was changed; specify another server with --server, \
                  or the correct cluster"
             ))),
@@ -120,26 +120,29 @@ impl Rollback {
     ) -> anyhow::Result<ArchiveFile> {
         let verified = async {
             let readable = archive.fetch(context).await?.decrypted(&self.identity.options())?;
-            restore::preview(&readable, how, &self.konsuld.options(), context).await?;
+            restore::verify_and_preview(&readable, how, &self.konsuld.options(), context).await?;
             anyhow::Ok(readable)
         };
         let verified = verified.await;
         if self.archive.is_some() {
             return verified;
         }
-        let all = listing::all(&self.from, context.output).await?;
-        let options = &how.repeated_options();
+        let all = listing::archives_and_segments(&self.from, context.output).await?;
+        let options_for_hints = &how.options_for_hints();
         match verified {
             Ok(readable) => {
-                if let Some(earlier) = Predecessor::find(cluster_id, &all.0, &self.from) {
-                    earlier.check(&readable, options, &self.konsuld.options(), context)?;
+                if let Some(earlier) = PredecessorCluster::find(cluster_id, &all.0, &self.from) {
+                    earlier.check_chosen_archive(&readable, options_for_hints, &self.konsuld.options(), context)?;
                 }
                 Ok(readable)
             }
             Err(error) => {
                 let identity = self.identity.options();
                 let konsuld = self.konsuld.options();
-                let source = Source { options, ..Source::of(&self.from, &identity, &konsuld) };
+                let source = RestoreSource {
+                    options_for_hints,
+                    ..RestoreSource::for_own_cluster(&self.from, &identity, &konsuld)
+                };
                 Err(suggest_older_archive(error, &BackupIndex::for_cluster(all, cluster_id, now_ms()), source, context)
                     .await)
             }
@@ -147,20 +150,22 @@ impl Rollback {
     }
 
     /// Returns the named archive, or else the newest one. If that may not be the intended one, the user has to name it.
-    async fn archive(&self, cluster_id: &str, context: &Context) -> anyhow::Result<Location> {
+    async fn choose_archive(&self, cluster_id: &str, context: &Context) -> anyhow::Result<Location> {
         if let Some(archive) = &self.archive {
             return Ok(archive.clone());
         }
         let from = &self.from;
-        let mut kept = BackupIndex::for_cluster(listing::all(from, context.output).await?, cluster_id, now_ms());
-        let unclear = |why| unmet(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
+        let mut kept =
+            BackupIndex::for_cluster(listing::archives_and_segments(from, context.output).await?, cluster_id, now_ms());
+        let unclear =
+            |why| precondition_error(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
         kept.keep_one_history(RestoreTarget::Latest).map_err(unclear)?;
-        let missing = || unmet(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
+        let missing = || precondition_error(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
         let newest = kept.base_archives(RestoreTarget::Latest).next().ok_or_else(missing)?;
         if newest.is_before_rollback() {
             let earlier = kept.base_archives(RestoreTarget::Latest).find(|archive| !archive.is_before_rollback());
             let earlier = earlier.map(|archive| format!(", or {} for the backup before it", archive.file));
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "the newest archive is the state before an earlier rollback; nothing was changed. Specify {} to undo \
                  that rollback{}",
                 newest.file,
@@ -172,7 +177,7 @@ impl Rollback {
             .on_shelf
             .filter(|saved| saved.index > newest.index && !from.is_extra_copy())
         {
-            return Err(unmet(format!(
+            return Err(precondition_error(format!(
                 "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \
                  that saved it, which led at that time, or specify the older archive {}",
                 newer.time, newer.index, newest.file
@@ -181,26 +186,29 @@ impl Rollback {
         newest.location()
     }
 
-    async fn save(&self, context: &Context) -> anyhow::Result<()> {
+    async fn save_current_state(&self, context: &Context) -> anyhow::Result<()> {
         if let Some(dir) = self.from.path() {
-            precondition::free_space(dir, self.room, "--from")?;
+            precondition::require_free_space(dir, self.room, "--from")?;
         }
         let mut save =
             SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.options());
         save.is_before_rollback = true;
-        let saved = save::archive(&save, settings::check, context).await.and_then(Outcome::done).map_err(|error| {
-            anyhow!(
-                "the current state could not be saved, so nothing was replaced; to continue without a backup, use \
+        let saved = save::save_archive(&save, settings::check, context)
+            .await
+            .and_then(JobOutcome::require_done)
+            .map_err(|error| {
+                anyhow!(
+                    "the current state could not be saved, so nothing was replaced; to continue without a backup, use \
                  --no-backup: {error:#}"
-            )
-        })?;
-        context.output.step("save", &saved, || saved.describe())
+                )
+            })?;
+        context.output.print_step("save", &saved, || saved.describe())
     }
 }
 
 /// Names the agents that reach no server, because their clients may still get cached responses with replaced values.
 async fn report_silent_agents(context: &Context) -> anyhow::Result<()> {
-    let silent = match silent_agents::names(context).await {
+    let silent = match silent_agents::fetch_names(context).await {
         Ok(silent) => silent,
         Err(error) => {
             context.output.error(&format!("it is unknown whether all agents reach a server: {error}"));
@@ -210,24 +218,25 @@ async fn report_silent_agents(context: &Context) -> anyhow::Result<()> {
     if silent.is_empty() {
         return Ok(());
     }
-    context.output.step("agents", &silent, || {
+    context.output.print_step("agents", &silent, || {
         format!("Silent agents, which may serve earlier values until they reach a server: {}", silent.join(", "))
     })
 }
 
 /// Compares the states of all nodes after the archive was restored.
 async fn compare_nodes(context: &Context) -> anyhow::Result<Exit> {
-    const STATES_DIFFER: &str = "the archive was restored, but the nodes do not hold the same state; see \
+    const STATES_DIFFER_MESSAGE: &str = "the archive was restored, but the nodes do not hold the same state; see \
                           runbooks/corrupted-storage.md";
-    let partial = |why: String| ExitError::with_code(Exit::Partial, why);
-    let response =
-        compare::compare_states(context).await.map_err(|error| partial(format!("{STATES_DIFFER}: {error:#}")))?;
-    context.output.step("compare", &response, || compare::describe(&response))?;
+    let partial = |why: String| ExitError::with_code(Exit::PartlyDone, why);
+    let response = compare::compare_states(context)
+        .await
+        .map_err(|error| partial(format!("{STATES_DIFFER_MESSAGE}: {error:#}")))?;
+    context.output.print_step("compare", &response, || compare::describe(&response))?;
     if compare::all_states_match(&response) {
         return Ok(Exit::Done);
     }
     if !response.same || response.members.iter().any(|member| member.fenced) {
-        return Err(partial(STATES_DIFFER.to_owned()));
+        return Err(partial(STATES_DIFFER_MESSAGE.to_owned()));
     }
     let silent = response.members.iter().filter(|member| member.digest.is_none());
     let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();

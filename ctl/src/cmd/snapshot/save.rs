@@ -3,18 +3,18 @@
 use super::{
     options::RecipientsArgs,
     settings,
-    show::{self, fields},
+    show::{self, describe_archive},
 };
 use crate::{
     backup::{
         archive::format::Format,
         destination::location::Location,
-        save::{SaveOptions, SavedArchive, SavedConsulArchive, archive, consul_archive},
-        scheduled_node::Outcome,
+        save::{SaveOptions, SavedArchive, SavedConsulArchive, save_archive, save_consul_archive},
+        scheduled_node::JobOutcome,
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, usage_error},
 };
 use std::path::PathBuf;
 
@@ -58,11 +58,11 @@ impl SaveArgs {
     fn options(&self) -> SaveOptions {
         SaveOptions {
             file: self.file.clone(),
-            to: self.to.clone(),
+            destination: self.to.clone(),
             scheduled: self.scheduled,
             stale: self.stale,
             verify: self.verify,
-            report: self.report,
+            requires_report: self.report,
             format: self.format,
             recipients: self.recipients.options(),
             konsuld: self.konsuld.options(),
@@ -74,19 +74,19 @@ impl SaveArgs {
 pub(super) async fn run(args: SaveArgs, context: &Context) -> anyhow::Result<Exit> {
     let save = args.options();
     match save.format {
-        Format::Konsul => match archive(&save, settings::check, context).await? {
-            Outcome::Skipped(why) => show::skipped(&why, context),
-            Outcome::Done(saved) => show(&saved, context),
+        Format::Konsul => match save_archive(&save, settings::check, context).await? {
+            JobOutcome::Skipped(why) => show::print_skip_reason(&why, context),
+            JobOutcome::Done(saved) => show(&saved, context),
         },
         Format::Consul => match &save.file {
             Some(file) if !save.verify && !save.scheduled && save.recipients.is_empty() => {
-                let SavedConsulArchive { archive, is_stdout } = consul_archive(&save, file, context).await?;
-                if is_stdout { Ok(Exit::Done) } else { show::consul_archive(&archive, context) }
+                let SavedConsulArchive { archive, is_stdout } = save_consul_archive(&save, file, context).await?;
+                if is_stdout { Ok(Exit::Done) } else { show::print_consul_archive(&archive, context) }
             }
             Some(_) | None => {
                 let text = "--format consul needs a FILE and excludes --verify and --scheduled, because Consul's \
                             format contains no digest; it cannot be encrypted, either";
-                Err(usage(text))
+                Err(usage_error(text))
             }
         },
     }
@@ -100,7 +100,7 @@ impl SavedArchive {
             (false, true) => "encrypted",
             (false, false) => "with the correct checksum",
         };
-        format!("{}\nSaved as {}, {proof}", fields(&self.archive), self.file)
+        format!("{}\nSaved as {}, {proof}", describe_archive(&self.archive), self.file)
     }
 }
 
@@ -110,5 +110,5 @@ fn show(saved: &SavedArchive, context: &Context) -> anyhow::Result<Exit> {
         context.output.note(&saved.describe());
         return Ok(Exit::Done);
     }
-    context.output.result(saved, || saved.describe())
+    context.output.print_result(saved, || saved.describe())
 }

@@ -3,8 +3,8 @@
 use super::Snapshot;
 use crate::{
     backup_conf::{
-        ARCHIVE_KEEP, ARCHIVE_OPTIONS, Access, BACKUP_KEEP, BACKUP_OPTIONS, BACKUP_OWN_COPY, BACKUP_TO, BackupConf,
-        VERIFY_OPTIONS,
+        BackupConf, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OPTIONS, ENV_BACKUP_OWN_COPY,
+        ENV_BACKUP_TO, ENV_VERIFY_OPTIONS, FileAccess,
     },
     global_options::Global,
     notification,
@@ -13,38 +13,38 @@ use clap::{Args as _, Subcommand as _, error::ErrorKind};
 use std::path::Path;
 
 /// Each variable with options, and the command to which a unit appends them.
-const COMMANDS: [(&str, &str); 5] = [
-    (BACKUP_OPTIONS, "save --scheduled --report --to /"),
-    (BACKUP_KEEP, "prune --scheduled /"),
-    (ARCHIVE_KEEP, "follow --scheduled --to /"),
-    (ARCHIVE_OPTIONS, "follow --scheduled --to /"),
-    (VERIFY_OPTIONS, "verify --scheduled --report --newest /"),
+const UNIT_COMMAND_BY_VARIABLE: [(&str, &str); 5] = [
+    (ENV_BACKUP_OPTIONS, "save --scheduled --report --to /"),
+    (ENV_BACKUP_KEEP, "prune --scheduled /"),
+    (ENV_ARCHIVE_KEEP, "follow --scheduled --to /"),
+    (ENV_ARCHIVE_OPTIONS, "follow --scheduled --to /"),
+    (ENV_VERIFY_OPTIONS, "verify --scheduled --report --newest /"),
 ];
 
 /// Returns everything that is wrong, each in one sentence.
-pub(crate) fn mistakes(conf: &BackupConf) -> Vec<String> {
+pub(crate) fn find_mistakes(conf: &BackupConf) -> Vec<String> {
     let mut found = conf.mistakes.clone();
-    if conf.value(BACKUP_TO).is_some_and(|to| !Path::new(to).is_absolute() && !to.starts_with("s3://")) {
-        found.push(format!("{BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
+    if conf.value(ENV_BACKUP_TO).is_some_and(|to| !Path::new(to).is_absolute() && !to.starts_with("s3://")) {
+        found.push(format!("{ENV_BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
     }
     if conf
-        .value(BACKUP_TO)
+        .value(ENV_BACKUP_TO)
         .is_some_and(|to| to.split('$').skip(1).any(|rest| !rest.is_empty() && !rest.starts_with('/')))
     {
-        found.push(format!("{BACKUP_TO} contains a variable, which systemd does not replace"));
+        found.push(format!("{ENV_BACKUP_TO} contains a variable, which systemd does not replace"));
     }
-    if conf.value(BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
-        found.push(format!("{BACKUP_OWN_COPY} is neither yes nor no"));
+    if conf.value(ENV_BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
+        found.push(format!("{ENV_BACKUP_OWN_COPY} is neither yes nor no"));
     }
-    for (name, command) in COMMANDS.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
-        found.extend(parse_error(command, conf.options(name)).map(|why| format!("{name}: {why}")));
+    for (name, command) in UNIT_COMMAND_BY_VARIABLE.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
+        found.extend(options_parse_error(command, conf.options(name)).map(|why| format!("{name}: {why}")));
     }
     found.extend(notification::check_settings(conf).err().map(|error| error.to_string()));
     found
 }
 
 /// Returns why the parser of the command line refuses these options, if it does.
-fn parse_error(command: &str, options: Vec<String>) -> Option<String> {
+fn options_parse_error(command: &str, options: Vec<String>) -> Option<String> {
     let parser =
         Snapshot::augment_subcommands(Global::augment_args(clap::Command::new("snapshot").no_binary_name(true)));
     let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
@@ -57,8 +57,8 @@ fn parse_error(command: &str, options: Vec<String>) -> Option<String> {
 
 /// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.
 pub(super) fn check() -> Option<Vec<String>> {
-    let conf = BackupConf::of_file();
-    (conf.access == Access::Read).then(|| mistakes(&conf))
+    let conf = BackupConf::read_file_only();
+    (conf.file_access == FileAccess::Readable).then(|| find_mistakes(&conf))
 }
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     fn mistakes_in(file: &str) -> Vec<String> {
-        mistakes(&BackupConf::parse(file.as_bytes()))
+        find_mistakes(&BackupConf::parse(file.as_bytes()))
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
             include_str!("../../../../systemd/konsul-verify.service"),
         ];
         let units = units.concat().replace("${KONSUL_BACKUP_TO}", "/");
-        for (name, command) in COMMANDS {
+        for (name, command) in UNIT_COMMAND_BY_VARIABLE {
             let is_it =
                 |line: &str| line.contains(&format!("snapshot {command} ")) && line.contains(&format!(" ${name}"));
             assert!(units.lines().any(is_it), "{name}");

@@ -2,7 +2,7 @@
 
 use crate::{
     backup::{
-        archive::consul::Archive,
+        archive::consul::VerifiedArchive,
         destination::{
             listing::{StoredArchive, archives},
             location::Location,
@@ -16,12 +16,12 @@ use konsul_api::archive::ArchiveInfo;
 use serde_json::json;
 
 /// Formats the properties of an archive for users.
-pub(super) fn fields(facts: &ArchiveInfo) -> String {
+pub(super) fn describe_archive(facts: &ArchiveInfo) -> String {
     let members = facts
         .members
         .iter()
         .map(|member| if member.voter { member.name.clone() } else { format!("{} (learner)", member.name) });
-    output::fields(&[
+    output::format_fields(&[
         ("Archive", facts.id.clone()),
         ("Cluster", format!("{}, epoch {}", facts.cluster_id, facts.epoch)),
         ("Datacenter", facts.maker.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
@@ -35,9 +35,9 @@ pub(super) fn fields(facts: &ArchiveInfo) -> String {
     ])
 }
 
-pub(crate) fn consul_archive(archive: &Archive, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(archive, || {
-        output::fields(&[
+pub(crate) fn print_consul_archive(archive: &VerifiedArchive, context: &Context) -> anyhow::Result<Exit> {
+    context.output.print_result(archive, || {
+        output::format_fields(&[
             ("Id", archive.id.clone()),
             ("Index", archive.index.to_string()),
             ("Term", archive.term.to_string()),
@@ -49,17 +49,17 @@ pub(crate) fn consul_archive(archive: &Archive, context: &Context) -> anyhow::Re
 }
 
 /// Reports that another node does the work, which is not an error.
-pub(crate) fn skipped(why: &str, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(&json!({ "skipped": why }), || format!("Nothing to do: {why}"))
+pub(crate) fn print_skip_reason(why: &str, context: &Context) -> anyhow::Result<Exit> {
+    context.output.print_result(&json!({ "skipped": why }), || format!("Nothing to do: {why}"))
 }
 
-pub(crate) fn row(archive: &StoredArchive) -> Vec<Cell> {
+pub(crate) fn archive_row(archive: &StoredArchive) -> Vec<Cell> {
     output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
 }
 
 pub(super) async fn list(destination: &Location, context: &Context) -> anyhow::Result<Exit> {
     let archives = archives(destination, context.output).await?;
-    context
-        .output
-        .result(&archives, || output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(row)))
+    context.output.print_result(&archives, || {
+        output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(archive_row))
+    })
 }

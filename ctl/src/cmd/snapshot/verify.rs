@@ -4,14 +4,14 @@ use super::{
     options::IdentityArgs,
     report::describe_period,
     settings,
-    show::{self, fields},
+    show::{self, describe_archive},
 };
 use crate::{
     backup::{
         destination::location::Location,
         report,
-        scheduled_node::Outcome,
-        verify::{VerifyOptions, archive},
+        scheduled_node::JobOutcome,
+        verify::{VerifyOptions, verify_archive},
         weekly_test::{self, TestedArchive},
     },
     cmd::konsuld::KonsuldArgs,
@@ -49,9 +49,9 @@ impl VerifyArgs {
     fn options(&self) -> VerifyOptions {
         VerifyOptions {
             file: self.file.clone(),
-            newest: self.newest.clone(),
-            scratch: self.scratch.clone(),
-            report: self.report,
+            newest_in_destination: self.newest.clone(),
+            scratch_dir: self.scratch.clone(),
+            reports_to_cluster: self.report,
             identity: self.identity.options(),
             konsuld: self.konsuld.options(),
         }
@@ -60,22 +60,22 @@ impl VerifyArgs {
 
 pub(super) async fn run(args: &VerifyArgs, context: &Context) -> anyhow::Result<Exit> {
     let verify = &args.options();
-    if let Some(destination) = &verify.newest {
+    if let Some(destination) = &verify.newest_in_destination {
         return Box::pin(run_weekly_test(verify, destination, context)).await;
     }
-    let verified = archive(verify, context).await?;
-    context.output.result(&verified, || describe(&verified))
+    let verified = verify_archive(verify, context).await?;
+    context.output.print_result(&verified, || describe(&verified))
 }
 
 pub(crate) fn describe(verified: &VerifyResponse) -> String {
     let took_ms = verified.took_ms;
-    format!("{}\nTest restore succeeded in {took_ms} ms: the digest is correct", fields(&verified.archive))
+    format!("{}\nTest restore succeeded in {took_ms} ms: the digest is correct", describe_archive(&verified.archive))
 }
 
 async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context: &Context) -> anyhow::Result<Exit> {
     match Box::pin(weekly_test::attempt(verify, destination, settings::check, context)).await {
-        Ok(Outcome::Skipped(why)) => show::skipped(&why, context),
-        Ok(Outcome::Done(tested)) => context.output.result(&tested, || {
+        Ok(JobOutcome::Skipped(why)) => show::print_skip_reason(&why, context),
+        Ok(JobOutcome::Done(tested)) => context.output.print_result(&tested, || {
             let trial = match &tested.trial {
                 TestedArchive::Newest(verified) => describe(verified),
                 TestedArchive::New { saved, .. } => saved.describe(),
@@ -83,7 +83,7 @@ async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context
             format!("{trial}\nRead back from {destination}: {} can be restored", describe_period(&tested.restorable))
         }),
         Err(error) => {
-            if verify.report {
+            if verify.reports_to_cluster {
                 report::send_failure(
                     BackupOperation::Verified,
                     (!destination.is_extra_copy()).then_some(&error),

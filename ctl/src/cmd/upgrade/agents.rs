@@ -1,6 +1,6 @@
 //! The versions of the agents. An upgrade of the servers does not change them.
 
-use crate::output::counted;
+use crate::output::count_with_noun;
 use konsul_api::{
     catalog::{NodeKind, NodeOverview},
     number::to_u64,
@@ -9,11 +9,11 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The most names for one version.
-const NAMES_MAX: usize = 10;
+const NAMES_PER_VERSION_MAX: usize = 10;
 
 /// The agents of a cluster.
 #[derive(Debug, Serialize)]
-pub(super) enum Agents {
+pub(super) enum AgentVersions {
     /// The names of the agents by the version that each of them reported last.
     #[serde(rename = "agents")]
     Known(BTreeMap<String, Vec<String>>),
@@ -22,7 +22,7 @@ pub(super) enum Agents {
     Unknown(String),
 }
 
-impl Agents {
+impl AgentVersions {
     /// Selects the agents from all hosts of the catalog.
     pub(super) fn from_hosts(hosts: Vec<NodeOverview>) -> Self {
         let mut by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -33,11 +33,12 @@ impl Agents {
     }
 
     /// Returns one line for each version, or `None` if the cluster has no agents.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(super) fn describe(&self) -> Option<String> {
         let line = |(version, names): (&String, &Vec<String>)| {
-            let count = counted(to_u64(names.len()), "agent");
-            let shown = names[..names.len().min(NAMES_MAX)].join(", ");
-            let more = if names.len() > NAMES_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
+            let count = count_with_noun(to_u64(names.len()), "agent");
+            let shown = names[..names.len().min(NAMES_PER_VERSION_MAX)].join(", ");
+            let more =
+                if names.len() > NAMES_PER_VERSION_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
             konsul_api::text::escape_name(format!("version {version} on {count}: {shown}{more}").as_bytes())
         };
         match self {
@@ -61,12 +62,12 @@ mod tests {
     #[test]
     fn agents_are_named_by_version_and_other_hosts_are_not() {
         let others = vec![host("n1", "server", None), host("db", "external", None)];
-        assert_eq!(Agents::from_hosts(others.clone()).text(), None);
+        assert_eq!(AgentVersions::from_hosts(others.clone()).describe(), None);
         let mut hosts = [others, vec![host("old", "agent", Some("0.3.0")), host("new", "agent", None)]].concat();
-        let text = Agents::from_hosts(hosts.clone()).text();
+        let text = AgentVersions::from_hosts(hosts.clone()).describe();
         assert_eq!(text.as_deref(), Some("version 0.3.0 on 1 agent: old\nversion unknown on 1 agent: new"));
-        hosts.extend((0..NAMES_MAX).map(|n| host(&format!("a{n}"), "agent", Some("0.3.0"))));
-        let text = Agents::from_hosts(hosts).text().expect("agents");
+        hosts.extend((0..NAMES_PER_VERSION_MAX).map(|n| host(&format!("a{n}"), "agent", Some("0.3.0"))));
+        let text = AgentVersions::from_hosts(hosts).describe().expect("agents");
         assert!(text.starts_with("version 0.3.0 on 11 agents: old, a0,") && text.contains("a8, and others"), "{text}");
     }
 }

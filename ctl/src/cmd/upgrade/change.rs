@@ -2,11 +2,11 @@
 
 use super::{
     hosts,
-    nodes::{Node, Nodes},
+    nodes::{Node, QueryRunner},
 };
 use crate::{
     checksum::Checksum,
-    exit::{unmet, usage},
+    exit::{precondition_error, usage_error},
     output::Output,
     precondition,
 };
@@ -43,26 +43,26 @@ pub(crate) struct InstallArgs {
 
 /// The change that is made on each node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum InstallMethod {
     Packages { new: PathBuf, old: PathBuf },
-    Commands { upgrade: String, rollback: String },
+    ShellCommands { upgrade: String, rollback: String },
 }
 
 /// The binary that a node gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Binary {
+pub(super) enum TargetBinary {
     New,
     Old,
 }
 
-impl Change {
+impl InstallMethod {
     pub(super) fn from_args(programs: InstallArgs) -> anyhow::Result<Self> {
         match programs {
             InstallArgs { package: Some(new), old_package: Some(old), .. } => {
                 for file in [&new, &old] {
                     if !file.is_file() {
                         let file = file.display();
-                        return Err(unmet(format!(
+                        return Err(precondition_error(format!(
                             "the file {file} does not exist; build it with scripts/package, or correct its path"
                         )));
                     }
@@ -70,12 +70,12 @@ impl Change {
                 Ok(Self::Packages { new, old })
             }
             InstallArgs { upgrade: Some(upgrade), rollback: Some(rollback), .. } => {
-                Ok(Self::Commands { upgrade, rollback })
+                Ok(Self::ShellCommands { upgrade, rollback })
             }
             InstallArgs { .. } => {
                 let text = "specify the new and the old version with --package and --old-package, or with --upgrade \
                             and --rollback";
-                Err(usage(text))
+                Err(usage_error(text))
             }
         }
     }
@@ -84,37 +84,38 @@ impl Change {
     pub(super) fn id(&self) -> anyhow::Result<String> {
         Ok(match self {
             Self::Packages { new, .. } => format!("package {} {}", name(new)?, Checksum::of_file(new)?.into_hex()),
-            Self::Commands { upgrade, .. } => upgrade.replace('\n', " "),
+            Self::ShellCommands { upgrade, .. } => upgrade.replace('\n', " "),
         })
     }
 
     /// Installs a binary on a node and starts it, or returns an error that describes the problem.
     pub(super) async fn install(
         &self,
-        binary: Binary,
+        binary: TargetBinary,
         node: &Node,
-        nodes: &Nodes,
+        nodes: &QueryRunner,
         output: Output,
     ) -> anyhow::Result<()> {
         let mut command = match self {
             Self::Packages { new, old } => {
-                let hosts = nodes.hosts.as_ref().context("packages are installed over ssh")?;
+                let hosts = nodes.ssh.as_ref().context("packages are installed over ssh")?;
                 // For a rollback, the service is always restarted: the package restarts only an active service, and the new binary may
                 // have ended.
-                let (file, restart) = if binary == Binary::New { (new, "keep") } else { (old, "restart") };
-                let mut command = hosts.command(&node.host, &["sh", "-c", INSTALL_SCRIPT, "sh", name(file)?, restart]);
+                let (file, restart) = if binary == TargetBinary::New { (new, "keep") } else { (old, "restart") };
+                let mut command =
+                    hosts.root_command(&node.host, &["sh", "-c", INSTALL_SCRIPT, "sh", name(file)?, restart]);
                 command.stdin(fs::File::open(file).with_context(|| format!("read {}", file.display()))?);
                 command
             }
-            Self::Commands { upgrade, rollback } => {
+            Self::ShellCommands { upgrade, rollback } => {
                 let mut command = Command::new("bash");
-                command.arg("-c").arg(if binary == Binary::New { upgrade } else { rollback });
+                command.arg("-c").arg(if binary == TargetBinary::New { upgrade } else { rollback });
                 command.env("NODE", &node.name).env("HOST", &node.host);
                 command
             }
         };
         output.redirect_child_output(&mut command)?;
-        match hosts::status(command).await?.code() {
+        match hosts::run_for_status(command).await?.code() {
             Some(0) => Ok(()),
             Some(EXIT_OTHER_BINARY) => {
                 anyhow::bail!("the old version is still running after the installation; see the output above")
@@ -133,13 +134,13 @@ fn name(file: &Path) -> anyhow::Result<&str> {
 }
 
 /// Returns the version in a package.
-pub(super) async fn version(file: &Path) -> anyhow::Result<String> {
-    precondition::program("dpkg-deb", "dpkg", "reads the packages")?;
+pub(super) async fn package_version(file: &Path) -> anyhow::Result<String> {
+    precondition::require_program("dpkg-deb", "dpkg", "reads the packages")?;
     let mut command = Command::new("dpkg-deb");
     command.arg("--field").arg(file).arg("Version");
-    let text = hosts::output(command).await?;
+    let text = hosts::run_for_output(command).await?;
     if !text.status.success() {
-        return Err(unmet(format!("{} is not a readable package", file.display())));
+        return Err(precondition_error(format!("{} is not a readable package", file.display())));
     }
     Ok(String::from_utf8_lossy(&text.stdout).trim().to_owned())
 }

@@ -1,11 +1,11 @@
 //! Preconditions that are checked before the first node is changed.
 
 use super::{
-    change::{self, Change},
-    hosts::{self, Hosts},
-    nodes::{Node, Nodes},
+    change::{self, InstallMethod},
+    hosts::{self, SshRunner},
+    nodes::{Node, QueryRunner},
 };
-use crate::{duration::now_ms, exit::unmet, precondition};
+use crate::{duration::now_ms, exit::precondition_error, precondition};
 use anyhow::Context as _;
 use konsul_api::{
     archive::BackupStatus,
@@ -18,55 +18,62 @@ use std::{collections::BTreeMap, time::Duration};
 const VOTERS_MIN: usize = 3;
 
 /// Returns the status of the cluster, if a server answers and there is a leader.
-pub(super) async fn cluster(nodes: &Nodes) -> anyhow::Result<ClusterStatus> {
+pub(super) async fn fetch_status_with_leader(nodes: &QueryRunner) -> anyhow::Result<ClusterStatus> {
     let response = nodes.query_cluster(&["--json", "cluster", "status"]).await?;
-    let status: ClusterStatus = response.json().ok_or_else(|| precondition::no_server_error(&response.text()))?;
-    precondition::has_leader(&status)?;
+    let status: ClusterStatus =
+        response.json().ok_or_else(|| precondition::no_server_error(&response.one_line_text()))?;
+    precondition::require_leader(&status)?;
     Ok(status)
 }
 
-pub(super) async fn members(nodes: &Nodes) -> anyhow::Result<Vec<Member>> {
+pub(super) async fn fetch_members(nodes: &QueryRunner) -> anyhow::Result<Vec<Member>> {
     let response = nodes.query_cluster(&["--json", "cluster", "peers"]).await?;
-    response.json().with_context(|| format!("the members are not known: {}", response.text()))
+    response.json().with_context(|| format!("the members are not known: {}", response.one_line_text()))
 }
 
 /// Checks that each node can be reached, and that its binary is known.
-pub(super) async fn reachable(all: &[&Node], change: &Change, nodes: &Nodes) -> anyhow::Result<()> {
-    match (change, &nodes.hosts) {
-        (Change::Packages { new, old }, Some(hosts)) => {
-            let (new, old) = (change::version(new).await?, change::version(old).await?);
+pub(super) async fn require_reachable(
+    all: &[&Node],
+    change: &InstallMethod,
+    nodes: &QueryRunner,
+) -> anyhow::Result<()> {
+    match (change, &nodes.ssh) {
+        (InstallMethod::Packages { new, old }, Some(hosts)) => {
+            let (new, old) = (change::package_version(new).await?, change::package_version(old).await?);
             if new == old {
-                return Err(unmet(format!("both packages are of version {new}")));
+                return Err(precondition_error(format!("both packages are of version {new}")));
             }
             for node in all {
-                has_package(node, &new, &old, hosts).await?;
+                require_known_package(node, &new, &old, hosts).await?;
             }
             Ok(())
         }
-        _ => has_own_address(all),
+        _ => require_distinct_addresses(all),
     }
 }
 
 /// Checks that the host runs the old package, to which a rollback would return, or already the new one.
-async fn has_package(node: &Node, new: &str, old: &str, hosts: &Hosts) -> anyhow::Result<()> {
+async fn require_known_package(node: &Node, new: &str, old: &str, hosts: &SshRunner) -> anyhow::Result<()> {
     let Node { name, host, .. } = node;
-    hosts.check(host).await?;
+    hosts.check_login(host).await?;
     let query = ["dpkg-query", "--show", "--showformat=${Version}", "konsul"];
-    let text = hosts::output(hosts.command(host, &query)).await?;
+    let text = hosts::run_for_output(hosts.root_command(host, &query)).await?;
     if !text.status.success() {
-        return Err(unmet(format!("{name} ({host}) does not have the package konsul; use --upgrade and --rollback")));
+        return Err(precondition_error(format!(
+            "{name} ({host}) does not have the package konsul; use --upgrade and --rollback"
+        )));
     }
     let runs = String::from_utf8_lossy(&text.stdout).trim().to_owned();
     if runs == old || runs == new {
         return Ok(());
     }
-    Err(unmet(format!(
+    Err(precondition_error(format!(
         "{name} has konsul {runs}, but the package for a rollback is {old}: use the one of {runs} with --old-package"
     )))
 }
 
 /// Checks that every node has its own address, because otherwise the response of another node would look like its own.
-fn has_own_address(all: &[&Node]) -> anyhow::Result<()> {
+fn require_distinct_addresses(all: &[&Node]) -> anyhow::Result<()> {
     let mut by_address: BTreeMap<&str, usize> = BTreeMap::new();
     for node in all {
         *by_address.entry(&node.http).or_default() += 1;
@@ -75,35 +82,40 @@ fn has_own_address(all: &[&Node]) -> anyhow::Result<()> {
         return Ok(());
     };
     let address = if address.is_empty() { "no address" } else { address };
-    Err(unmet(format!(
+    Err(precondition_error(format!(
         "several nodes announce the address {address}: set http.listen or http.advertise on each node, or use \
          --package, which queries them over ssh"
     )))
 }
 
 /// Checks that the cluster survives the restart of one node, and that all nodes are healthy and have the same state.
-pub(super) async fn healthy(members: &[Member], nodes: &Nodes) -> anyhow::Result<()> {
+pub(super) async fn require_healthy(members: &[Member], nodes: &QueryRunner) -> anyhow::Result<()> {
     let voters = members.iter().filter(|member| member.voter).count();
     if voters < VOTERS_MIN {
         let text =
             format!("{voters} voters: the cluster stops while one of them restarts; add nodes, or upgrade manually");
-        return Err(unmet(text));
+        return Err(precondition_error(text));
     }
     let response = nodes.query_cluster(&["autopilot", "health"]).await?;
     if !response.is_success() {
-        return Err(unmet(format!("not every node is healthy: {}; see konsulctl autopilot health", response.text())));
+        return Err(precondition_error(format!(
+            "not every node is healthy: {}; see konsulctl autopilot health",
+            response.one_line_text()
+        )));
     }
     let response = nodes.query_cluster(&["cluster", "compare"]).await?;
-    if !response.is_same_state() {
-        let text =
-            format!("the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md", response.text());
-        return Err(unmet(text));
+    if !response.states_match_or_unsupported() {
+        let text = format!(
+            "the nodes do not hold the same state: {}; see runbooks/corrupted-storage.md",
+            response.one_line_text()
+        );
+        return Err(precondition_error(text));
     }
     Ok(())
 }
 
 /// Checks that a backup was verified within this time. With 0, no backup is required.
-pub(super) async fn backup(age_max: Duration, nodes: &Nodes) -> anyhow::Result<()> {
+pub(super) async fn require_recent_backup(age_max: Duration, nodes: &QueryRunner) -> anyhow::Result<()> {
     if age_max.is_zero() {
         return Ok(());
     }
@@ -120,7 +132,7 @@ pub(super) async fn backup(age_max: Duration, nodes: &Nodes) -> anyhow::Result<(
         return Ok(());
     }
     let (within, last) = (age_max.as_secs(), verified.as_deref().unwrap_or("never"));
-    Err(unmet(format!(
+    Err(precondition_error(format!(
         "no backup was verified within {within} s (the last: {last}); run: konsulctl snapshot backup; or skip this \
          check with --backup-age 0"
     )))

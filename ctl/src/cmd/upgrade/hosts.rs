@@ -1,6 +1,6 @@
 //! Runs commands as root on the hosts of nodes, over SSH.
 
-use crate::{exit::unmet, precondition, shell::quoted};
+use crate::{exit::precondition_error, precondition, shell::quoted};
 use anyhow::Context as _;
 use std::{
     ffi::OsString,
@@ -10,10 +10,10 @@ use std::{
 };
 use tempfile::TempDir;
 
-const SSH: &str = "ssh";
+const SSH_BINARY: &str = "ssh";
 /// Options of ssh: it never prompts, a silent host counts as down, and the first connection to a host serves all later commands. That
 /// connection also ends if this program was killed.
-const OPTIONS: [&str; 5] =
+const SSH_OPTIONS: [&str; 5] =
     ["BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ControlMaster=auto", "ControlPersist=120"];
 
 /// How hosts are reached.
@@ -26,40 +26,41 @@ pub(crate) struct Login {
     #[arg(long, value_name = "FILE")]
     ssh_config: Option<PathBuf>,
     /// With packages: command to run instead of ssh; its arguments are options of OpenSSH, the host and a command
-    #[arg(long, value_name = "COMMAND", default_value = SSH)]
+    #[arg(long, value_name = "COMMAND", default_value = SSH_BINARY)]
     ssh: String,
 }
 
 /// The hosts of a cluster.
 #[derive(Debug)]
-pub(super) struct Hosts {
+pub(super) struct SshRunner {
     login: Login,
     /// The directory with the control sockets of the open connections.
-    sockets: TempDir,
+    control_socket_dir: TempDir,
 }
 
-impl Hosts {
+impl SshRunner {
     pub(super) fn new(login: Login) -> anyhow::Result<Self> {
-        if login.ssh == SSH {
-            precondition::program(SSH, "openssh-client", "reaches the hosts")?;
+        if login.ssh == SSH_BINARY {
+            precondition::require_program(SSH_BINARY, "openssh-client", "reaches the hosts")?;
         }
         // This is not in $TMPDIR, because the path of a socket must be short.
-        let sockets = tempfile::Builder::new().prefix("konsul-ssh.").tempdir_in("/tmp");
-        let sockets = sockets.map_err(|error| unmet(format!("cannot make a directory in /tmp: {error}")))?;
-        Ok(Self { login, sockets })
+        let control_socket_dir = tempfile::Builder::new().prefix("konsul-ssh.").tempdir_in("/tmp");
+        let control_socket_dir = control_socket_dir
+            .map_err(|error| precondition_error(format!("cannot make a directory in /tmp: {error}")))?;
+        Ok(Self { login, control_socket_dir })
     }
 
     /// Returns a command that runs as root on the host.
-    pub(super) fn command(&self, host: &str, words: &[&str]) -> Command {
+    pub(super) fn root_command(&self, host: &str, words: &[&str]) -> Command {
         // The configured SSH command may contain options, quoted for a shell.
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("exec {} \"$@\"", self.login.ssh), SSH, "-q"]);
+        command.args(["-c", &format!("exec {} \"$@\"", self.login.ssh), SSH_BINARY, "-q"]);
         if let Some(config) = &self.login.ssh_config {
             command.arg("-F").arg(config);
         }
-        command.args(OPTIONS.iter().flat_map(|option| ["-o", option]));
+        command.args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]));
         let mut path = OsString::from("ControlPath=");
-        path.push(self.sockets.path().join("%C"));
+        path.push(self.control_socket_dir.path().join("%C"));
         command.arg("-o").arg(path);
         let is_root = self.login.user == "root";
         let prefix: &[&str] = if is_root { &[] } else { &["sudo", "-n"] };
@@ -69,27 +70,27 @@ impl Hosts {
     }
 
     /// Checks that commands can run on the host.
-    pub(super) async fn check(&self, host: &str) -> anyhow::Result<()> {
+    pub(super) async fn check_login(&self, host: &str) -> anyhow::Result<()> {
         // The streams are inherited, not captured: an ssh process that stays connected would keep a captured stream open.
-        if status(self.command(host, &["true"])).await?.success() {
+        if run_for_status(self.root_command(host, &["true"])).await?.success() {
             return Ok(());
         }
         let Login { user, .. } = &self.login;
         let sudo = if user == "root" { "" } else { " with sudo -n" };
-        Err(unmet(format!(
+        Err(precondition_error(format!(
             "no command can be run on {host} as {user}{sudo}: try ssh {user}@{host}, and specify another user with \
              --user, or a key with --ssh-config"
         )))
     }
 }
 
-impl Drop for Hosts {
+impl Drop for SshRunner {
     fn drop(&mut self) {
-        let Ok(sockets) = std::fs::read_dir(self.sockets.path()) else { return };
+        let Ok(sockets) = std::fs::read_dir(self.control_socket_dir.path()) else { return };
         for socket in sockets.flatten() {
             let mut path = OsString::from("ControlPath=");
             path.push(socket.path());
-            let mut command = Command::new(SSH);
+            let mut command = Command::new(SSH_BINARY);
             command.arg("-q").arg("-o").arg(path).args(["-O", "exit", "any"]);
             // A connection that cannot be closed here ends by itself.
             let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -98,12 +99,12 @@ impl Drop for Hosts {
 }
 
 /// Runs a command to its end without blocking this program's other tasks, and returns its output.
-pub(super) async fn output(command: Command) -> anyhow::Result<Output> {
+pub(super) async fn run_for_output(command: Command) -> anyhow::Result<Output> {
     run_to_completion(command, Command::output).await
 }
 
 /// Like `output`, but the command keeps its own streams.
-pub(super) async fn status(command: Command) -> anyhow::Result<ExitStatus> {
+pub(super) async fn run_for_status(command: Command) -> anyhow::Result<ExitStatus> {
     run_to_completion(command, Command::status).await
 }
 
@@ -128,14 +129,14 @@ mod tests {
             ssh_config: None,
             ssh: "sh -c 'for last; do :; done; eval \"$last\"'".to_owned(),
         };
-        let hosts = Hosts::new(login).expect("hosts");
-        let mut command = hosts.command("n1", &["printf", "[%s]", "a b", "it's", "", "$HOME", "two\nlines"]);
+        let hosts = SshRunner::new(login).expect("hosts");
+        let mut command = hosts.root_command("n1", &["printf", "[%s]", "a b", "it's", "", "$HOME", "two\nlines"]);
         // The test runs without sudo, which may not be installed.
         let line = command.get_args().last().expect("a line").to_string_lossy().into_owned();
         assert!(line.starts_with("sudo -n printf "), "{line}");
         command = Command::new("sh");
         command.args(["-c", line.trim_start_matches("sudo -n ")]);
-        let text = output(command).await.expect("run");
+        let text = run_for_output(command).await.expect("run");
         assert_eq!(String::from_utf8_lossy(&text.stdout), "[a b][it's][][$HOME][two\nlines]");
     }
 }

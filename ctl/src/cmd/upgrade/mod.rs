@@ -16,7 +16,7 @@ use crate::{
     output::{self, yes_no},
     path::Path,
 };
-use agents::Agents;
+use agents::AgentVersions;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
 use serde::Serialize;
 
@@ -57,8 +57,8 @@ pub(crate) enum Upgrade {
 
 pub(crate) async fn run(upgrade: Upgrade, context: &Context) -> anyhow::Result<Exit> {
     match upgrade {
-        Upgrade::Status => status(context).await,
-        Upgrade::Finalize => context.show(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await,
+        Upgrade::Status => show_status(context).await,
+        Upgrade::Finalize => context.send_and_print(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await,
         Upgrade::Run(args) => run::run(*args, context).await,
     }
 }
@@ -69,26 +69,29 @@ struct Versions {
     #[serde(flatten)]
     servers: UpgradeStatus,
     #[serde(flatten)]
-    agents: Agents,
+    agents: AgentVersions,
 }
 
-async fn status(context: &Context) -> anyhow::Result<Exit> {
+async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.get("/v1/cluster/upgrade").await?;
-    let hosts = context.client.get(Path::new("/v1/cluster/nodes").flag("stale", true)).await;
-    let agents = hosts.map_or_else(|error| Agents::Unknown(format!("{error:#}")), Agents::from_hosts);
+    let hosts = context.client.get(Path::new("/v1/cluster/nodes").with_flag("stale", true)).await;
+    let agents = hosts.map_or_else(|error| AgentVersions::Unknown(format!("{error:#}")), AgentVersions::from_hosts);
     let versions = Versions { servers, agents };
-    context.output.result(&versions, || {
-        let parts =
-            [Some(summary(&versions.servers)), Some(members(&versions.servers.members)), versions.agents.text()];
+    context.output.print_result(&versions, || {
+        let parts = [
+            Some(status_summary(&versions.servers)),
+            Some(members_table(&versions.servers.members)),
+            versions.agents.describe(),
+        ];
         parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
     })
 }
 
-fn summary(status: &UpgradeStatus) -> String {
+fn status_summary(status: &UpgradeStatus) -> String {
     let mut pairs = vec![("Cluster version", status.cluster_version.to_string())];
     if status.newest == status.cluster_version {
         pairs.push(("To finalize", "nothing".to_owned()));
-        return output::fields(&pairs);
+        return output::format_fields(&pairs);
     }
     pairs.push(("To finalize", format!("version {}", status.newest)));
     pairs.extend(status.brings.iter().map(|what| ("Brings", what.clone())));
@@ -96,10 +99,10 @@ fn summary(status: &UpgradeStatus) -> String {
         [] => pairs.push(("Next", "konsulctl upgrade finalize; older binaries cannot run afterwards".to_owned())),
         blocked => pairs.extend(blocked.iter().map(|why| ("Blocked", why.clone()))),
     }
-    output::fields(&pairs)
+    output::format_fields(&pairs)
 }
 
-fn members(members: &[UpgradeMember]) -> String {
+fn members_table(members: &[UpgradeMember]) -> String {
     let row = |member: &UpgradeMember| {
         let understands = match (member.oldest, member.newest) {
             (Some(oldest), Some(newest)) => format!("{oldest} to {newest}"),

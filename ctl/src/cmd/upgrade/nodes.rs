@@ -3,18 +3,19 @@
 //! Each query runs konsulctl and reads its output and exit code. Over SSH it is the konsulctl of the host, which supports its node in any
 //! version, and the node need not serve HTTP to other hosts. Without SSH it is this program.
 
-use super::hosts::{self, Hosts};
+use super::hosts::{self, SshRunner};
 use konsul_api::cluster::{ErrorResponse, Member};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::process::{Command, Output, Stdio};
 
 /// Timeouts of queries about the whole cluster, and about one node.
-const CLUSTER_TIMEOUT: &str = "30s";
-const NODE_TIMEOUT: &str = "10s";
+const CLUSTER_QUERY_TIMEOUT: &str = "30s";
+const NODE_QUERY_TIMEOUT: &str = "10s";
 /// This path refers to the inode of the running binary, because an upgrade may replace the file meanwhile.
 const OWN_BINARY: &str = "/proc/self/exe";
 /// Parts of the responses of binaries that are too old to compare states.
-const CANNOT_COMPARE: [&str; 2] = ["states can be compared from version", " 404 Not Found to POST /v1/cluster/compare"];
+const COMPARE_UNSUPPORTED_TEXTS: [&str; 2] =
+    ["states can be compared from version", " 404 Not Found to POST /v1/cluster/compare"];
 
 /// A node and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,11 +35,11 @@ impl Node {
 
 /// The way in which nodes are queried.
 #[derive(Debug)]
-pub(super) struct Nodes {
+pub(super) struct QueryRunner {
     /// The servers that answer queries about the cluster, separated by commas.
     pub(super) servers: String,
     /// `None` if each node is queried over HTTP.
-    pub(super) hosts: Option<Hosts>,
+    pub(super) ssh: Option<SshRunner>,
     /// The host that answers queries about the cluster in place of `servers`.
     pub(super) via_host: Option<String>,
 }
@@ -53,7 +54,7 @@ impl QueryOutput {
     }
 
     /// Returns everything that was printed, on one line.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn one_line_text(&self) -> String {
         let (stdout, stderr) = (String::from_utf8_lossy(&self.0.stdout), String::from_utf8_lossy(&self.0.stderr));
         let stderr = match serde_json::from_str(&stderr) {
             Ok(ErrorResponse { error }) => error,
@@ -69,25 +70,25 @@ impl QueryOutput {
     }
 
     /// Returns whether the states are the same, or a binary is too old to compare them.
-    pub(super) fn is_same_state(&self) -> bool {
-        let text = self.text();
-        self.is_success() || CANNOT_COMPARE.iter().any(|words| text.contains(words))
+    pub(super) fn states_match_or_unsupported(&self) -> bool {
+        let text = self.one_line_text();
+        self.is_success() || COMPARE_UNSUPPORTED_TEXTS.iter().any(|words| text.contains(words))
     }
 }
 
-impl Nodes {
+impl QueryRunner {
     /// Queries the cluster as a whole.
     pub(super) async fn query_cluster(&self, args: &[&str]) -> anyhow::Result<QueryOutput> {
-        match (&self.hosts, &self.via_host) {
-            (Some(hosts), Some(via)) => query_over_ssh(hosts, via, CLUSTER_TIMEOUT, args).await,
-            _ => query_over_http(&self.servers, CLUSTER_TIMEOUT, args).await,
+        match (&self.ssh, &self.via_host) {
+            (Some(hosts), Some(via)) => query_over_ssh(hosts, via, CLUSTER_QUERY_TIMEOUT, args).await,
+            _ => query_over_http(&self.servers, CLUSTER_QUERY_TIMEOUT, args).await,
         }
     }
 
     pub(super) async fn query(&self, node: &Node, args: &[&str]) -> anyhow::Result<QueryOutput> {
-        match &self.hosts {
-            Some(hosts) => query_over_ssh(hosts, &node.host, NODE_TIMEOUT, args).await,
-            None => query_over_http(&node.http, NODE_TIMEOUT, args).await,
+        match &self.ssh {
+            Some(hosts) => query_over_ssh(hosts, &node.host, NODE_QUERY_TIMEOUT, args).await,
+            None => query_over_http(&node.http, NODE_QUERY_TIMEOUT, args).await,
         }
     }
 
@@ -98,14 +99,14 @@ impl Nodes {
     }
 }
 
-async fn query_over_ssh(hosts: &Hosts, host: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
+async fn query_over_ssh(hosts: &SshRunner, host: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
     // The node of that host is named explicitly, because environment variables there may name another cluster.
     let binary = ["konsulctl", "--server", "unix:///run/konsul/admin.sock", "--timeout", timeout];
-    hosts::output(hosts.command(host, &[&binary, args].concat())).await.map(QueryOutput)
+    hosts::run_for_output(hosts.root_command(host, &[&binary, args].concat())).await.map(QueryOutput)
 }
 
 async fn query_over_http(servers: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
     let mut command = Command::new(OWN_BINARY);
     command.args(["--server", servers, "--timeout", timeout]).args(args).stdin(Stdio::null());
-    hosts::output(command).await.map(QueryOutput)
+    hosts::run_for_output(command).await.map(QueryOutput)
 }

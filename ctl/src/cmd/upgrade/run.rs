@@ -1,11 +1,11 @@
 //! `konsulctl upgrade run`: installs a new binary on one node after the other, and the old one again where the new one fails.
 
 use super::{
-    agents::Agents,
-    change::{Binary, Change, InstallArgs},
+    agents::AgentVersions,
+    change::{InstallArgs, InstallMethod, TargetBinary},
     checks,
-    hosts::{Hosts, Login},
-    nodes::{Node, Nodes},
+    hosts::{Login, SshRunner},
+    nodes::{Node, QueryRunner},
     plan::{NodeUpgrade, upgrade_order},
     progress_file::{self, ProgressFile},
 };
@@ -63,17 +63,17 @@ pub(crate) struct Run {
 
 /// The result of a step, for --json.
 #[derive(Debug, Serialize)]
-struct Event<'a> {
+struct StepEvent<'a> {
     node: &'a str,
     detail: &'a str,
 }
 
 /// A running upgrade.
 struct Upgrade<'a> {
-    change: Change,
-    nodes: Nodes,
+    install_method: InstallMethod,
+    query_runner: QueryRunner,
     progress: ProgressFile,
-    order: Vec<NodeUpgrade>,
+    ordered_nodes: Vec<NodeUpgrade>,
     health_timeout: Duration,
     context: &'a Context,
 }
@@ -87,7 +87,7 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
     let refusal = "an upgrade restarts every server; use --yes to confirm it";
-    if !yes && !prompt::is_confirmed("Upgrade these nodes?", refusal, context.output)? {
+    if !yes && !prompt::ask_confirmation("Upgrade these nodes?", refusal, context.output)? {
         anyhow::bail!("not confirmed; nothing was changed");
     }
     // Signals are handled only from here on. Before, a signal ends the program at once, also while it waits for a confirmation.
@@ -104,42 +104,42 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
 impl<'a> Upgrade<'a> {
     /// Checks all preconditions, ordered so that each check can rely on the previous ones.
     async fn prepare(run: Run, context: &'a Context) -> anyhow::Result<Self> {
-        let change = Change::from_args(run.programs)?;
-        let hosts = match change {
-            Change::Packages { .. } => Some(Hosts::new(run.login)?),
-            Change::Commands { .. } => None,
+        let install_method = InstallMethod::from_args(run.programs)?;
+        let ssh = match install_method {
+            InstallMethod::Packages { .. } => Some(SshRunner::new(run.login)?),
+            InstallMethod::ShellCommands { .. } => None,
         };
-        if let (Some(hosts), Some(via)) = (&hosts, &run.via) {
-            hosts.check(via).await?;
+        if let (Some(ssh), Some(via)) = (&ssh, &run.via) {
+            ssh.check_login(via).await?;
         }
         let servers: Vec<String> = context.client.servers().iter().map(ToString::to_string).collect();
-        let nodes = Nodes { servers: servers.join(","), hosts, via_host: run.via };
-        let cluster_id = checks::cluster(&nodes).await?.cluster_id;
+        let query_runner = QueryRunner { servers: servers.join(","), ssh, via_host: run.via };
+        let cluster_id = checks::fetch_status_with_leader(&query_runner).await?.cluster_id;
         let path = run.state.map_or_else(|| progress_file::default_path(&cluster_id), Ok)?;
-        let progress = ProgressFile::open(path, &cluster_id, &change.id()?)?;
-        let members = checks::members(&nodes).await?;
-        let order = upgrade_order(&members, run.soak.as_secs(), |node| progress.is_done(node));
+        let progress = ProgressFile::open(path, &cluster_id, &install_method.id()?)?;
+        let members = checks::fetch_members(&query_runner).await?;
+        let ordered_nodes = upgrade_order(&members, run.soak.as_secs(), |node| progress.is_done(node));
         let leaderless =
             || ExitError::with_code(Exit::Leaderless, "the cluster has no leader; see runbooks/no-leader.md");
-        let order = order.ok_or_else(leaderless)?;
-        let all: Vec<&Node> = order.iter().map(|turn| &turn.node).collect();
-        checks::reachable(&all, &change, &nodes).await?;
-        checks::healthy(&members, &nodes).await?;
-        checks::backup(run.backup_age, &nodes).await?;
-        Ok(Self { change, nodes, progress, order, health_timeout: run.gate, context })
+        let ordered_nodes = ordered_nodes.ok_or_else(leaderless)?;
+        let all: Vec<&Node> = ordered_nodes.iter().map(|turn| &turn.node).collect();
+        checks::require_reachable(&all, &install_method, &query_runner).await?;
+        checks::require_healthy(&members, &query_runner).await?;
+        checks::require_recent_backup(run.backup_age, &query_runner).await?;
+        Ok(Self { install_method, query_runner, progress, ordered_nodes, health_timeout: run.gate, context })
     }
 
     /// Upgrades every node that does not run the new binary yet.
     async fn upgrade_all(&mut self) -> anyhow::Result<Exit> {
-        self.progress.begin()?;
-        for turn in self.order.clone().iter().filter(|turn| !turn.done) {
+        self.progress.record_start()?;
+        for turn in self.ordered_nodes.clone().iter().filter(|turn| !turn.done) {
             self.upgrade_node(turn).await?;
         }
         self.progress.remove()?;
         self.show_agents().await?;
         let text = "all servers run the new version. To complete the upgrade, run konsulctl upgrade finalize. Older \
                     binaries cannot run afterwards";
-        self.context.output.step("upgraded", &self.order, || text.to_owned())?;
+        self.context.output.print_step("upgraded", &self.ordered_nodes, || text.to_owned())?;
         Ok(Exit::Done)
     }
 
@@ -147,12 +147,14 @@ impl<'a> Upgrade<'a> {
     fn show_plan(&self, dry_run: bool) -> anyhow::Result<()> {
         let output = self.context.output;
         if output.is_json() {
-            return output.step("plan", &self.order, String::new);
+            return output.print_step("plan", &self.ordered_nodes, String::new);
         }
-        for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.order {
+        for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.ordered_nodes {
             match (done, dry_run) {
-                (true, _) => output.line(format!("{name} already runs the new version"))?,
-                (false, true) => output.line(format!("would upgrade {name} ({host}) and watch it for {soak_s} s"))?,
+                (true, _) => output.print_line(format!("{name} already runs the new version"))?,
+                (false, true) => {
+                    output.print_line(format!("would upgrade {name} ({host}) and watch it for {soak_s} s"))?
+                }
                 (false, false) => output.note(&format!("Plan: upgrade {name} ({host}) and watch it for {soak_s} s")),
             }
         }
@@ -161,37 +163,38 @@ impl<'a> Upgrade<'a> {
 
     /// Names the agents, because the operator has to upgrade them.
     async fn show_agents(&self) -> anyhow::Result<()> {
-        let response = self.nodes.query_cluster(&["--json", "nodes"]).await?;
-        let agents = response.json().map_or_else(|| Agents::Unknown(response.text()), Agents::from_hosts);
-        let Some(versions) = agents.text() else { return Ok(()) };
+        let response = self.query_runner.query_cluster(&["--json", "nodes"]).await?;
+        let agents =
+            response.json().map_or_else(|| AgentVersions::Unknown(response.one_line_text()), AgentVersions::from_hosts);
+        let Some(versions) = agents.describe() else { return Ok(()) };
         let text = || format!("This command does not upgrade agents; install the package on their hosts:\n{versions}");
-        self.context.output.step("agents", &agents, text)
+        self.context.output.print_step("agents", &agents, text)
     }
 
-    fn report(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {
-        let event = Event { node: &node.name, detail };
-        self.context.output.step(step, &event, || format!("{}: {detail}", node.name))
+    fn report_step(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {
+        let event = StepEvent { node: &node.name, detail };
+        self.context.output.print_step(step, &event, || format!("{}: {detail}", node.name))
     }
 
     /// Upgrades one node. An error ends the whole upgrade.
     async fn upgrade_node(&mut self, turn: &NodeUpgrade) -> anyhow::Result<()> {
         let node = &turn.node;
-        self.report("turn", node, "its turn")?;
-        self.hand_over(node).await?;
+        self.report_step("turn", node, "its turn")?;
+        self.hand_over_leadership(node).await?;
         self.wait_until_restartable(node).await?;
         let soak = Duration::from_secs(turn.soak_s);
-        let why = match self.install(Binary::New, node, soak).await {
-            Ok(()) => return self.finish(node),
+        let why = match self.install_and_soak(TargetBinary::New, node, soak).await {
+            Ok(()) => return self.record_upgraded(node),
             Err(why) => why,
         };
         let name = &node.name;
         self.context.output.error(&format!("{name}: {why:#}; rolling it back"));
-        if let Err(why) = self.install(Binary::Old, node, Duration::ZERO).await {
+        if let Err(why) = self.install_and_soak(TargetBinary::Old, node, Duration::ZERO).await {
             let text = format!(
                 "{name} is not healthy with the old version either ({why:#}); do not change another node, and see \
                  runbooks/rolling-upgrade.md"
             );
-            return Err(ExitError::with_code(Exit::Partial, text));
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
         }
         if !self.progress.is_any_done() {
             self.progress.remove()?;
@@ -203,36 +206,37 @@ impl<'a> Upgrade<'a> {
         Err(ExitError::with_code(Exit::RolledBack, text))
     }
 
-    fn finish(&mut self, node: &Node) -> anyhow::Result<()> {
-        if let Err(error) = self.progress.add(&node.name) {
+    fn record_upgraded(&mut self, node: &Node) -> anyhow::Result<()> {
+        if let Err(error) = self.progress.mark_done(&node.name) {
             let text = format!(
                 "{}: the progress could not be saved, so a later run would upgrade this node again: {error:#}",
                 node.name
             );
             self.context.output.error(&text);
         }
-        self.report("done", node, "runs the new version and is healthy")
+        self.report_step("done", node, "runs the new version and is healthy")
     }
 
     /// Transfers leadership to another node if this one is the leader.
-    async fn hand_over(&self, node: &Node) -> anyhow::Result<()> {
-        let mut others = self.order.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
+    async fn hand_over_leadership(&self, node: &Node) -> anyhow::Result<()> {
+        let mut others = self.ordered_nodes.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
         // A transfer that has timed out may still succeed, or end in an election.
         while self.is_leader(node).await? {
             let Some(other) = others.next() else {
                 return Err(self.abort_error(format!("{} did not transfer leadership; it was not changed", node.name)));
             };
-            let response = self.nodes.query(node, &["cluster", "transfer-leadership", "--to", other]).await?;
+            let response = self.query_runner.query(node, &["cluster", "transfer-leadership", "--to", other]).await?;
             if response.is_success() {
-                return self.report("leadership", node, &response.text());
+                return self.report_step("leadership", node, &response.one_line_text());
             }
-            self.context.output.note(&response.text());
+            self.context.output.note(&response.one_line_text());
         }
         Ok(())
     }
 
     async fn is_leader(&self, node: &Node) -> anyhow::Result<bool> {
-        let status: Option<ClusterStatus> = self.nodes.query(node, &["--json", "cluster", "status"]).await?.json();
+        let status: Option<ClusterStatus> =
+            self.query_runner.query(node, &["--json", "cluster", "status"]).await?.json();
         Ok(status.and_then(|status| status.leader).is_some_and(|leader| leader.name == node.name))
     }
 
@@ -240,12 +244,15 @@ impl<'a> Upgrade<'a> {
         let _busy =
             self.context.output.spinner(format!("{}: waiting until the cluster can continue without it", node.name));
         let wait = format!("{}s", self.health_timeout.as_secs());
-        let response = self.nodes.query(node, &["cluster", "can-restart", "--wait", &wait]).await?;
+        let response = self.query_runner.query(node, &["cluster", "can-restart", "--wait", &wait]).await?;
         if response.is_success() {
-            return self.report("can-restart", node, &response.text());
+            return self.report_step("can-restart", node, &response.one_line_text());
         }
-        let text =
-            format!("the cluster cannot continue without {}, which was not changed: {}", node.name, response.text());
+        let text = format!(
+            "the cluster cannot continue without {}, which was not changed: {}",
+            node.name,
+            response.one_line_text()
+        );
         Err(self.abort_error(text))
     }
 
@@ -253,14 +260,14 @@ impl<'a> Upgrade<'a> {
         if self.progress.is_any_done() {
             let text =
                 format!("{text}; some nodes run the new version: solve the problem, then run this command again");
-            return ExitError::with_code(Exit::Partial, text);
+            return ExitError::with_code(Exit::PartlyDone, text);
         }
         anyhow::Error::msg(text)
     }
 
     /// Installs a binary on the node, and checks that the node stays healthy for the time `soak`.
-    async fn install(&self, binary: Binary, node: &Node, soak: Duration) -> anyhow::Result<()> {
-        self.change.install(binary, node, &self.nodes, self.context.output).await?;
+    async fn install_and_soak(&self, binary: TargetBinary, node: &Node, soak: Duration) -> anyhow::Result<()> {
+        self.install_method.install(binary, node, &self.query_runner, self.context.output).await?;
         let busy = self.context.output.spinner(format!("{}: waiting until it is healthy", node.name));
         if !self.is_healthy_within(self.health_timeout, node).await? {
             let (gate, why) = (self.health_timeout.as_secs(), self.reported_problems(node).await?);
@@ -275,18 +282,18 @@ impl<'a> Upgrade<'a> {
                 anyhow::bail!("it was healthy, but no longer is: {}", self.reported_problems(node).await?);
             }
         }
-        let response = self.nodes.query(node, &["cluster", "compare"]).await?;
+        let response = self.query_runner.query(node, &["cluster", "compare"]).await?;
         anyhow::ensure!(
-            response.is_same_state(),
+            response.states_match_or_unsupported(),
             "its state differs from that of the other nodes: {}",
-            response.text()
+            response.one_line_text()
         );
         Ok(())
     }
 
     async fn is_healthy_within(&self, timeout: Duration, node: &Node) -> anyhow::Result<bool> {
         let end = Instant::now() + timeout;
-        while !self.nodes.is_healthy(node).await? {
+        while !self.query_runner.is_healthy(node).await? {
             if Instant::now() >= end {
                 return Ok(false);
             }
@@ -297,8 +304,8 @@ impl<'a> Upgrade<'a> {
 
     /// Returns the problems that the node reports.
     async fn reported_problems(&self, node: &Node) -> anyhow::Result<String> {
-        let ready = self.nodes.query(node, &["health", "--ready"]).await?;
-        let health = self.nodes.query(node, &["autopilot", "health"]).await?;
-        Ok(format!("{} {}", ready.text(), health.text()))
+        let ready = self.query_runner.query(node, &["health", "--ready"]).await?;
+        let health = self.query_runner.query(node, &["autopilot", "health"]).await?;
+        Ok(format!("{} {}", ready.one_line_text(), health.one_line_text()))
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     child::{Child, ChildOutcome},
-    exit::code_of,
+    exit::child_exit_code,
     interrupt::StopSignals,
 };
 use anyhow::Context as _;
@@ -16,7 +16,7 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 /// Time between SIGTERM and SIGKILL, if the watch ends while the command runs.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs the command to its end. If the watch is asked to end, the command is terminated, and its end is awaited.
 pub(super) async fn run(
@@ -25,14 +25,14 @@ pub(super) async fn run(
     index: u64,
     stop: &mut StopSignals,
 ) -> anyhow::Result<ChildOutcome> {
-    let mut child = start(command, state, index)?;
+    let mut child = spawn_with_state(command, state, index)?;
     let mut stopped: Option<Instant> = None;
     loop {
-        let kill_at = stopped.map_or_else(Instant::now, |stopped| stopped + GRACE_PERIOD);
+        let kill_at = stopped.map_or_else(Instant::now, |stopped| stopped + SIGTERM_GRACE_PERIOD);
         tokio::select! {
             status = child.wait() => {
-                let code = code_of(status?);
-                return Ok(if stopped.is_some() { ChildOutcome::Stopped } else { ChildOutcome::Exited(code) });
+                let code = child_exit_code(status?);
+                return Ok(if stopped.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(code) });
             }
             () = stop.recv(), if stopped.is_none() => {
                 // An error means that the command has just ended.
@@ -40,13 +40,13 @@ pub(super) async fn run(
                 stopped = Some(Instant::now());
             }
             // The command is killed when `child` is dropped.
-            () = sleep_until(kill_at), if stopped.is_some() => return Ok(ChildOutcome::Stopped),
+            () = sleep_until(kill_at), if stopped.is_some() => return Ok(ChildOutcome::StoppedByParent),
         }
     }
 }
 
 /// Starts the command with the state in a file without a name, so that a command may ignore its input.
-fn start(command: &[OsString], state: &[u8], index: u64) -> anyhow::Result<Child> {
+fn spawn_with_state(command: &[OsString], state: &[u8], index: u64) -> anyhow::Result<Child> {
     let mut input = tempfile::tempfile().context("make a temporary file for the command's input")?;
     input.write_all(state).and_then(|()| input.rewind()).context("write the command's input")?;
     let mut prepared = Command::new(&command[0]);

@@ -11,7 +11,7 @@ use crate::{
     context::Context,
     duration,
     exit::Exit,
-    feed::{Body, Feed, decoded},
+    feed::{Body, ChangeFeed, decode_or_default},
     interrupt::StopSignals,
     path::Path,
 };
@@ -114,35 +114,35 @@ struct HandlerArgs {
 type InputEncoder = fn(Body) -> anyhow::Result<Vec<u8>>;
 
 impl Target {
-    fn parts(&self) -> (Path, InputEncoder, &HandlerArgs) {
+    fn query_and_handler(&self) -> (Path, InputEncoder, &HandlerArgs) {
         match self {
-            Target::Key { key, runs } => (Path::kv(key), one_entry, runs),
-            Target::Prefix { prefix, runs } => (Path::kv(prefix).flag("recurse", true), list, runs),
+            Target::Key { key, runs } => (Path::kv(key), encode_single_entry, runs),
+            Target::Prefix { prefix, runs } => (Path::kv(prefix).with_flag("recurse", true), encode_whole_body, runs),
             Target::Service { name, passing, tag, runs } => {
-                (discovery::instances(name, *passing, tag.as_deref()), list, runs)
+                (discovery::instances_path(name, *passing, tag.as_deref()), encode_whole_body, runs)
             }
-            Target::Services(runs) => (Path::new("/v1/catalog/services"), list, runs),
-            Target::Nodes(runs) => (Path::new("/v1/catalog/nodes"), list, runs),
-            Target::Checks { state, runs } => (state.path(), list, runs),
+            Target::Services(runs) => (Path::new("/v1/catalog/services"), encode_whole_body, runs),
+            Target::Nodes(runs) => (Path::new("/v1/catalog/nodes"), encode_whole_body, runs),
+            Target::Checks { state, runs } => (state.path(), encode_whole_body, runs),
         }
     }
 }
 
 /// Returns the response unchanged.
-fn list(body: Body) -> anyhow::Result<Vec<u8>> {
+fn encode_whole_body(body: Body) -> anyhow::Result<Vec<u8>> {
     Ok(body.unwrap_or_else(|| b"[]".to_vec()))
 }
 
 /// Returns the only entry of a list.
-fn one_entry(body: Body) -> anyhow::Result<Vec<u8>> {
-    let entries: Vec<KvEntry> = decoded(&body)?;
+fn encode_single_entry(body: Body) -> anyhow::Result<Vec<u8>> {
+    let entries: Vec<KvEntry> = decode_or_default(&body)?;
     serde_json::to_vec(&entries.first()).context("encode the entry")
 }
 
 pub(crate) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
-    let (path, form, runs) = watch.what.parts();
+    let (path, form, runs) = watch.what.query_and_handler();
     let mut stop = StopSignals::listen()?;
-    let feed = Feed::new(vec![path], context);
+    let feed = ChangeFeed::new(vec![path], context);
     let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
     // If no server can be reached at the start, the watch fails: the address is probably wrong, and systemd restarts a service anyway.
     let mut first = tokio::select! {
@@ -156,7 +156,7 @@ pub(crate) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit
         if handled.as_ref() != Some(&state) {
             let ended = handler::run(&runs.command, &state, feed.index(), &mut stop).await?;
             match ended {
-                ChildOutcome::Stopped => return Ok(Exit::Done),
+                ChildOutcome::StoppedByParent => return Ok(Exit::Done),
                 ChildOutcome::Exited(code) if runs.once => return Ok(Exit::ChildCode(code)),
                 ChildOutcome::Exited(0) => {
                     handled = Some(std::mem::take(&mut state));
@@ -196,9 +196,9 @@ mod tests {
     #[test]
     fn a_handler_receives_the_entry_of_a_key_or_null() {
         let listed = br#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"Yg==","CreateIndex":1,"ModifyIndex":2}]"#;
-        let entry = String::from_utf8(one_entry(Some(listed.to_vec())).unwrap()).unwrap();
+        let entry = String::from_utf8(encode_single_entry(Some(listed.to_vec())).unwrap()).unwrap();
         assert!(entry.starts_with(r#"{"LockIndex":0,"Key":"a""#), "{entry}");
-        assert_eq!(one_entry(None).unwrap(), b"null");
-        assert_eq!(list(None).unwrap(), b"[]");
+        assert_eq!(encode_single_entry(None).unwrap(), b"null");
+        assert_eq!(encode_whole_body(None).unwrap(), b"[]");
     }
 }

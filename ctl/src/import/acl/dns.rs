@@ -3,30 +3,33 @@
 use super::inventory::Inventory;
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
-    hcl::{self, scalar},
-    json::{elements, text},
+    hcl::{self, field_text},
+    json::{array_field, str_field},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of the policy with these permissions, and of its role, which the servers use for DNS.
-const POLICY: &str = "dns-as-in-consul";
+const DNS_POLICY_NAME: &str = "dns-as-in-consul";
 const DNS_RULE_KINDS: [&str; 4] = ["node", "node_prefix", "service", "service_prefix"];
 
 /// By host: the accessor of the token with which its agent answers DNS queries; `None`: the anonymous token.
-pub(crate) type DnsTokens = BTreeMap<String, Option<String>>;
+pub(crate) type DnsTokenByHost = BTreeMap<String, Option<String>>;
 
 /// Adds the role, unless the anonymous token is equal to it. Returns a loss unless all hosts had the same permissions.
-pub(super) fn add_role(inventory: &mut Inventory, tokens: &DnsTokens) -> Option<String> {
-    let of_anonymous = token_rules(inventory, ANONYMOUS_TOKEN_ID);
-    let of_host = |accessor: &Option<String>| token_rules(inventory, accessor.as_deref().unwrap_or(ANONYMOUS_TOKEN_ID));
+pub(super) fn add_role(inventory: &mut Inventory, tokens: &DnsTokenByHost) -> Option<String> {
+    let of_anonymous = dns_rules_of_token(inventory, ANONYMOUS_TOKEN_ID);
+    let of_host =
+        |accessor: &Option<String>| dns_rules_of_token(inventory, accessor.as_deref().unwrap_or(ANONYMOUS_TOKEN_ID));
     let each: BTreeMap<&str, _> = tokens.iter().map(|(host, accessor)| (host.as_str(), of_host(accessor))).collect();
     let all: BTreeSet<String> = each.values().flatten().cloned().collect();
     if !each.is_empty() && all != of_anonymous {
         let rules: String = all.iter().map(String::as_str).collect();
         let about = "What DNS could read with the tokens of Consul's agents";
-        inventory.policies.push(json!({ "Name": POLICY, "Description": about, "Rules": rules }));
-        inventory.roles.push(json!({ "Name": POLICY, "Description": about, "Policies": [{ "Name": POLICY }] }));
+        inventory.policies.push(json!({ "Name": DNS_POLICY_NAME, "Description": about, "Rules": rules }));
+        inventory
+            .roles
+            .push(json!({ "Name": DNS_POLICY_NAME, "Description": about, "Policies": [{ "Name": DNS_POLICY_NAME }] }));
     }
     let others: Vec<&str> = each.iter().filter(|(_, own)| **own != all).map(|(host, _)| *host).collect();
     (!others.is_empty()).then(|| {
@@ -40,41 +43,48 @@ pub(super) fn add_role(inventory: &mut Inventory, tokens: &DnsTokens) -> Option<
 
 /// Removes the role and the policy, which Consul does not need.
 pub(super) fn remove_role(inventory: &mut Inventory) {
-    inventory.policies.retain(|policy| text(policy, "Name") != POLICY);
-    inventory.roles.retain(|role| text(role, "Name") != POLICY);
+    inventory.policies.retain(|policy| str_field(policy, "Name") != DNS_POLICY_NAME);
+    inventory.roles.retain(|role| str_field(role, "Name") != DNS_POLICY_NAME);
     // 0.4.0 gave the policy to the anonymous token.
-    if let Some(anonymous) = inventory.tokens.iter_mut().find(|token| text(token, "AccessorID") == ANONYMOUS_TOKEN_ID) {
-        let mut links = elements(anonymous, "Policies").to_vec();
-        links.retain(|link| text(link, "Name") != POLICY);
+    if let Some(anonymous) =
+        inventory.tokens.iter_mut().find(|token| str_field(token, "AccessorID") == ANONYMOUS_TOKEN_ID)
+    {
+        let mut links = array_field(anonymous, "Policies").to_vec();
+        links.retain(|link| str_field(link, "Name") != DNS_POLICY_NAME);
         anonymous["Policies"] = links.into();
     }
 }
 
 /// Returns the rules that decide which hosts and services a token may read, each as a line of a policy.
-fn token_rules(inventory: &Inventory, accessor: &str) -> BTreeSet<String> {
-    let Some(token) = inventory.tokens.iter().find(|token| text(token, "AccessorID") == accessor) else {
+fn dns_rules_of_token(inventory: &Inventory, accessor: &str) -> BTreeSet<String> {
+    let Some(token) = inventory.tokens.iter().find(|token| str_field(token, "AccessorID") == accessor) else {
         return BTreeSet::new();
     };
     let datacenter = inventory.settings.datacenter.as_str();
     let applies = |limited: &&Value| {
-        let names = elements(limited, "Datacenters");
+        let names = array_field(limited, "Datacenters");
         names.is_empty() || names.iter().any(|name| name == datacenter)
     };
     let links = |holder: &Value, field: &str, object: &Value| {
-        elements(holder, field).iter().any(|link| link["ID"] == object["ID"])
+        array_field(holder, field).iter().any(|link| link["ID"] == object["ID"])
     };
     let roles = inventory.roles.iter().filter(|role| links(token, "Roles", role));
-    let mut rules: BTreeSet<String> =
-        inventory.legacy_rules.get(accessor).into_iter().flatten().flat_map(|it| policy_rules(it)).collect();
+    let mut rules: BTreeSet<String> = inventory
+        .legacy_rules_by_accessor
+        .get(accessor)
+        .into_iter()
+        .flatten()
+        .flat_map(|it| dns_rules_of_policy(it))
+        .collect();
     for holder in roles.chain([token]) {
         let policies = inventory.policies.iter().filter(|policy| links(holder, "Policies", policy));
-        rules.extend(policies.filter(applies).flat_map(|policy| policy_rules(text(policy, "Rules"))));
-        if elements(holder, "ServiceIdentities").iter().any(|identity| applies(&identity)) {
+        rules.extend(policies.filter(applies).flat_map(|policy| dns_rules_of_policy(str_field(policy, "Rules"))));
+        if array_field(holder, "ServiceIdentities").iter().any(|identity| applies(&identity)) {
             rules.extend([rule_line("node_prefix", "", "read"), rule_line("service_prefix", "", "read")]);
         }
-        for identity in elements(holder, "NodeIdentities").iter().filter(|it| it["Datacenter"] == datacenter) {
+        for identity in array_field(holder, "NodeIdentities").iter().filter(|it| it["Datacenter"] == datacenter) {
             rules.extend([
-                rule_line("node", text(identity, "NodeName"), "read"),
+                rule_line("node", str_field(identity, "NodeName"), "read"),
                 rule_line("service_prefix", "", "read"),
             ]);
         }
@@ -83,12 +93,12 @@ fn token_rules(inventory: &Inventory, accessor: &str) -> BTreeSet<String> {
 }
 
 /// Returns these rules of a policy. One that cannot be parsed stays behind, and grants nothing.
-fn policy_rules(policy: &str) -> Vec<String> {
+fn dns_rules_of_policy(policy: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, rules) in hcl::parse(policy).unwrap_or_default() {
         let kind = kind.to_lowercase();
         for (name, rule) in rules.objects().into_iter().flatten().filter(|_| DNS_RULE_KINDS.contains(&kind.as_str())) {
-            let levels = rule.objects().into_iter().filter_map(|rule| scalar(rule, "policy"));
+            let levels = rule.objects().into_iter().filter_map(|rule| field_text(rule, "policy"));
             let levels = levels.map(|level| if level.eq_ignore_ascii_case("deny") { "deny" } else { "read" });
             lines.extend(levels.map(|level| rule_line(&kind, name, level)));
         }
@@ -103,15 +113,15 @@ fn rule_line(kind: &str, name: &str, level: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::acl::templates::{TEMPLATES_FIELD, Template, policy_name};
+    use crate::import::acl::templates::{RenderedTemplate, TEMPLATES_FIELD, policy_name};
 
     #[test]
     fn dns_gets_the_permissions_of_a_templated_policy() {
         let link = json!({ "TemplateName": "builtin/dns" });
         let rules = rule_line("node_prefix", "", "read");
-        let templates = [(policy_name(&link), Template::new(&link, &rules))].into();
+        let templates = [(policy_name(&link), RenderedTemplate::new(&link, &rules))].into();
         let tokens = vec![json!({ "AccessorID": "t", TEMPLATES_FIELD: [link] })];
-        let mut inventory = Inventory { tokens, templates, ..Inventory::default() }.expanded();
+        let mut inventory = Inventory { tokens, templates, ..Inventory::default() }.with_plain_policies();
         assert_eq!(add_role(&mut inventory, &[("n1".to_owned(), Some("t".to_owned()))].into()), None);
         assert_eq!(inventory.policies[1]["Rules"], rules);
     }
@@ -129,14 +139,14 @@ mod tests {
             ],
             ..Inventory::default()
         };
-        let mut tokens = DnsTokens::from([("n1".to_owned(), Some("t".to_owned()))]);
+        let mut tokens = DnsTokenByHost::from([("n1".to_owned(), Some("t".to_owned()))]);
         let mut changed = inventory();
         assert_eq!(add_role(&mut changed, &tokens), None);
         let expected = "service \"Vault\" { policy = \"deny\" }\nservice_prefix \"\" { policy = \"read\" }\n";
         assert_eq!(changed.policies[1]["Rules"], expected);
-        assert_eq!(changed.roles[1]["Policies"], json!([{ "Name": POLICY }]));
+        assert_eq!(changed.roles[1]["Policies"], json!([{ "Name": DNS_POLICY_NAME }]));
         assert_eq!(changed.tokens, inventory().tokens, "HTTP clients without a token gain nothing");
-        changed.tokens[0]["Policies"] = json!([{ "Name": POLICY }]);
+        changed.tokens[0]["Policies"] = json!([{ "Name": DNS_POLICY_NAME }]);
         remove_role(&mut changed);
         assert_eq!(changed.roles, inventory().roles);
         assert_eq!((changed.policies.len(), &changed.tokens[0]["Policies"]), (1, &json!([])));

@@ -2,21 +2,21 @@
 
 use super::{
     mesh_rules,
-    templates::{self, Templates},
+    templates::{self, TemplatesByPolicy},
 };
 use crate::{
-    acl::{ANONYMOUS_TOKEN_ID, Kind, METHOD, POLICY, ROLE, RULE},
+    acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
     client::{ApiRequest, Client},
-    exit::unmet,
+    exit::precondition_error,
     import::transfer::Datacenters,
-    json::{elements, text},
+    json::{array_field, str_field},
 };
 use hyper::{StatusCode, header::HeaderValue};
 use konsul_api::acl::{ModeResponse, PermissionCheck};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub(super) const TOKEN: Kind = Kind {
+pub(super) const TOKEN_KIND: AclKind = AclKind {
     noun: "token",
     list_path: "/v1/acl/tokens",
     object_path: "/v1/acl/token",
@@ -26,11 +26,11 @@ pub(super) const TOKEN: Kind = Kind {
 /// Stands for a secret that a cluster does not reveal.
 pub(super) const HIDDEN_SECRET: &str = "<hidden>";
 /// The fields by which a token has permissions.
-const GRANT_LISTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+const GRANT_LIST_FIELDS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
 
 /// The settings of a cluster that decide what a rule means.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Settings {
+pub(super) struct AclSettings {
     pub(super) datacenter: String,
     pub(super) is_consul: bool,
     /// Whether a request is allowed if no rule matches it.
@@ -42,26 +42,26 @@ pub(super) struct Settings {
 /// The access control of the source.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inventory {
-    pub(super) settings: Settings,
+    pub(super) settings: AclSettings,
     pub(super) policies: Vec<Value>,
     pub(super) roles: Vec<Value>,
     pub(super) tokens: Vec<Value>,
-    pub(super) methods: Vec<Value>,
-    pub(super) rules: Vec<Value>,
+    pub(super) auth_methods: Vec<Value>,
+    pub(super) binding_rules: Vec<Value>,
     /// By accessor: the rules of a legacy token as the source translates them into a policy, or its reason not to.
-    pub(super) legacy_rules: BTreeMap<String, Result<String, String>>,
-    pub(super) templates: Templates,
+    pub(super) legacy_rules_by_accessor: BTreeMap<String, Result<String, String>>,
+    pub(super) templates: TemplatesByPolicy,
     /// The accessor of the token that the source's agent uses for requests without one, if the import leaves it behind.
-    pub(super) default_token: Option<String>,
+    pub(super) default_token_accessor: Option<String>,
 }
 
 /// The current content of the receiving cluster.
 #[derive(Debug, Default)]
-pub(super) struct Destination {
-    pub(super) settings: Settings,
+pub(super) struct DestinationState {
+    pub(super) settings: AclSettings,
     /// By accessor, without their secrets.
-    pub(super) tokens: BTreeMap<String, Value>,
-    pub(super) rules: Vec<Value>,
+    pub(super) tokens_by_accessor: BTreeMap<String, Value>,
+    pub(super) binding_rules: Vec<Value>,
 }
 
 /// The complete objects of one cluster, by their entries in its lists. An entry has the index of its object, and the names of its links.
@@ -96,14 +96,14 @@ impl ObjectCache {
     }
 }
 
-pub(super) fn by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
-    tokens.into_iter().map(|token| (text(&token, "AccessorID").to_owned(), token)).collect()
+pub(super) fn index_by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
+    tokens.into_iter().map(|token| (str_field(&token, "AccessorID").to_owned(), token)).collect()
 }
 
-impl Settings {
+impl AclSettings {
     async fn read(cluster: &Client) -> anyhow::Result<Self> {
-        let datacenter = Datacenters::read(cluster).await?.own;
-        let mode = cluster.send_accepting(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
+        let datacenter = Datacenters::read(cluster).await?.local;
+        let mode = cluster.send_allowing_status(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
         if mode.status != StatusCode::NOT_FOUND {
             let ModeResponse { key_list: has_key_list_policy, .. } = mode.json().await?;
             return Ok(Self { datacenter, is_consul: false, allows_by_default: false, has_key_list_policy });
@@ -112,7 +112,7 @@ impl Settings {
         let config = &agent["DebugConfig"];
         // Newer versions have it in a group.
         let holders = [config, &config["ACLResolverSettings"]];
-        let allows_by_default = holders.iter().any(|holder| text(holder, "ACLDefaultPolicy") == "allow");
+        let allows_by_default = holders.iter().any(|holder| str_field(holder, "ACLDefaultPolicy") == "allow");
         Ok(Self {
             datacenter,
             is_consul: true,
@@ -122,14 +122,18 @@ impl Settings {
     }
 }
 
-impl Destination {
+impl DestinationState {
     pub(super) async fn read(cluster: &Client) -> anyhow::Result<Self> {
-        let tokens = by_accessor(TOKEN.all(cluster).await?);
-        Ok(Self { settings: Settings::read(cluster).await?, tokens, rules: RULE.all(cluster).await? })
+        let tokens_by_accessor = index_by_accessor(TOKEN_KIND.list_summaries(cluster).await?);
+        Ok(Self {
+            settings: AclSettings::read(cluster).await?,
+            tokens_by_accessor,
+            binding_rules: BINDING_RULE_KIND.list_summaries(cluster).await?,
+        })
     }
 
     pub(super) fn token(&self, accessor: &str) -> Option<&Value> {
-        self.tokens.get(accessor)
+        self.tokens_by_accessor.get(accessor)
     }
 }
 
@@ -140,24 +144,24 @@ impl Inventory {
 
     pub(super) async fn read_cached(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Self> {
         cache.begin_pass();
-        refuse_weak_token(source).await?;
-        let settings = Settings::read(source).await?;
-        let tokens = tokens(source, cache).await?;
-        let policies = read_objects(&POLICY, source, cache).await?;
-        let roles = read_objects(&ROLE, source, cache).await?;
-        let rules = RULE.all(source).await?;
-        let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&rules).collect();
-        let mut templates = templates::read(&holders, source).await?;
+        require_secret_access(source).await?;
+        let settings = AclSettings::read(source).await?;
+        let tokens = read_tokens(source, cache).await?;
+        let policies = read_objects(&POLICY_KIND, source, cache).await?;
+        let roles = read_objects(&ROLE_KIND, source, cache).await?;
+        let binding_rules = BINDING_RULE_KIND.list_summaries(source).await?;
+        let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&binding_rules).collect();
+        let mut templates = templates::fetch_rendered(&holders, source).await?;
         // A policy that already has the name may have other rules.
-        templates.retain(|name, _| !policies.iter().any(|policy| text(policy, "Name") == name));
+        templates.retain(|name, _| !policies.iter().any(|policy| str_field(policy, "Name") == name));
         Ok(Self {
             policies,
             roles,
             templates,
-            methods: read_objects(&METHOD, source, cache).await?,
-            rules,
-            legacy_rules: translate_legacy_rules(&tokens, source).await?,
-            default_token: None,
+            auth_methods: read_objects(&AUTH_METHOD_KIND, source, cache).await?,
+            binding_rules,
+            legacy_rules_by_accessor: translate_legacy_rules(&tokens, source).await?,
+            default_token_accessor: None,
             tokens,
             settings,
         })
@@ -166,22 +170,26 @@ impl Inventory {
     /// Reads only the lists of the objects.
     pub(super) async fn read_lists(cluster: &Client) -> anyhow::Result<Self> {
         Ok(Self {
-            policies: POLICY.all(cluster).await?,
-            roles: ROLE.all(cluster).await?,
-            tokens: TOKEN.all(cluster).await?,
-            methods: METHOD.all(cluster).await?,
-            rules: RULE.all(cluster).await?,
+            policies: POLICY_KIND.list_summaries(cluster).await?,
+            roles: ROLE_KIND.list_summaries(cluster).await?,
+            tokens: TOKEN_KIND.list_summaries(cluster).await?,
+            auth_methods: AUTH_METHOD_KIND.list_summaries(cluster).await?,
+            binding_rules: BINDING_RULE_KIND.list_summaries(cluster).await?,
             ..Self::default()
         })
     }
 
     /// Replaces the templated policies by plain ones, and the rules for the service mesh by comments.
-    pub(super) fn expanded(mut self) -> Self {
+    pub(super) fn with_plain_policies(mut self) -> Self {
         self.policies.extend(self.templates.values().map(|template| template.policy.clone()));
-        self.tokens.iter_mut().chain(&mut self.roles).for_each(|holder| templates::expand(holder, &self.templates));
-        self.rules = self.rules.iter().map(|rule| templates::plain_rule(rule, &self.templates)).collect();
+        self.tokens
+            .iter_mut()
+            .chain(&mut self.roles)
+            .for_each(|holder| templates::replace_with_policies(holder, &self.templates));
+        self.binding_rules =
+            self.binding_rules.iter().map(|rule| templates::rule_without_template(rule, &self.templates)).collect();
         for policy in &mut self.policies {
-            if let Some(rules) = mesh_rules::comment_out(text(policy, "Rules")) {
+            if let Some(rules) = mesh_rules::comment_out(str_field(policy, "Rules")) {
                 policy["Rules"] = rules.into();
             }
         }
@@ -190,13 +198,14 @@ impl Inventory {
 }
 
 /// Fails unless the token may read the secrets of the others.
-async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
+async fn require_secret_access(source: &Client) -> anyhow::Result<()> {
     let needed = json!([{ "Resource": "acl", "Access": "write" }]);
     let request = ApiRequest::post("/v1/internal/acl/authorize").json(&needed)?;
     // Old versions of Consul lack this route. Each token whose secret they hide is then named.
-    let decisions: Vec<PermissionCheck> = source.send_accepting(&request, StatusCode::NOT_FOUND).await?.list().await?;
+    let decisions: Vec<PermissionCheck> =
+        source.send_allowing_status(&request, StatusCode::NOT_FOUND).await?.list().await?;
     if decisions.iter().any(|decision| !decision.allow) {
-        return Err(unmet(
+        return Err(precondition_error(
             "the token in --token-file may not read all tokens with their secrets; nothing was changed. Use a \
              management token of the other cluster",
         ));
@@ -205,15 +214,15 @@ async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the complete objects of a kind, because a list omits their long fields.
-async fn read_objects(kind: &Kind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
+async fn read_objects(kind: &AclKind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     let mut complete = Vec::new();
-    for listed in kind.all(source).await? {
+    for listed in kind.list_summaries(source).await? {
         complete.push(cache.get_or_read(&listed, Box::pin(source.get(kind.path(&listed)))).await?);
     }
     Ok(complete)
 }
 
-async fn tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
+async fn read_tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     // Konsul cannot reveal the secret of its first token, except to a client that sends it.
     let own = match source.get("/v1/acl/token/self").await {
         // A client of the admin socket has no token.
@@ -221,12 +230,12 @@ async fn tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<
         own => own?,
     };
     let mut complete = Vec::new();
-    for listed in TOKEN.all(source).await? {
+    for listed in TOKEN_KIND.list_summaries(source).await? {
         if listed["AccessorID"] == own["AccessorID"] {
             complete.push(own.clone());
             continue;
         }
-        match cache.get_or_read(&listed, Box::pin(source.get(TOKEN.path(&listed)))).await {
+        match cache.get_or_read(&listed, Box::pin(source.get(TOKEN_KIND.path(&listed)))).await {
             // It has expired meanwhile, or its client has logged out.
             Err(error) if matches!(error.status(), Some(403 | 404)) => {}
             token => complete.push(token?),
@@ -241,26 +250,27 @@ async fn translate_legacy_rules(
 ) -> anyhow::Result<BTreeMap<String, Result<String, String>>> {
     // Consul ignores the rules of a token that has other permissions.
     let is_legacy = |token: &&Value| {
-        !text(token, "Rules").is_empty() && GRANT_LISTS.iter().all(|field| elements(token, field).is_empty())
+        !str_field(token, "Rules").is_empty()
+            && GRANT_LIST_FIELDS.iter().all(|field| array_field(token, field).is_empty())
     };
     let mut translations = BTreeMap::new();
     for token in tokens.iter().filter(is_legacy) {
-        let request = ApiRequest::post("/v1/acl/rules/translate").bytes(text(token, "Rules").to_owned());
+        let request = ApiRequest::post("/v1/acl/rules/translate").bytes(str_field(token, "Rules").to_owned());
         let translation = match source.send_ok(&request).await {
             Ok(decision) => Ok(String::from_utf8(decision.bytes().await?)?),
             Err(error) if error.is_unresponsive() => return Err(error.into()),
             Err(error) => Err(error.to_string()),
         };
-        translations.insert(text(token, "AccessorID").to_owned(), translation);
+        translations.insert(str_field(token, "AccessorID").to_owned(), translation);
     }
     Ok(translations)
 }
 
 /// Returns the token that an agent of Consul uses for requests without one. Its configuration may lack it, so this asks without a token.
-pub(crate) async fn default_token(agent: &Client) -> anyhow::Result<Option<Value>> {
+pub(crate) async fn read_default_token(agent: &Client) -> anyhow::Result<Option<Value>> {
     let anonymous = agent.recreate().with_token(Some(HeaderValue::from_static("")));
     match anonymous.get::<Value>("/v1/acl/token/self").await {
-        Ok(token) => Ok(Some(token).filter(|token| text(token, "AccessorID") != ANONYMOUS_TOKEN_ID)),
+        Ok(token) => Ok(Some(token).filter(|token| str_field(token, "AccessorID") != ANONYMOUS_TOKEN_ID)),
         Err(error) if matches!(error.status(), Some(401 | 403)) => Ok(None),
         Err(error) => Err(error.into()),
     }

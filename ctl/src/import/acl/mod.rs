@@ -11,17 +11,17 @@ mod surplus;
 mod templates;
 mod write_back;
 
-pub(crate) use dns::DnsTokens;
-pub(crate) use dry_run::forecast;
-pub(crate) use inventory::default_token;
+pub(crate) use dns::DnsTokenByHost;
+pub(crate) use dry_run::predict_import;
+pub(crate) use inventory::read_default_token;
 pub(crate) use mirror::Mirror;
 
-use super::transfer::{self, Item, Report};
-use crate::{client::Client, context::Context, duration::now_ms, json::text};
+use super::transfer::{self, PlanItem, Report};
+use crate::{client::Client, context::Context, duration::now_ms, json::str_field};
 use anyhow::Context as _;
-use inventory::{Destination, Inventory};
-use plan::{Object, ObjectType, Plan};
-use request::request;
+use inventory::{DestinationState, Inventory};
+use plan::{AclObject, ObjectType, Plan};
+use request::create_or_replace_request;
 use serde::Serialize;
 
 /// The result of an import.
@@ -38,25 +38,29 @@ pub(crate) struct ImportSummary {
 
 /// Copies everything that can come along from `source`.
 pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result<ImportSummary> {
-    let mut inventory = Box::pin(Inventory::read(source)).await.context("read the other cluster")?.expanded();
+    let mut inventory =
+        Box::pin(Inventory::read(source)).await.context("read the other cluster")?.with_plain_policies();
     if inventory.settings.is_consul {
-        inventory.default_token = default_token(source).await?.map(|token| text(&token, "AccessorID").to_owned());
+        inventory.default_token_accessor =
+            read_default_token(source).await?.map(|token| str_field(&token, "AccessorID").to_owned());
     }
-    let destination = Destination::read(&context.client).await?;
-    write(plan::plan(&inventory, &destination, now_ms()), context).await
+    let destination = DestinationState::read(&context.client).await?;
+    apply_plan(plan::plan(&inventory, &destination, now_ms()), context).await
 }
 
-async fn write(plan: Plan, context: &Context) -> anyhow::Result<ImportSummary> {
+async fn apply_plan(plan: Plan, context: &Context) -> anyhow::Result<ImportSummary> {
     let mut done =
         ImportSummary { report: Report { notes: plan.notes, ..Report::default() }, ..ImportSummary::default() };
-    let refusal = async |object: &Object| transfer::try_write(&request(object, context).await?, &context.client).await;
-    for Item { what, verdict } in plan::resolve_verdicts(plan.items, refusal).await? {
-        match done.report.record_verdict(&what, verdict).map(|object| object.object_type) {
+    let refusal = async |object: &AclObject| {
+        transfer::try_write(&create_or_replace_request(object, context).await?, &context.client).await
+    };
+    for PlanItem { label, decision } in plan::resolve_decisions(plan.items, refusal).await? {
+        match done.report.record_decision(&label, decision).map(|object| object.object_type) {
             Some(ObjectType::Policy) => done.policies += 1,
             Some(ObjectType::Role) => done.roles += 1,
             Some(ObjectType::Token) => done.tokens += 1,
-            Some(ObjectType::Method) => done.auth_methods += 1,
-            Some(ObjectType::Rule) => done.binding_rules += 1,
+            Some(ObjectType::AuthMethod) => done.auth_methods += 1,
+            Some(ObjectType::BindingRule) => done.binding_rules += 1,
             None => {}
         }
     }

@@ -3,13 +3,13 @@
 //! A token is imported with all of its rules or not at all, because a missing rule may be one that denies.
 
 use super::{
-    inventory::{Destination, HIDDEN_SECRET, Inventory, Settings},
+    inventory::{AclSettings, DestinationState, HIDDEN_SECRET, Inventory},
     templates::{LINK_FIELDS, TEMPLATES_FIELD},
 };
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
-    import::transfer::{Item, MANAGEMENT_POLICY, Verdict},
-    json::{elements, select_fields, text, unknown_fields, without_empty},
+    import::transfer::{ImportDecision, MANAGEMENT_POLICY_ID, PlanItem},
+    json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
@@ -28,8 +28,8 @@ const GRANT_FIELDS: [(&str, &[&str]); 5] = [
     (TEMPLATES_FIELD, &LINK_FIELDS),
 ];
 /// The kinds of rules that have names. In a legacy token, each such name is a prefix.
-pub(super) const NAMED_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
-const LEGACY_UNNAMED_KINDS: [&str; 2] = ["keyring", "operator"];
+pub(super) const NAMED_RULE_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+const LEGACY_UNNAMED_RULE_KINDS: [&str; 2] = ["keyring", "operator"];
 
 /// The kind of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,24 +37,26 @@ pub(super) enum ObjectType {
     Policy,
     Role,
     Token,
-    Method,
-    Rule,
+    AuthMethod,
+    BindingRule,
 }
 
 impl ObjectType {
     /// Returns whether this version knows the meaning of a field.
     pub(super) fn knows_field(self, field_name: &str) -> bool {
-        [self.fields(), &METADATA_FIELDS, &CREDENTIAL_FIELDS].iter().any(|list| list.contains(&field_name))
+        [self.copied_fields(), &METADATA_FIELDS, &CREDENTIAL_FIELDS].iter().any(|list| list.contains(&field_name))
     }
 
     /// Returns the fields that are copied.
-    pub(super) fn fields(self) -> &'static [&'static str] {
+    pub(super) fn copied_fields(self) -> &'static [&'static str] {
         match self {
             Self::Policy => &["Name", "Description", "Rules", "Datacenters"],
             Self::Role => &["Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities"],
             Self::Token => &["Description", "Policies", "Roles", "ServiceIdentities", "NodeIdentities", "Local"],
-            Self::Method => &["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "Config"],
-            Self::Rule => &["Description", "AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
+            Self::AuthMethod => {
+                &["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "Config"]
+            }
+            Self::BindingRule => &["Description", "AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
         }
     }
 }
@@ -62,26 +64,26 @@ impl ObjectType {
 /// Returns the name of an object in verdicts.
 pub(super) fn item_name(object_type: ObjectType, object: &Value) -> String {
     match object_type {
-        ObjectType::Policy => format!("policy {}", text(object, "Name")),
-        ObjectType::Role => format!("role {}", text(object, "Name")),
-        ObjectType::Token => format!("token {}", text(object, "AccessorID")),
-        ObjectType::Method => format!("method {}", text(object, "Name")),
-        ObjectType::Rule => format!("binding rule of {}", text(object, "AuthMethod")),
+        ObjectType::Policy => format!("policy {}", str_field(object, "Name")),
+        ObjectType::Role => format!("role {}", str_field(object, "Name")),
+        ObjectType::Token => format!("token {}", str_field(object, "AccessorID")),
+        ObjectType::AuthMethod => format!("method {}", str_field(object, "Name")),
+        ObjectType::BindingRule => format!("binding rule of {}", str_field(object, "AuthMethod")),
     }
 }
 
 /// Identifies a binding rule in both clusters, each of which assigns its own ids.
 pub(super) fn binding_rule_key(rule: &Value) -> String {
-    json!(without_empty(&select_fields(rule, ObjectType::Rule.fields()))).to_string()
+    json!(without_empty_fields(&select_fields(rule, ObjectType::BindingRule.copied_fields()))).to_string()
 }
 
 /// An object in the form in which it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Object {
+pub(super) struct AclObject {
     pub(super) object_type: ObjectType,
     pub(super) body: Value,
     /// The accessor of a token that the destination already has.
-    pub(super) replaces: Option<String>,
+    pub(super) replaced_accessor: Option<String>,
     /// The items that have to come along, too. Otherwise this one would grant other permissions than before.
     pub(super) dependencies: Vec<String>,
 }
@@ -89,22 +91,22 @@ pub(super) struct Object {
 /// The verdicts, each after those that it needs.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) items: Vec<Item<Object>>,
+    pub(super) items: Vec<PlanItem<AclObject>>,
     pub(super) notes: Vec<String>,
 }
 
 struct Planner<'p> {
     source: &'p Inventory,
-    destination: &'p Destination,
+    destination: &'p DestinationState,
     plan: Plan,
 }
 
-pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -> Plan {
+pub(super) fn plan(source: &Inventory, destination: &DestinationState, now_ms: u64) -> Plan {
     let mut planner = Planner { source, destination, plan: Plan::default() };
     for policy in &source.policies {
         let what = item_name(ObjectType::Policy, policy);
-        if text(policy, "ID") == MANAGEMENT_POLICY {
-            planner.add(what, Verdict::NotNeeded("every cluster has it".to_owned()));
+        if str_field(policy, "ID") == MANAGEMENT_POLICY_ID {
+            planner.add(what, ImportDecision::NotNeeded("every cluster has it".to_owned()));
         } else {
             planner.add_copy(what, policy, planner.convert(ObjectType::Policy, policy));
         }
@@ -112,73 +114,73 @@ pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -
     for role in &source.roles {
         planner.add_copy(item_name(ObjectType::Role, role), role, planner.convert(ObjectType::Role, role));
     }
-    for method in &source.methods {
-        planner.add_method(method);
+    for method in &source.auth_methods {
+        planner.add_auth_method(method);
     }
     for token in &source.tokens {
         planner.add_token(token, now_ms);
     }
-    for rule in &source.rules {
-        planner.add_rule(rule);
+    for rule in &source.binding_rules {
+        planner.add_binding_rule(rule);
     }
     planner.add_settings();
     planner.plan
 }
 
 /// Offers each object that comes along to `refusal`, which returns the reason if the destination refuses it. Returns the final verdicts.
-pub(super) async fn resolve_verdicts(
-    mut items: Vec<Item<Object>>,
-    refusal: impl AsyncFn(&Object) -> anyhow::Result<Option<String>>,
-) -> anyhow::Result<Vec<Item<Object>>> {
+pub(super) async fn resolve_decisions(
+    mut items: Vec<PlanItem<AclObject>>,
+    refusal: impl AsyncFn(&AclObject) -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<Vec<PlanItem<AclObject>>> {
     let mut missing = BTreeSet::new();
     for item in &mut items {
-        if let Verdict::ComesAlong(object) = &item.verdict {
+        if let ImportDecision::Copied(object) = &item.decision {
             // Not left to the destination, which may have another object with the name of the missing one.
             let why = match object.dependencies.iter().find(|needed| missing.contains(*needed)) {
                 Some(needed) => Some(format!("it needs the {needed}")),
                 None => refusal(object).await?,
             };
             if let Some(why) = why {
-                item.verdict = Verdict::StaysBehind(why);
+                item.decision = ImportDecision::NotCopied(why);
             }
         }
-        if matches!(item.verdict, Verdict::StaysBehind(_)) {
-            missing.insert(item.what.clone());
+        if matches!(item.decision, ImportDecision::NotCopied(_)) {
+            missing.insert(item.label.clone());
         }
     }
     Ok(items)
 }
 
 impl Planner<'_> {
-    fn add(&mut self, what: String, verdict: Verdict<Object>) {
-        self.plan.items.push(Item { what, verdict });
+    fn add(&mut self, label: String, decision: ImportDecision<AclObject>) {
+        self.plan.items.push(PlanItem { label, decision });
     }
 
     /// Adds an object that comes along, and names those of its fields that this version does not know.
-    fn add_copy(&mut self, what: String, original: &Value, object: Object) {
+    fn add_copy(&mut self, what: String, original: &Value, object: AclObject) {
         for (list, known) in GRANT_FIELDS {
             let mut unknown =
-                elements(original, list).iter().flat_map(|it| unknown_fields(it, |name| known.contains(&name)));
+                array_field(original, list).iter().flat_map(|it| unknown_fields(it, |name| known.contains(&name)));
             if let Some(field) = unknown.next() {
                 let why = format!("Konsul does not support {field} in {list}, which may limit the permissions");
-                return self.add(what, Verdict::StaysBehind(why));
+                return self.add(what, ImportDecision::NotCopied(why));
             }
         }
         for field in unknown_fields(original, |name| object.object_type.knows_field(name)) {
-            self.plan.items.push(Item::stays_behind(format!("{field} of {what}"), "Konsul does not support it"));
+            self.plan.items.push(PlanItem::not_copied(format!("{field} of {what}"), "Konsul does not support it"));
         }
-        self.add(what, Verdict::ComesAlong(object));
+        self.add(what, ImportDecision::Copied(object));
     }
 
     /// Converts an object so that it means the same in the destination.
-    fn convert(&self, object_type: ObjectType, original: &Value) -> Object {
-        let mut body = select_fields(original, object_type.fields());
+    fn convert(&self, object_type: ObjectType, original: &Value) -> AclObject {
+        let mut body = select_fields(original, object_type.copied_fields());
         let mut dependencies = Vec::new();
         for (field_name, word) in [("Policies", "policy"), ("Roles", "role")] {
             for link in body.get_mut(field_name).and_then(Value::as_array_mut).into_iter().flatten() {
-                dependencies.push(format!("{word} {}", text(link, "Name")));
+                dependencies.push(format!("{word} {}", str_field(link, "Name")));
                 // Each cluster assigns its own ids, except to this policy, whose name an operator can change.
-                let key = if text(link, "ID") == MANAGEMENT_POLICY { "ID" } else { "Name" };
+                let key = if str_field(link, "ID") == MANAGEMENT_POLICY_ID { "ID" } else { "Name" };
                 *link = select_fields(link, &[key]);
             }
         }
@@ -189,23 +191,23 @@ impl Planner<'_> {
         if let Some(Value::Array(identities)) = body.get_mut("NodeIdentities") {
             let in_each = |identity: &Value| {
                 let name = identity["NodeName"].clone();
-                let datacenters = self.datacenters(text(identity, "Datacenter")).into_iter();
+                let datacenters = self.translate_datacenter(str_field(identity, "Datacenter")).into_iter();
                 datacenters.map(move |datacenter| json!({ "NodeName": name, "Datacenter": datacenter }))
             };
             *identities = identities.iter().flat_map(in_each).collect();
         }
-        Object { object_type, body, replaces: None, dependencies }
+        AclObject { object_type, body, replaced_accessor: None, dependencies }
     }
 
     fn map_datacenters(&self, limited: &mut Value) {
         if let Some(Value::Array(names)) = limited.get_mut("Datacenters") {
-            let each = names.iter().filter_map(Value::as_str).flat_map(|name| self.datacenters(name));
+            let each = names.iter().filter_map(Value::as_str).flat_map(|name| self.translate_datacenter(name));
             *names = each.map(Value::from).collect();
         }
     }
 
     /// Returns the names that replace a datacenter, so that a rule applies in the destination exactly if it applied in the source.
-    fn datacenters(&self, name: &str) -> Vec<String> {
+    fn translate_datacenter(&self, name: &str) -> Vec<String> {
         let there = &self.source.settings.datacenter;
         let here = &self.destination.settings.datacenter;
         // Only Konsul ignores the case.
@@ -224,61 +226,61 @@ impl Planner<'_> {
     }
 
     fn add_token(&mut self, token: &Value, now_ms: u64) {
-        let accessor = text(token, "AccessorID");
+        let accessor = str_field(token, "AccessorID");
         let what = item_name(ObjectType::Token, token);
         let is_known = accessor == ANONYMOUS_TOKEN_ID || self.destination.token(accessor).is_some();
-        if parse_rfc3339(text(token, "ExpirationTime")).is_some_and(|end_ms| end_ms <= now_ms) {
-            return self.add(what, Verdict::NotNeeded("it has expired".to_owned()));
+        if parse_rfc3339(str_field(token, "ExpirationTime")).is_some_and(|end_ms| end_ms <= now_ms) {
+            return self.add(what, ImportDecision::NotNeeded("it has expired".to_owned()));
         }
-        if !is_known && text(token, "SecretID") == HIDDEN_SECRET {
+        if !is_known && str_field(token, "SecretID") == HIDDEN_SECRET {
             let why = "the other cluster does not reveal its secret; give its client a new token";
-            return self.add(what, Verdict::StaysBehind(why.to_owned()));
+            return self.add(what, ImportDecision::NotCopied(why.to_owned()));
         }
         let mut object = self.convert(ObjectType::Token, token);
-        if let Some(translation) = self.source.legacy_rules.get(accessor) {
+        if let Some(translation) = self.source.legacy_rules_by_accessor.get(accessor) {
             let name = format!("legacy-{accessor}");
-            self.add(format!("policy {name}"), legacy_policy(&name, text(token, "Rules"), translation));
+            self.add(format!("policy {name}"), policy_for_legacy_token(&name, str_field(token, "Rules"), translation));
             object.dependencies.push(format!("policy {name}"));
             object.body["Policies"] = json!([{ "Name": name }]);
         }
         if accessor == ANONYMOUS_TOKEN_ID {
-            self.keep_own_policies(&mut object.body);
+            self.keep_anonymous_policies(&mut object.body);
         }
         if is_known {
-            object.replaces = Some(accessor.to_owned());
+            object.replaced_accessor = Some(accessor.to_owned());
         } else {
             for field_name in CREDENTIAL_FIELDS.into_iter().filter(|field_name| !token[field_name].is_null()) {
                 object.body[field_name] = token[field_name].clone();
             }
         }
-        self.detach_login(token, &mut object.body);
+        self.convert_login_token(token, &mut object.body);
         self.add_copy(what, token, object);
     }
 
     /// Consul accepts an auth method only from a login. So a login that it does not have becomes a plain token with the same expiry.
-    fn detach_login(&mut self, token: &Value, body: &mut Value) {
-        let method = text(token, "AuthMethod");
+    fn convert_login_token(&mut self, token: &Value, body: &mut Value) {
+        let method = str_field(token, "AuthMethod");
         let has_login =
-            || self.destination.token(text(token, "AccessorID")).is_some_and(|it| it["AuthMethod"] == method);
+            || self.destination.token(str_field(token, "AccessorID")).is_some_and(|it| it["AuthMethod"] == method);
         if method.is_empty() || !self.destination.settings.is_consul || has_login() {
             return;
         }
         body["AuthMethod"] = "".into();
         let what = format!("logout from {method}");
-        if !self.plan.items.iter().any(|item| item.what == what) {
+        if !self.plan.items.iter().any(|item| item.label == what) {
             let why =
                 "logins that began in Konsul become plain tokens in Consul; they work until they expire or are deleted";
-            self.plan.items.push(Item::stays_behind(what, why));
+            self.plan.items.push(PlanItem::not_copied(what, why));
         }
     }
 
     /// Keeps the policies that the destination has given to clients without a token. DNS depends on them, while in Consul it usually has
     /// a token from the agent's configuration.
-    fn keep_own_policies(&mut self, anonymous: &mut Value) {
-        let has = |all: &[Value], name: &str| all.iter().any(|one| text(one, "Name") == name);
-        let mut links = elements(anonymous, "Policies").to_vec();
-        let own = self.destination.token(ANONYMOUS_TOKEN_ID).map_or(&[][..], |own| elements(own, "Policies"));
-        for name in own.iter().map(|link| text(link, "Name")) {
+    fn keep_anonymous_policies(&mut self, anonymous: &mut Value) {
+        let has = |all: &[Value], name: &str| all.iter().any(|one| str_field(one, "Name") == name);
+        let mut links = array_field(anonymous, "Policies").to_vec();
+        let own = self.destination.token(ANONYMOUS_TOKEN_ID).map_or(&[][..], |own| array_field(own, "Policies"));
+        for name in own.iter().map(|link| str_field(link, "Name")) {
             if !has(&links, name) && (name == ANONYMOUS_POLICY || !has(&self.source.policies, name)) {
                 links.push(json!({ "Name": name }));
                 self.plan.notes.push(format!("clients without a token, such as DNS, also keep the policy {name}"));
@@ -288,32 +290,32 @@ impl Planner<'_> {
     }
 
     /// Adds an auth method. A login skips a role or policy that does not exist, so the method needs all that its rules can bind.
-    fn add_method(&mut self, method: &Value) {
-        let name = text(method, "Name");
-        let mut object = self.convert(ObjectType::Method, method);
-        for rule in self.source.rules.iter().filter(|rule| text(rule, "AuthMethod") == name) {
-            let (object_type, all) = match text(rule, "BindType") {
+    fn add_auth_method(&mut self, method: &Value) {
+        let name = str_field(method, "Name");
+        let mut object = self.convert(ObjectType::AuthMethod, method);
+        for rule in self.source.binding_rules.iter().filter(|rule| str_field(rule, "AuthMethod") == name) {
+            let (object_type, all) = match str_field(rule, "BindType") {
                 "role" => (ObjectType::Role, &self.source.roles),
                 "policy" => (ObjectType::Policy, &self.source.policies),
                 _identity => continue,
             };
-            let bound = text(rule, "BindName");
+            let bound = str_field(rule, "BindName");
             let can_match =
                 |name: &str| bound.split_once("${").map_or(name == bound, |(start, _)| name.starts_with(start));
             object
                 .dependencies
-                .extend(all.iter().filter(|it| can_match(text(it, "Name"))).map(|it| item_name(object_type, it)));
+                .extend(all.iter().filter(|it| can_match(str_field(it, "Name"))).map(|it| item_name(object_type, it)));
         }
-        self.add_copy(item_name(ObjectType::Method, method), method, object);
+        self.add_copy(item_name(ObjectType::AuthMethod, method), method, object);
     }
 
-    fn add_rule(&mut self, rule: &Value) {
-        let method = text(rule, "AuthMethod");
-        let what = item_name(ObjectType::Rule, rule);
-        let mut object = self.convert(ObjectType::Rule, rule);
+    fn add_binding_rule(&mut self, rule: &Value) {
+        let method = str_field(rule, "AuthMethod");
+        let what = item_name(ObjectType::BindingRule, rule);
+        let mut object = self.convert(ObjectType::BindingRule, rule);
         let is_same = |own: &Value| binding_rule_key(own) == binding_rule_key(rule);
-        if self.destination.rules.iter().any(is_same) {
-            return self.add(what, Verdict::NotNeeded("this cluster already has it".to_owned()));
+        if self.destination.binding_rules.iter().any(is_same) {
+            return self.add(what, ImportDecision::NotNeeded("this cluster already has it".to_owned()));
         }
         object.dependencies.push(format!("method {method}"));
         self.add_copy(what, rule, object);
@@ -323,14 +325,14 @@ impl Planner<'_> {
         let there = &self.source.settings;
         let here = &self.destination.settings;
         self.plan.items.extend(compare_default_policy(there, here));
-        self.plan.items.extend(compare_key_list(there, here));
-        if let Some(accessor) = &self.source.default_token {
+        self.plan.items.extend(compare_key_list_policy(there, here));
+        if let Some(accessor) = &self.source.default_token_accessor {
             let why = format!(
                 "the other agent uses the token {accessor} for DNS and for clients without a token; here they have \
                  only the permissions of the anonymous token. Give that token to the clients that need more, or set \
                  http.default_token_file"
             );
-            self.plan.items.push(Item::stays_behind("default token", why));
+            self.plan.items.push(PlanItem::not_copied("default token", why));
         }
         if there.datacenter != here.datacenter {
             self.plan.notes.push(format!(
@@ -342,14 +344,14 @@ impl Planner<'_> {
     }
 }
 
-fn compare_default_policy(there: &Settings, here: &Settings) -> Option<Item<Object>> {
+fn compare_default_policy(there: &AclSettings, here: &AclSettings) -> Option<PlanItem<AclObject>> {
     match (there.allows_by_default, here.allows_by_default) {
-        (true, false) => Some(Item::stays_behind(
+        (true, false) => Some(PlanItem::not_copied(
             "default policy allow",
             "this cluster refuses what no rule allows. Before you enforce access control, add the rules that \
              `konsulctl acl refusals --as-policy` prints",
         )),
-        (false, true) => Some(Item::stays_behind(
+        (false, true) => Some(PlanItem::not_copied(
             "default policy deny",
             "this cluster allows what no rule denies. Set acl.default_policy = \"deny\" in Consul's configuration",
         )),
@@ -357,7 +359,7 @@ fn compare_default_policy(there: &Settings, here: &Settings) -> Option<Item<Obje
     }
 }
 
-fn compare_key_list(there: &Settings, here: &Settings) -> Option<Item<Object>> {
+fn compare_key_list_policy(there: &AclSettings, here: &AclSettings) -> Option<PlanItem<AclObject>> {
     let wanted = there.has_key_list_policy;
     let step = if here.is_consul {
         format!("Set acl.enable_key_list_policy = {wanted} in Consul's configuration")
@@ -366,59 +368,74 @@ fn compare_key_list(there: &Settings, here: &Settings) -> Option<Item<Object>> {
     };
     let level = if here.has_key_list_policy { "list" } else { "read" };
     let why = format!("a list of keys needs the level {level} here. {step}");
-    (wanted != here.has_key_list_policy).then(|| Item::stays_behind(format!("enable_key_list_policy = {wanted}"), why))
+    (wanted != here.has_key_list_policy)
+        .then(|| PlanItem::not_copied(format!("enable_key_list_policy = {wanted}"), why))
 }
 
 /// Returns the policy for the rules of a legacy token.
 ///
 /// Consul's translation only appends `_prefix` to the kinds in lower case. So it would give an effect to rules that a legacy token ignores
 /// (`acl`, `key_prefix`), and would narrow `KEY "a"` to one key.
-fn legacy_policy(name: &str, original: &str, translation: &Result<String, String>) -> Verdict<Object> {
+fn policy_for_legacy_token(
+    name: &str,
+    original: &str,
+    translation: &Result<String, String>,
+) -> ImportDecision<AclObject> {
     let rules = match translation {
         Ok(rules) => rules,
-        Err(why) => return Verdict::StaysBehind(format!("the other cluster cannot translate the legacy rules: {why}")),
+        Err(why) => {
+            return ImportDecision::NotCopied(format!("the other cluster cannot translate the legacy rules: {why}"));
+        }
     };
     let original = original.to_ascii_lowercase();
-    let ignored = NAMED_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind));
+    let ignored = NAMED_RULE_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind));
     // In the translation, each rule begins a line.
     let starts = rules.lines().filter(|line| line.starts_with(|first: char| first.is_alphabetic() || first == '"'));
     let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
     let is_exact = |kind: &str| match kind.strip_suffix("_prefix") {
-        Some(kind) => NAMED_KINDS.contains(&kind),
-        None => LEGACY_UNNAMED_KINDS.contains(&kind),
+        Some(kind) => NAMED_RULE_KINDS.contains(&kind),
+        None => LEGACY_UNNAMED_RULE_KINDS.contains(&kind),
     };
     if let Some(kind) = ignored.as_deref().or_else(|| kinds.find(|kind| !is_exact(kind))) {
-        return Verdict::StaysBehind(format!(
+        return ImportDecision::NotCopied(format!(
             "a rule `{kind}` means something else in a policy than in a legacy token; give the token a policy in the \
              other cluster, and import again"
         ));
     }
     let body = json!({ "Name": name, "Description": "The rules of a legacy token", "Rules": rules });
-    Verdict::ComesAlong(Object { object_type: ObjectType::Policy, body, replaces: None, dependencies: Vec::new() })
+    ImportDecision::Copied(AclObject {
+        object_type: ObjectType::Policy,
+        body,
+        replaced_accessor: None,
+        dependencies: Vec::new(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn consul(datacenter: &str) -> Settings {
-        Settings { datacenter: datacenter.to_owned(), is_consul: true, ..Settings::default() }
+    fn consul_settings(datacenter: &str) -> AclSettings {
+        AclSettings { datacenter: datacenter.to_owned(), is_consul: true, ..AclSettings::default() }
     }
 
-    fn konsul() -> Destination {
-        Destination { settings: Settings { is_consul: false, ..consul("dc1") }, ..Destination::default() }
+    fn konsul_destination() -> DestinationState {
+        DestinationState {
+            settings: AclSettings { is_consul: false, ..consul_settings("dc1") },
+            ..DestinationState::default()
+        }
     }
 
-    fn object<'p>(plan: &'p Plan, what: &str) -> &'p Object {
-        match plan.items.iter().find(|item| item.what == what) {
-            Some(Item { verdict: Verdict::ComesAlong(object), .. }) => object,
+    fn planned_object<'p>(plan: &'p Plan, what: &str) -> &'p AclObject {
+        match plan.items.iter().find(|item| item.label == what) {
+            Some(PlanItem { decision: ImportDecision::Copied(object), .. }) => object,
             other => panic!("{what} does not come along: {other:?}"),
         }
     }
 
-    fn left_behind(plan: &Plan) -> Vec<&str> {
-        let left = plan.items.iter().filter(|item| matches!(item.verdict, Verdict::StaysBehind(_)));
-        left.map(|item| item.what.as_str()).collect()
+    fn not_copied_names(plan: &Plan) -> Vec<&str> {
+        let left = plan.items.iter().filter(|item| matches!(item.decision, ImportDecision::NotCopied(_)));
+        left.map(|item| item.label.as_str()).collect()
     }
 
     #[test]
@@ -432,8 +449,12 @@ mod tests {
             ("eu1", json!(["EU1"]), json!(["other-EU1"])),
         ] {
             let policies = vec![json!({ "Name": "p", "Datacenters": limit })];
-            let source = Inventory { settings: consul(there), policies, ..Inventory::default() };
-            assert_eq!(object(&plan(&source, &konsul(), 0), "policy p").body["Datacenters"], expected, "{limit}");
+            let source = Inventory { settings: consul_settings(there), policies, ..Inventory::default() };
+            assert_eq!(
+                planned_object(&plan(&source, &konsul_destination(), 0), "policy p").body["Datacenters"],
+                expected,
+                "{limit}"
+            );
         }
     }
 
@@ -446,13 +467,16 @@ mod tests {
             json!({ "AccessorID": "known", "SecretID": HIDDEN_SECRET, "Namespace": "default", "TemplatedPolicies": [{}] }),
             json!({ "AccessorID": "limited", "NodeIdentities": [{ "NodeName": "n1", "Novel": 1 }] }),
         ];
-        let source = Inventory { settings: consul("dc1"), tokens, ..Inventory::default() };
-        let here = Destination { tokens: [("known".to_owned(), json!({ "AccessorID": "known" }))].into(), ..konsul() };
+        let source = Inventory { settings: consul_settings("dc1"), tokens, ..Inventory::default() };
+        let here = DestinationState {
+            tokens_by_accessor: [("known".to_owned(), json!({ "AccessorID": "known" }))].into(),
+            ..konsul_destination()
+        };
         let plan = plan(&source, &here, 1_700_000_000_000);
-        assert_eq!(plan.items[0].verdict, Verdict::NotNeeded("it has expired".to_owned()));
-        assert_eq!(left_behind(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);
-        assert_eq!(object(&plan, "token login").body, source.tokens[1]);
-        assert_eq!(object(&plan, "token known").replaces.as_deref(), Some("known"));
+        assert_eq!(plan.items[0].decision, ImportDecision::NotNeeded("it has expired".to_owned()));
+        assert_eq!(not_copied_names(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);
+        assert_eq!(planned_object(&plan, "token login").body, source.tokens[1]);
+        assert_eq!(planned_object(&plan, "token known").replaced_accessor.as_deref(), Some("known"));
     }
 
     #[test]
@@ -460,8 +484,8 @@ mod tests {
         let rule = |name: &str| json!({ "AuthMethod": "ci", "BindType": "role", "BindName": name });
         let source = Inventory {
             roles: ["base", "based", "team-a"].map(|name| json!({ "Name": name })).into(),
-            methods: vec![json!({ "Name": "ci" })],
-            rules: vec![
+            auth_methods: vec![json!({ "Name": "ci" })],
+            binding_rules: vec![
                 rule("base"),
                 rule("team-${value.team}"),
                 json!({ "AuthMethod": "ci", "BindType": "policy", "BindName": "a/b" }),
@@ -470,18 +494,18 @@ mod tests {
             ..Inventory::default()
         };
         assert_eq!(
-            object(&plan(&source, &konsul(), 0), "method ci").dependencies,
+            planned_object(&plan(&source, &konsul_destination(), 0), "method ci").dependencies,
             ["role base", "role team-a", "policy a/b"]
         );
     }
 
     #[test]
     fn a_different_default_policy_is_reported() {
-        let allowing = Settings { allows_by_default: true, ..consul("dc1") };
+        let allowing = AclSettings { allows_by_default: true, ..consul_settings("dc1") };
         let source = Inventory { settings: allowing.clone(), ..Inventory::default() };
-        assert_eq!(left_behind(&plan(&source, &konsul(), 0)), ["default policy allow"]);
-        let here = Destination { settings: allowing, ..Destination::default() };
-        assert!(left_behind(&plan(&source, &here, 0)).is_empty());
-        assert_eq!(left_behind(&plan(&Inventory::default(), &here, 0)), ["default policy deny"]);
+        assert_eq!(not_copied_names(&plan(&source, &konsul_destination(), 0)), ["default policy allow"]);
+        let here = DestinationState { settings: allowing, ..DestinationState::default() };
+        assert!(not_copied_names(&plan(&source, &here, 0)).is_empty());
+        assert_eq!(not_copied_names(&plan(&Inventory::default(), &here, 0)), ["default policy deny"]);
     }
 }

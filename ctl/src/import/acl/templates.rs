@@ -3,7 +3,7 @@
 use crate::{
     checksum::short_hash,
     client::{ApiRequest, Client},
-    json::{elements, text, unknown_fields, without_empty},
+    json::{array_field, str_field, unknown_fields, without_empty_fields},
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -11,56 +11,57 @@ use std::collections::BTreeMap;
 /// The field of tokens and roles.
 pub(super) const TEMPLATES_FIELD: &str = "TemplatedPolicies";
 pub(super) const LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
-const BIND_TYPE: &str = "templated-policy";
+const TEMPLATE_BIND_TYPE: &str = "templated-policy";
 
 /// One use of a template, with its variables and datacenters.
 #[derive(Debug, Clone)]
-pub(super) struct Template {
+pub(super) struct RenderedTemplate {
     /// As a token or a role has it.
     pub(super) link: Value,
     pub(super) policy: Value,
 }
 
 /// By the name of the policy.
-pub(super) type Templates = BTreeMap<String, Template>;
+pub(super) type TemplatesByPolicy = BTreeMap<String, RenderedTemplate>;
 
 pub(super) fn policy_name(link: &Value) -> String {
-    let parts = ["TemplateName", "TemplateVariables", "Datacenters"].map(|field| without_empty(&link[field]));
+    let parts = ["TemplateName", "TemplateVariables", "Datacenters"].map(|field| without_empty_fields(&link[field]));
     format!("templated-{}", short_hash(&json!(parts).to_string(), 16))
 }
 
-impl Template {
+impl RenderedTemplate {
     pub(super) fn new(link: &Value, rules: &str) -> Self {
         let name = policy_name(link);
-        let about = format!("Template {} {}", text(link, "TemplateName"), name_variable(&link["TemplateVariables"]));
+        let about =
+            format!("Template {} {}", str_field(link, "TemplateName"), name_variable(&link["TemplateVariables"]));
         let policy = json!({ "ID": name, "Name": name, "Description": about.trim_end(), "Rules": rules,
-            "Datacenters": elements(link, "Datacenters") });
+            "Datacenters": array_field(link, "Datacenters") });
         Self { link: link.clone(), policy }
     }
 }
 
 /// Returns the only variable of Consul's templates. Its servers write the field in lower case, and its documents do not.
 fn name_variable(variables: &Value) -> &str {
-    variables["name"].as_str().unwrap_or_else(|| text(variables, "Name"))
+    variables["name"].as_str().unwrap_or_else(|| str_field(variables, "Name"))
 }
 
 /// Returns the type of binding rule whose identity has the same rules as the template of this rule.
 fn identity_bind_type(rule: &Value) -> Option<&str> {
-    let name = text(rule, "BindName").strip_prefix("builtin/")?;
-    (rule["BindType"] == BIND_TYPE && ["service", "node"].contains(&name)).then_some(name)
+    let name = str_field(rule, "BindName").strip_prefix("builtin/")?;
+    (rule["BindType"] == TEMPLATE_BIND_TYPE && ["service", "node"].contains(&name)).then_some(name)
 }
 
 /// Returns the template of a binding rule, if it needs a policy and is the same for all logins.
-fn link_of_rule(rule: &Value) -> Option<Value> {
-    (rule["BindType"] == BIND_TYPE
+fn template_link_of_rule(rule: &Value) -> Option<Value> {
+    (rule["BindType"] == TEMPLATE_BIND_TYPE
         && identity_bind_type(rule).is_none()
         && !rule["BindVars"].to_string().contains("${"))
     .then(|| json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
 }
 
 /// Returns a binding rule that grants the same without a template, or the rule itself if there is none.
-pub(super) fn plain_rule(rule: &Value, templates: &Templates) -> Value {
-    let policy = link_of_rule(rule).map(|link| policy_name(&link)).filter(|name| templates.contains_key(name));
+pub(super) fn rule_without_template(rule: &Value, templates: &TemplatesByPolicy) -> Value {
+    let policy = template_link_of_rule(rule).map(|link| policy_name(&link)).filter(|name| templates.contains_key(name));
     match (identity_bind_type(rule), policy) {
         (Some(kind), _) => with_binding(rule, kind, name_variable(&rule["BindVars"]), &Value::Null),
         (None, Some(name)) => with_binding(rule, "policy", &name, &Value::Null),
@@ -69,8 +70,8 @@ pub(super) fn plain_rule(rule: &Value, templates: &Templates) -> Value {
 }
 
 /// Returns a binding rule that grants this template in place of its policy.
-pub(super) fn templated_rule(rule: &Value, Template { link, .. }: &Template) -> Value {
-    with_binding(rule, BIND_TYPE, text(link, "TemplateName"), &link["TemplateVariables"])
+pub(super) fn templated_rule(rule: &Value, RenderedTemplate { link, .. }: &RenderedTemplate) -> Value {
+    with_binding(rule, TEMPLATE_BIND_TYPE, str_field(link, "TemplateName"), &link["TemplateVariables"])
 }
 
 fn with_binding(rule: &Value, kind: &str, name: &str, variables: &Value) -> Value {
@@ -78,19 +79,20 @@ fn with_binding(rule: &Value, kind: &str, name: &str, variables: &Value) -> Valu
     rule["BindType"] = kind.into();
     rule["BindName"] = name.into();
     rule["BindVars"] = variables.clone();
-    without_empty(&rule).unwrap_or_default()
+    without_empty_fields(&rule).unwrap_or_default()
 }
 
 /// Renders the templates of these tokens, roles and binding rules. The plan names the holders of one that Consul does not render.
-pub(super) async fn read(holders: &[&Value], source: &Client) -> anyhow::Result<Templates> {
-    let links = holders.iter().flat_map(|it| elements(it, TEMPLATES_FIELD).iter().cloned().chain(link_of_rule(it)));
+pub(super) async fn fetch_rendered(holders: &[&Value], source: &Client) -> anyhow::Result<TemplatesByPolicy> {
+    let links =
+        holders.iter().flat_map(|it| array_field(it, TEMPLATES_FIELD).iter().cloned().chain(template_link_of_rule(it)));
     let links: BTreeMap<String, Value> = links.map(|link| (policy_name(&link), link)).collect();
-    let mut templates = Templates::new();
+    let mut templates = TemplatesByPolicy::new();
     for (name, link) in &links {
-        let variables = without_empty(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
-        let request = ApiRequest::post(format!("/v1/acl/templated-policy/preview/{}", text(link, "TemplateName")));
-        match source.json::<Value>(&request.json(&variables)?).await {
-            Ok(policy) => _ = templates.insert(name.clone(), Template::new(link, text(&policy, "Rules"))),
+        let variables = without_empty_fields(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
+        let request = ApiRequest::post(format!("/v1/acl/templated-policy/preview/{}", str_field(link, "TemplateName")));
+        match source.send_for_json::<Value>(&request.json(&variables)?).await {
+            Ok(policy) => _ = templates.insert(name.clone(), RenderedTemplate::new(link, str_field(&policy, "Rules"))),
             Err(error) if matches!(error.status(), Some(400 | 404)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -99,15 +101,15 @@ pub(super) async fn read(holders: &[&Value], source: &Client) -> anyhow::Result<
 }
 
 /// Replaces the templates of a token or a role by links to their policies.
-pub(super) fn expand(holder: &mut Value, templates: &Templates) {
+pub(super) fn replace_with_policies(holder: &mut Value, templates: &TemplatesByPolicy) {
     let is_known = |link: &Value| {
         templates.contains_key(&policy_name(link))
             && unknown_fields(link, |name| LINK_FIELDS.contains(&name)).is_empty()
     };
-    let (known, others): (Vec<_>, Vec<_>) = elements(holder, TEMPLATES_FIELD).iter().cloned().partition(is_known);
+    let (known, others): (Vec<_>, Vec<_>) = array_field(holder, TEMPLATES_FIELD).iter().cloned().partition(is_known);
     if !known.is_empty() {
         let links = known.iter().map(policy_name).map(|name| json!({ "ID": name, "Name": name }));
-        holder["Policies"] = elements(holder, "Policies").iter().cloned().chain(links).collect();
+        holder["Policies"] = array_field(holder, "Policies").iter().cloned().chain(links).collect();
         holder[TEMPLATES_FIELD] = others.into();
     }
 }

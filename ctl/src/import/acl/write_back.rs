@@ -5,88 +5,99 @@
 
 use super::{
     dns,
-    dry_run::{ImportVersion, verdicts},
-    inventory::{Destination, Inventory, by_accessor},
+    dry_run::{ImporterVersion, predict_decisions},
+    inventory::{DestinationState, Inventory, index_by_accessor},
     mesh_rules,
-    plan::{Object, ObjectType, binding_rule_key, item_name, plan},
-    surplus::{Surplus, surplus},
-    templates::{TEMPLATES_FIELD, Template, plain_rule, policy_name, templated_rule},
+    plan::{AclObject, ObjectType, binding_rule_key, item_name, plan},
+    surplus::{ObjectToDelete, objects_to_delete},
+    templates::{RenderedTemplate, TEMPLATES_FIELD, policy_name, rule_without_template, templated_rule},
 };
 use crate::{
-    import::transfer::{Item, MANAGEMENT_POLICY, Verdict},
-    json::{elements, select_fields, text, unknown_fields, without_empty},
+    import::transfer::{ImportDecision, MANAGEMENT_POLICY_ID, PlanItem},
+    json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The changes of Consul. The deletions come first.
 pub(super) struct Changes<'c> {
-    pub(super) deletions: Vec<Surplus<'c>>,
-    pub(super) items: Vec<Item<Object>>,
+    pub(super) deletions: Vec<ObjectToDelete<'c>>,
+    pub(super) writes: Vec<PlanItem<AclObject>>,
 }
 
-pub(super) async fn changes(consul: &Inventory, mut konsul: Inventory, now_ms: u64) -> anyhow::Result<Changes<'_>> {
-    let version = ImportVersion::detect(consul, &konsul);
-    let offered = if version == ImportVersion::Earlier { consul.clone() } else { consul.clone().expanded() };
-    let items = verdicts(&offered, version).await?.into_iter();
-    let left_behind =
-        &items.filter(|item| matches!(item.verdict, Verdict::StaysBehind(_))).map(|item| item.what).collect();
+pub(super) async fn plan_write_back(
+    consul: &Inventory,
+    mut konsul: Inventory,
+    now_ms: u64,
+) -> anyhow::Result<Changes<'_>> {
+    let version = ImporterVersion::detect(consul, &konsul);
+    let offered =
+        if version == ImporterVersion::Earlier { consul.clone() } else { consul.clone().with_plain_policies() };
+    let items = predict_decisions(&offered, version).await?.into_iter();
+    let uncopied_item_names =
+        &items.filter(|item| matches!(item.decision, ImportDecision::NotCopied(_))).map(|item| item.label).collect();
     dns::remove_role(&mut konsul);
     for policy in &mut konsul.policies {
-        policy["Rules"] = mesh_rules::uncomment(text(policy, "Rules")).into();
+        policy["Rules"] = mesh_rules::uncomment(str_field(policy, "Rules")).into();
     }
-    konsul.rules = WriteBack { consul, konsul: &konsul, left_behind }.binding_rules();
-    let mut changes = Changes { deletions: Vec::new(), items: Vec::new() };
-    for it in surplus(&konsul, consul) {
+    konsul.binding_rules = WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.binding_rules();
+    let mut changes = Changes { deletions: Vec::new(), writes: Vec::new() };
+    for it in objects_to_delete(&konsul, consul) {
         let what = item_name(it.object_type, it.object);
         let method = &it.object["AuthMethod"];
-        let came_along = if it.object_type == ObjectType::Rule {
-            offered.rules.iter().any(|rule| rule["ID"] == it.object["ID"] && version.can_bind(rule))
-                && konsul.methods.iter().any(|own| own["Name"] == *method)
-                && !left_behind.contains(&format!("method {}", text(it.object, "AuthMethod")))
+        let came_along = if it.object_type == ObjectType::BindingRule {
+            offered
+                .binding_rules
+                .iter()
+                .any(|rule| rule["ID"] == it.object["ID"] && version.supports_binding_rule(rule))
+                && konsul.auth_methods.iter().any(|own| own["Name"] == *method)
+                && !uncopied_item_names.contains(&format!("method {}", str_field(it.object, "AuthMethod")))
         } else {
-            !left_behind.contains(&what)
+            !uncopied_item_names.contains(&what)
         };
         match reason_to_keep(&it) {
             _ if !came_along => {}
             Some(why) => {
                 // One of the new rules of this method may be the same rule without that field.
-                konsul.rules.retain(|rule| rule["AuthMethod"] != *method);
-                changes.items.push(Item::stays_behind(what, why));
+                konsul.binding_rules.retain(|rule| rule["AuthMethod"] != *method);
+                changes.writes.push(PlanItem::not_copied(what, why));
             }
             None => changes.deletions.push(it),
         }
     }
-    let Inventory { settings, tokens, rules, .. } = consul.clone();
-    let mut destination = Destination { settings, tokens: by_accessor(tokens), rules };
+    let Inventory { settings, tokens, binding_rules, .. } = consul.clone();
+    let mut destination = DestinationState { settings, tokens_by_accessor: index_by_accessor(tokens), binding_rules };
     // Otherwise the anonymous token would keep a link to a policy that is about to be deleted.
-    destination.tokens.values_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(|links| {
-        links.retain(|link| {
-            !changes
-                .deletions
-                .iter()
-                .any(|it| it.object_type == ObjectType::Policy && it.object["Name"] == link["Name"])
-        });
-    });
-    changes.items.extend(
-        WriteBack { consul, konsul: &konsul, left_behind }.changed_items(plan(&konsul, &destination, now_ms).items),
+    destination.tokens_by_accessor.values_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(
+        |links| {
+            links.retain(|link| {
+                !changes
+                    .deletions
+                    .iter()
+                    .any(|it| it.object_type == ObjectType::Policy && it.object["Name"] == link["Name"])
+            });
+        },
+    );
+    changes.writes.extend(
+        WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }
+            .changed_items(plan(&konsul, &destination, now_ms).items),
     );
     Ok(changes)
 }
 
 /// Returns why the absence of an object from Konsul does not prove that an operator has deleted it.
-fn reason_to_keep(&Surplus { object_type, object, .. }: &Surplus<'_>) -> Option<String> {
+fn reason_to_keep(&ObjectToDelete { object_type, object, .. }: &ObjectToDelete<'_>) -> Option<String> {
     let unknown = unknown_fields(object, |name| object_type.knows_field(name) || name == TEMPLATES_FIELD).pop();
     match object_type {
         ObjectType::Token => None,
         // No forecast knows whether the servers could reach its issuer.
-        ObjectType::Method => {
+        ObjectType::AuthMethod => {
             Some("Konsul has refused or deleted it; Consul keeps it until you delete it there".to_owned())
         }
         ObjectType::Policy | ObjectType::Role => unknown.map(|field| {
             format!("it was renamed or deleted in Konsul, which lacks its field {field}; Consul keeps it")
         }),
-        ObjectType::Rule => unknown.map(|field| {
+        ObjectType::BindingRule => unknown.map(|field| {
             format!(
                 "it was changed or deleted in Konsul, which lacks its field {field}; Consul keeps it, and gets no new \
                      rules for this method"
@@ -95,63 +106,65 @@ fn reason_to_keep(&Surplus { object_type, object, .. }: &Surplus<'_>) -> Option<
     }
 }
 
-struct WriteBack<'w> {
+struct WriteBackPlanner<'w> {
     consul: &'w Inventory,
     konsul: &'w Inventory,
     /// The items of Consul that could not come along.
-    left_behind: &'w BTreeSet<String>,
+    uncopied_item_names: &'w BTreeSet<String>,
 }
 
-impl WriteBack<'_> {
+impl WriteBackPlanner<'_> {
     /// Returns Konsul's binding rules, with the templates that they stand for.
     fn binding_rules(&self) -> Vec<Value> {
         let templates = &self.consul.templates;
         let in_consul = |rule: &Value| {
             if rule["BindType"] == "policy" {
                 // A binding rule cannot limit a template to datacenters.
-                let template =
-                    self.template(text(rule, "BindName")).filter(|it| elements(&it.link, "Datacenters").is_empty());
+                let template = self
+                    .template_of_policy(str_field(rule, "BindName"))
+                    .filter(|it| array_field(&it.link, "Datacenters").is_empty());
                 return vec![template.map_or_else(|| rule.clone(), |template| templated_rule(rule, template))];
             }
-            let is_original = |it: &&Value| binding_rule_key(&plain_rule(it, templates)) == binding_rule_key(rule);
-            let originals: Vec<Value> = self.consul.rules.iter().filter(is_original).cloned().collect();
+            let is_original =
+                |it: &&Value| binding_rule_key(&rule_without_template(it, templates)) == binding_rule_key(rule);
+            let originals: Vec<Value> = self.consul.binding_rules.iter().filter(is_original).cloned().collect();
             if originals.is_empty() { vec![rule.clone()] } else { originals }
         };
-        self.konsul.rules.iter().flat_map(in_consul).collect()
+        self.konsul.binding_rules.iter().flat_map(in_consul).collect()
     }
 
-    fn changed_items(&self, items: Vec<Item<Object>>) -> Vec<Item<Object>> {
-        let originals = self.originals();
+    fn changed_items(&self, items: Vec<PlanItem<AclObject>>) -> Vec<PlanItem<AclObject>> {
+        let originals = self.consul_objects_by_name();
         let mut reduced = Vec::new();
-        for Item { what, mut verdict } in items {
-            if let Verdict::ComesAlong(object) = &mut verdict {
-                let original = originals.get(&what).copied().unwrap_or(&Value::Null);
+        for PlanItem { label, mut decision } in items {
+            if let ImportDecision::Copied(object) = &mut decision {
+                let original = originals.get(&label).copied().unwrap_or(&Value::Null);
                 reduced.extend(self.restore_fields(object, original).into_iter().map(|name| {
-                    Item::stays_behind(
-                        format!("{name} of {what}"),
+                    PlanItem::not_copied(
+                        format!("{name} of {label}"),
                         "Konsul lacks this templated policy; Consul keeps it",
                     )
                 }));
                 // The rules of a legacy token are not among the fields that are compared.
-                let is_legacy = self.consul.legacy_rules.contains_key(text(original, "AccessorID"));
-                if !original.is_null() && !is_legacy && is_same(object.object_type, &object.body, original) {
-                    verdict = Verdict::NotNeeded("it has not changed".to_owned());
-                } else if !original.is_null() && self.left_behind.contains(&what) {
-                    verdict = Verdict::StaysBehind("Consul keeps its own, which could not come along".to_owned());
+                let is_legacy = self.consul.legacy_rules_by_accessor.contains_key(str_field(original, "AccessorID"));
+                if !original.is_null() && !is_legacy && is_same_object(object.object_type, &object.body, original) {
+                    decision = ImportDecision::NotNeeded("it has not changed".to_owned());
+                } else if !original.is_null() && self.uncopied_item_names.contains(&label) {
+                    decision = ImportDecision::NotCopied("Consul keeps its own, which could not come along".to_owned());
                 }
             }
-            reduced.push(Item { what, verdict });
+            reduced.push(PlanItem { label, decision });
         }
         reduced
     }
 
     /// Returns the objects of Consul by the names of their items.
-    fn originals(&self) -> BTreeMap<String, &Value> {
-        let Inventory { policies, roles, tokens, methods, templates, .. } = self.consul;
+    fn consul_objects_by_name(&self) -> BTreeMap<String, &Value> {
+        let Inventory { policies, roles, tokens, auth_methods, templates, .. } = self.consul;
         let policies = policies.iter().chain(templates.values().map(|template| &template.policy));
         let mut all: BTreeMap<_, _> = policies.map(|it| (item_name(ObjectType::Policy, it), it)).collect();
         for (object_type, objects) in
-            [(ObjectType::Role, roles), (ObjectType::Method, methods), (ObjectType::Token, tokens)]
+            [(ObjectType::Role, roles), (ObjectType::AuthMethod, auth_methods), (ObjectType::Token, tokens)]
         {
             all.extend(objects.iter().map(|it| (item_name(object_type, it), it)));
         }
@@ -159,17 +172,17 @@ impl WriteBack<'_> {
     }
 
     fn policy_in_konsul(&self, name: &str) -> Option<&Value> {
-        self.konsul.policies.iter().find(|policy| text(policy, "Name") == name)
+        self.konsul.policies.iter().find(|policy| str_field(policy, "Name") == name)
     }
 
     /// Returns the template that a policy stands for, unless the policy was changed.
-    fn template(&self, name: &str) -> Option<&Template> {
+    fn template_of_policy(&self, name: &str) -> Option<&RenderedTemplate> {
         let template = self.consul.templates.get(name)?;
-        is_same(ObjectType::Policy, self.policy_in_konsul(name)?, &template.policy).then_some(template)
+        is_same_object(ObjectType::Policy, self.policy_in_konsul(name)?, &template.policy).then_some(template)
     }
 
     /// Adds the templates and the unknown fields. Returns the templates whose policy was deleted, or not created by version 0.4.
-    fn restore_fields(&self, object: &mut Object, original: &Value) -> Vec<String> {
+    fn restore_fields(&self, object: &mut AclObject, original: &Value) -> Vec<String> {
         for (field_name, value) in original.as_object().into_iter().flatten() {
             if !object.object_type.knows_field(field_name) && field_name != TEMPLATES_FIELD {
                 object.body[field_name] = value.clone();
@@ -179,11 +192,16 @@ impl WriteBack<'_> {
             let name = policy_name(link);
             !self.consul.templates.contains_key(&name) || self.policy_in_konsul(&name).is_none()
         };
-        let mut links: Vec<Value> = elements(original, TEMPLATES_FIELD).iter().filter(is_absent).cloned().collect();
-        let absent = links.iter().map(|link| text(link, "TemplateName").to_owned()).collect();
+        let mut links: Vec<Value> = array_field(original, TEMPLATES_FIELD).iter().filter(is_absent).cloned().collect();
+        let absent = links.iter().map(|link| str_field(link, "TemplateName").to_owned()).collect();
         if let Some(Value::Array(policies)) = object.body.get_mut("Policies") {
-            links.extend(policies.iter().filter_map(|it| self.template(text(it, "Name"))).map(|it| it.link.clone()));
-            policies.retain(|it| self.template(text(it, "Name")).is_none());
+            links.extend(
+                policies
+                    .iter()
+                    .filter_map(|it| self.template_of_policy(str_field(it, "Name")))
+                    .map(|it| it.link.clone()),
+            );
+            policies.retain(|it| self.template_of_policy(str_field(it, "Name")).is_none());
         }
         if !links.is_empty() {
             object.body[TEMPLATES_FIELD] = links.into();
@@ -193,22 +211,23 @@ impl WriteBack<'_> {
 }
 
 /// Compares two objects without the ids and the order of their links.
-fn is_same(object_type: ObjectType, one: &Value, other: &Value) -> bool {
-    let name = |link: &Value| text(link, if link["ID"] == MANAGEMENT_POLICY { "ID" } else { "Name" }).to_owned();
+fn is_same_object(object_type: ObjectType, one: &Value, other: &Value) -> bool {
+    let name =
+        |link: &Value| str_field(link, if link["ID"] == MANAGEMENT_POLICY_ID { "ID" } else { "Name" }).to_owned();
     let meaning = |object: &Value| {
-        let mut meaning = select_fields(object, object_type.fields());
+        let mut meaning = select_fields(object, object_type.copied_fields());
         for field_name in ["Policies", "Roles", TEMPLATES_FIELD] {
-            let links = elements(object, field_name).iter();
+            let links = array_field(object, field_name).iter();
             let names: BTreeSet<_> =
                 links.map(|it| if field_name == TEMPLATES_FIELD { policy_name(it) } else { name(it) }).collect();
             meaning[field_name] = names.into_iter().collect();
         }
         for field_name in ["ServiceIdentities", "NodeIdentities"] {
-            meaning[field_name] = elements(object, field_name).iter().filter_map(without_empty).collect();
+            meaning[field_name] = array_field(object, field_name).iter().filter_map(without_empty_fields).collect();
         }
         // Konsul omits the default.
         meaning["TokenLocality"] = (object["TokenLocality"] == "global").into();
-        without_empty(&meaning)
+        without_empty_fields(&meaning)
     };
     meaning(one) == meaning(other)
 }
@@ -216,7 +235,7 @@ fn is_same(object_type: ObjectType, one: &Value, other: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::acl::{inventory::Settings, surplus::READ_ONLY_POLICY};
+    use crate::import::acl::{inventory::AclSettings, surplus::READ_ONLY_POLICY_ID};
     use serde_json::json;
 
     fn template_link() -> Value {
@@ -224,48 +243,55 @@ mod tests {
     }
 
     /// Switches, lets `change` work in Konsul, and returns what `back` writes or names.
-    fn written_back(change: impl FnOnce(&mut Inventory)) -> Value {
+    fn write_back_after(change: impl FnOnce(&mut Inventory)) -> Value {
         let consul = Inventory {
             tokens: vec![json!({ "AccessorID": "t", "Novel": 1, TEMPLATES_FIELD: [template_link()] })],
-            templates: [(policy_name(&template_link()), Template::new(&template_link(), "rules"))].into(),
+            templates: [(policy_name(&template_link()), RenderedTemplate::new(&template_link(), "rules"))].into(),
             ..Inventory::default()
         };
-        let mut konsul = consul.clone().expanded();
+        let mut konsul = consul.clone().with_plain_policies();
         konsul.tokens[0] = select_fields(&konsul.tokens[0], &["AccessorID", "Policies"]);
         change(&mut konsul);
-        let items =
-            plan(&konsul, &Destination { tokens: by_accessor(consul.tokens.clone()), ..Destination::default() }, 0)
-                .items;
-        let items = WriteBack { consul: &consul, konsul: &konsul, left_behind: &BTreeSet::new() }.changed_items(items);
+        let items = plan(
+            &konsul,
+            &DestinationState {
+                tokens_by_accessor: index_by_accessor(consul.tokens.clone()),
+                ..DestinationState::default()
+            },
+            0,
+        )
+        .items;
+        let items = WriteBackPlanner { consul: &consul, konsul: &konsul, uncopied_item_names: &BTreeSet::new() }
+            .changed_items(items);
         items.into_iter().filter_map(item_json).collect()
     }
 
-    fn item_json(item: Item<Object>) -> Option<Value> {
-        match item.verdict {
-            Verdict::ComesAlong(object) => without_empty(&object.body),
-            Verdict::StaysBehind(_) => Some(item.what.into()),
-            Verdict::NotNeeded(_) => None,
+    fn item_json(item: PlanItem<AclObject>) -> Option<Value> {
+        match item.decision {
+            ImportDecision::Copied(object) => without_empty_fields(&object.body),
+            ImportDecision::NotCopied(_) => Some(item.label.into()),
+            ImportDecision::NotNeeded(_) => None,
         }
     }
 
     #[test]
     fn only_changed_objects_are_written_and_keep_templates_and_unknown_fields() {
-        assert_eq!(written_back(|_| {}), json!([]));
-        let written = written_back(|konsul| konsul.tokens[0]["Description"] = "new".into());
+        assert_eq!(write_back_after(|_| {}), json!([]));
+        let written = write_back_after(|konsul| konsul.tokens[0]["Description"] = "new".into());
         assert_eq!(written, json!([{ "Description": "new", "Novel": 1, TEMPLATES_FIELD: [template_link()] }]));
     }
 
     #[test]
     fn a_permission_that_was_removed_or_changed_in_konsul_does_not_return() {
-        assert_eq!(written_back(|konsul| konsul.tokens[0]["Policies"] = json!([])), json!([{ "Novel": 1 }]));
-        let written = written_back(|konsul| konsul.policies[0]["Rules"] = "fewer".into());
+        assert_eq!(write_back_after(|konsul| konsul.tokens[0]["Policies"] = json!([])), json!([{ "Novel": 1 }]));
+        let written = write_back_after(|konsul| konsul.policies[0]["Rules"] = "fewer".into());
         assert_eq!(written[0]["Rules"], "fewer");
         assert_eq!(written[1], json!({ "Novel": 1, "Policies": [{ "Name": written[0]["Name"] }] }));
     }
 
     #[test]
     fn an_uncopied_template_stays_in_consul_and_is_reported() {
-        let named = written_back(|konsul| {
+        let named = write_back_after(|konsul| {
             konsul.policies.clear();
             konsul.tokens[0]["Policies"] = json!([]);
         });
@@ -273,92 +299,97 @@ mod tests {
     }
 
     /// A current Consul. Konsul can express all of its binding rules except for the last one.
-    fn recent_consul() -> Inventory {
+    fn recent_consul_inventory() -> Inventory {
         let dns = json!({ "TemplateName": "builtin/dns" });
         let claim = json!({ "name": "${value.job}" });
         let rule = |kind: &str, name: &str, variables: &Value| json!({ "ID": name, "AuthMethod": "ci", "BindType": kind, "BindName": name, "BindVars": variables });
-        let read_only = json!({ "ID": READ_ONLY_POLICY, "Name": "builtin/global-read-only",
+        let read_only = json!({ "ID": READ_ONLY_POLICY_ID, "Name": "builtin/global-read-only",
             "Rules": "identity_prefix \"\" { policy = \"read\" }\nacl = \"read\"" });
         Inventory {
-            settings: Settings { is_consul: true, ..Settings::default() },
+            settings: AclSettings { is_consul: true, ..AclSettings::default() },
             policies: vec![read_only, json!({ "ID": "p", "Name": "team/a" })],
             tokens: vec![
                 json!({ "AccessorID": "team", "Policies": [{ "Name": "team/a" }] }),
                 json!({ "AccessorID": "login", "AuthMethod": "ci" }),
             ],
-            methods: vec![json!({ "Name": "ci", "Type": "jwt", "TokenLocality": "local" })],
-            rules: vec![
+            auth_methods: vec![json!({ "Name": "ci", "Type": "jwt", "TokenLocality": "local" })],
+            binding_rules: vec![
                 rule("policy", "jobs-${value.job}", &Value::Null),
                 rule("templated-policy", "builtin/service", &claim),
                 rule("templated-policy", "builtin/dns", &Value::Null),
                 rule("templated-policy", "builtin/api-gateway", &claim),
             ],
-            templates: [(policy_name(&dns), Template::new(&dns, ""))].into(),
+            templates: [(policy_name(&dns), RenderedTemplate::new(&dns, ""))].into(),
             ..Inventory::default()
         }
     }
 
     /// Switches, lets `change` work in Konsul, and returns what `back` deletes, names and writes.
     async fn round_trip(consul: &Inventory, change: impl FnOnce(&mut Inventory)) -> Value {
-        let mut konsul = recent_consul().expanded();
-        konsul.rules.pop();
-        konsul.methods[0]["TokenLocality"].take();
+        let mut konsul = recent_consul_inventory().with_plain_policies();
+        konsul.binding_rules.pop();
+        konsul.auth_methods[0]["TokenLocality"].take();
         change(&mut konsul);
-        let Changes { deletions, items } = changes(consul, konsul, 0).await.unwrap();
+        let Changes { deletions, writes } = plan_write_back(consul, konsul, 0).await.unwrap();
         let deleted = deletions.iter().map(|it| json!({ "delete": it.object[it.kind.key_field] }));
-        deleted.chain(items.into_iter().filter_map(item_json)).collect()
+        deleted.chain(writes.into_iter().filter_map(item_json)).collect()
     }
 
     #[tokio::test]
     async fn only_a_templated_rule_with_claims_and_no_identity_stays_behind() {
-        let offered = recent_consul().expanded();
-        assert_eq!([&offered.rules[1]["BindType"], &offered.rules[1]["BindName"]], ["service", "${value.job}"]);
-        assert_eq!(offered.rules[2]["BindName"], offered.policies[2]["Name"]);
-        let items = verdicts(&offered, ImportVersion::Current).await.unwrap();
-        let lost: Vec<_> = items.iter().filter(|it| matches!(it.verdict, Verdict::StaysBehind(_))).collect();
+        let offered = recent_consul_inventory().with_plain_policies();
+        assert_eq!(
+            [&offered.binding_rules[1]["BindType"], &offered.binding_rules[1]["BindName"]],
+            ["service", "${value.job}"]
+        );
+        assert_eq!(offered.binding_rules[2]["BindName"], offered.policies[2]["Name"]);
+        let items = predict_decisions(&offered, ImporterVersion::Current).await.unwrap();
+        let lost: Vec<_> = items.iter().filter(|it| matches!(it.decision, ImportDecision::NotCopied(_))).collect();
         assert!(lost.len() == 1 && format!("{lost:?}").contains("builtin/api-gateway"), "{lost:?}");
     }
 
     #[tokio::test]
     async fn consul_keeps_its_logins_and_the_binding_rules_that_konsul_lacks() {
-        assert_eq!(round_trip(&recent_consul(), |_| {}).await, json!([]));
+        assert_eq!(round_trip(&recent_consul_inventory(), |_| {}).await, json!([]));
         let deleted = ["jobs-${value.job}", "builtin/service", "builtin/dns"].map(|id| json!({ "delete": id }));
-        assert_eq!(round_trip(&recent_consul(), |konsul| konsul.rules.clear()).await, json!(deleted));
+        assert_eq!(round_trip(&recent_consul_inventory(), |konsul| konsul.binding_rules.clear()).await, json!(deleted));
     }
 
     #[tokio::test]
     async fn consul_keeps_what_an_earlier_version_could_not_copy() {
         let earlier = |konsul: &mut Inventory| {
             konsul.policies.clear();
-            konsul.rules.clear();
+            konsul.binding_rules.clear();
             konsul.tokens.remove(0);
         };
-        assert_eq!(round_trip(&recent_consul(), earlier).await, json!([]));
+        assert_eq!(round_trip(&recent_consul_inventory(), earlier).await, json!([]));
     }
 
     #[tokio::test]
     async fn a_logout_persists_and_a_new_login_becomes_a_plain_token() {
-        let written = round_trip(&recent_consul(), |konsul| konsul.tokens[1]["AccessorID"] = "new".into()).await;
+        let written =
+            round_trip(&recent_consul_inventory(), |konsul| konsul.tokens[1]["AccessorID"] = "new".into()).await;
         assert_eq!(written, json!([{ "delete": "login" }, "logout from ci", { "AccessorID": "new" }]));
     }
 
     #[tokio::test]
     async fn a_binding_rule_follows_the_changed_policy_of_its_template() {
-        let written = round_trip(&recent_consul(), |konsul| konsul.policies[2]["Rules"] = "fewer".into()).await;
+        let written =
+            round_trip(&recent_consul_inventory(), |konsul| konsul.policies[2]["Rules"] = "fewer".into()).await;
         assert_eq!(written[0], json!({ "delete": "builtin/dns" }));
         assert_eq!(written[2], json!({ "AuthMethod": "ci", "BindType": "policy", "BindName": written[1]["Name"] }));
     }
 
     #[tokio::test]
     async fn unsupported_binding_rules_and_auth_methods_are_kept_and_reported() {
-        let mut consul = recent_consul();
-        consul.rules[0]["Novel"] = 1.into();
+        let mut consul = recent_consul_inventory();
+        consul.binding_rules[0]["Novel"] = 1.into();
         assert_eq!(round_trip(&consul, |_| {}).await, json!([]));
-        let named = round_trip(&consul, |konsul| konsul.rules[0]["Description"] = "new".into()).await;
+        let named = round_trip(&consul, |konsul| konsul.binding_rules[0]["Description"] = "new".into()).await;
         assert_eq!(named, json!(["binding rule of ci"]));
         let refused = |konsul: &mut Inventory| {
-            konsul.methods.clear();
-            konsul.rules.clear();
+            konsul.auth_methods.clear();
+            konsul.binding_rules.clear();
         };
         assert_eq!(round_trip(&consul, refused).await, json!(["method ci"]));
     }

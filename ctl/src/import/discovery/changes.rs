@@ -3,7 +3,7 @@
 use super::{host::Host, plan::is_same_query};
 use crate::{
     import::transfer::Report,
-    json::{elements, text, unknown_fields_message, unknown_in_row, without_empty},
+    json::{array_field, str_field, unknown_fields_message, unknown_row_fields, without_empty_fields},
 };
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 const NODE_FIELDS: &str = "Node Address TaggedAddresses Meta";
 const SERVICE_FIELDS: &str = "ID Service Tags Address Port Meta TaggedAddresses Weights EnableTagOverride";
 const CHECK_FIELDS: &str = "CheckID Name Status Notes Output ServiceID Type Definition";
-const DEFINITION_FIELDS: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
+const CHECK_DEFINITION_FIELDS: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
                              TLSSkipVerify Header Method Body TCP TCPUseTLS UDP ScriptArgs DockerContainerID Shell \
                              GRPC OSService GRPCUseTLS AliasNode AliasService TTL";
 /// The fields that Consul derives from others, or that a request repeats.
@@ -26,11 +26,11 @@ const QUERY_FIELDS: [(&str, &str); 5] = [
 ];
 
 /// Removes the unknown fields from these parts of an object, and returns their names.
-fn take_unknown(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String> {
+fn take_unknown_fields(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String> {
     let mut all = Vec::new();
     for (pointer, known) in parts {
         let Some(part) = object.pointer_mut(pointer) else { continue };
-        for name in unknown_in_row(part, known) {
+        for name in unknown_row_fields(part, known) {
             part[&name] = Value::Null;
             all.push(name);
         }
@@ -41,18 +41,20 @@ fn take_unknown(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String> {
 /// Returns whether an object is written: it has changed, and Consul loses no field by that.
 fn should_write(what: &str, is_same: bool, unknown: &[String], report: &mut Report) -> bool {
     if !is_same && !unknown.is_empty() {
-        report.record_loss(&format!("the changes of the {what}"), &unknown_fields_message(unknown));
+        report.record_not_copied(&format!("the changes of the {what}"), &unknown_fields_message(unknown));
     }
     !is_same && unknown.is_empty()
 }
 
 fn should_write_row(what: &str, fields: &str, before: Option<&Value>, now: &Value, report: &mut Report) -> bool {
     let Some(mut before) = before.cloned() else { return true };
-    let unknown =
-        take_unknown(&mut before, &[("", &format!("{fields} {DERIVED_FIELDS}")), ("/Definition", DEFINITION_FIELDS)]);
+    let unknown = take_unknown_fields(
+        &mut before,
+        &[("", &format!("{fields} {DERIVED_FIELDS}")), ("/Definition", CHECK_DEFINITION_FIELDS)],
+    );
     // A key of the metadata counts even without a value.
     let keys = |row: &Value| row["Meta"].as_object().into_iter().flatten().map(|it| it.0.clone()).collect::<Vec<_>>();
-    let is_same = fields.split(' ').all(|name| without_empty(&before[name]) == without_empty(&now[name]));
+    let is_same = fields.split(' ').all(|name| without_empty_fields(&before[name]) == without_empty_fields(&now[name]));
     should_write(what, is_same && keys(&before) == keys(now), &unknown, report)
 }
 
@@ -60,15 +62,21 @@ fn should_write_row(what: &str, fields: &str, before: Option<&Value>, now: &Valu
 pub(super) fn changed_registrations(before: &Host, mut registrations: Vec<Value>, report: &mut Report) -> Vec<Value> {
     let name = before.name();
     registrations.retain_mut(|body| {
-        let checks = elements(body, "Checks").iter().filter(|check| {
+        let checks = array_field(body, "Checks").iter().filter(|check| {
             let known = before.checks.iter().find(|known| known["CheckID"] == check["CheckID"]);
-            should_write_row(&format!("check {} on {name}", text(check, "CheckID")), CHECK_FIELDS, known, check, report)
+            should_write_row(
+                &format!("check {} on {name}", str_field(check, "CheckID")),
+                CHECK_FIELDS,
+                known,
+                check,
+                report,
+            )
         });
         body["Checks"] = checks.cloned().collect();
         let is_written = if let Some(service) = body.get("Service") {
             let known = before.services.iter().find(|known| known["ID"] == service["ID"]);
             should_write_row(
-                &format!("service {} on {name}", text(service, "ID")),
+                &format!("service {} on {name}", str_field(service, "ID")),
                 SERVICE_FIELDS,
                 known,
                 service,
@@ -85,15 +93,15 @@ pub(super) fn changed_registrations(before: &Host, mut registrations: Vec<Value>
             *body =
                 json!({ "Node": name, "Address": body["Address"], "SkipNodeUpdate": true, "Checks": body["Checks"] });
         }
-        is_written || !elements(body, "Checks").is_empty()
+        is_written || !array_field(body, "Checks").is_empty()
     });
     registrations
 }
 
 pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut Report) -> bool {
     let mut before = before.clone();
-    let unknown = take_unknown(&mut before, &QUERY_FIELDS);
-    let name = text(now, if text(now, "Name").is_empty() { "ID" } else { "Name" });
+    let unknown = take_unknown_fields(&mut before, &QUERY_FIELDS);
+    let name = str_field(now, if str_field(now, "Name").is_empty() { "ID" } else { "Name" });
     let is_same = before["Name"] == now["Name"] && is_same_query(&before, now);
     should_write(&format!("prepared query {name}"), is_same, &unknown, report)
 }

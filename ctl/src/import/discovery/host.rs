@@ -2,7 +2,7 @@
 
 use crate::{
     client::{ApiRequest, Client},
-    json::text,
+    json::str_field,
     path::Path,
 };
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
@@ -11,14 +11,14 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The service whose instances are the servers of a cluster. Each cluster has its own.
-pub(super) const SERVER_SERVICE: &str = "consul";
+pub(super) const SERVER_SERVICE_NAME: &str = "consul";
 /// The check by which a cluster reports whether a server or an agent is alive.
-pub(super) const LIVENESS_CHECK: &str = "serfHealth";
+pub(super) const LIVENESS_CHECK_ID: &str = "serfHealth";
 /// The id of its copy in Consul, which removes every host that has the original id and is not one of its members.
-const IMPORTED_LIVENESS_CHECK: &str = "imported-liveness";
+const IMPORTED_LIVENESS_CHECK_ID: &str = "imported-liveness";
 
 /// Hosts by their names in lower case, because catalogs compare names without regard to case.
-pub(super) type Nodes = BTreeMap<String, Value>;
+pub(super) type NodesByName = BTreeMap<String, Value>;
 
 /// A host with its services and checks, without the indexes of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,9 +34,9 @@ pub(super) async fn get_unfiltered<T: DeserializeOwned>(path: Path, catalog: &Cl
     Ok(catalog.send_ok(&ApiRequest::get(path)).await?.require_unfiltered()?.json().await?)
 }
 
-pub(super) async fn nodes(catalog: &Client) -> anyhow::Result<Nodes> {
+pub(super) async fn read_nodes(catalog: &Client) -> anyhow::Result<NodesByName> {
     let nodes: Vec<Value> = get_unfiltered(Path::new("/v1/catalog/nodes"), catalog).await?;
-    Ok(nodes.into_iter().map(|node| (text(&node, "Node").to_ascii_lowercase(), node)).collect())
+    Ok(nodes.into_iter().map(|node| (str_field(&node, "Node").to_ascii_lowercase(), node)).collect())
 }
 
 /// Returns whether this host or service was imported from the address `mark`.
@@ -45,7 +45,7 @@ pub(super) fn is_imported(row: &Value, mark: &str) -> bool {
 }
 
 /// Returns the end of the notes of an imported check. Checks have no metadata.
-fn origin_suffix(mark: &str) -> String {
+fn check_notes_suffix(mark: &str) -> String {
     format!("Imported from {mark}; this cluster does not run this check.")
 }
 
@@ -59,33 +59,33 @@ fn without_indexes(mut row: Value) -> Value {
 
 impl Host {
     pub(super) async fn read(name: &str, catalog: &Client) -> anyhow::Result<Self> {
-        let of_host: Value = get_unfiltered(Path::below("/v1/catalog/node/", name), catalog).await?;
-        let checks: Vec<Value> = get_unfiltered(Path::below("/v1/health/node/", name), catalog).await?;
+        let of_host: Value = get_unfiltered(Path::of_object("/v1/catalog/node/", name), catalog).await?;
+        let checks: Vec<Value> = get_unfiltered(Path::of_object("/v1/health/node/", name), catalog).await?;
         let services = of_host["Services"].as_object().into_iter().flat_map(Map::values);
         let mut host = Self {
             node: without_indexes(of_host["Node"].clone()),
             services: services.cloned().map(without_indexes).collect(),
             checks: checks.into_iter().map(without_indexes).collect(),
         };
-        host.retain(|service| text(service, "Service") != SERVER_SERVICE);
+        host.retain_services(|service| str_field(service, "Service") != SERVER_SERVICE_NAME);
         Ok(host)
     }
 
     pub(super) fn name(&self) -> &str {
-        text(&self.node, "Node")
+        str_field(&self.node, "Node")
     }
 
     /// Removes all other services, with their checks.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(&Value) -> bool) {
+    pub(super) fn retain_services(&mut self, is_kept: impl Fn(&Value) -> bool) {
         self.services.retain(is_kept);
-        let ids: BTreeSet<&str> = self.services.iter().map(|service| text(service, "ID")).collect();
-        self.checks.retain(|check| matches!(text(check, "ServiceID"), id if id.is_empty() || ids.contains(id)));
+        let ids: BTreeSet<&str> = self.services.iter().map(|service| str_field(service, "ID")).collect();
+        self.checks.retain(|check| matches!(str_field(check, "ServiceID"), id if id.is_empty() || ids.contains(id)));
     }
 
     /// Prepares the host for Consul's catalog. The check is renamed and not removed, so that the services of a dead host stay critical.
-    pub(super) fn rename_liveness(&mut self) {
-        for check in self.checks.iter_mut().filter(|check| check["CheckID"] == LIVENESS_CHECK) {
-            check["CheckID"] = IMPORTED_LIVENESS_CHECK.into();
+    pub(super) fn rename_liveness_check(&mut self) {
+        for check in self.checks.iter_mut().filter(|check| check["CheckID"] == LIVENESS_CHECK_ID) {
+            check["CheckID"] = IMPORTED_LIVENESS_CHECK_ID.into();
         }
     }
 
@@ -98,24 +98,25 @@ impl Host {
                 let mut copy = check.clone();
                 copy["Node"] = node.into();
                 if let Some(mark) = mark {
-                    copy["Notes"] = format!("{} {}", text(check, "Notes"), origin_suffix(mark)).trim_start().into();
+                    copy["Notes"] =
+                        format!("{} {}", str_field(check, "Notes"), check_notes_suffix(mark)).trim_start().into();
                 }
                 copy
             };
-            self.checks.iter().filter(|check| text(check, "ServiceID") == id).map(copy).collect()
+            self.checks.iter().filter(|check| str_field(check, "ServiceID") == id).map(copy).collect()
         };
         let marked = |row: &Value| {
             let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
             meta.extend(mark.map(|mark| (IMPORTED_FROM_META_KEY.to_owned(), mark.into())));
             meta
         };
-        let address = text(&self.node, "Address");
+        let address = str_field(&self.node, "Address");
         let host = json!({ "Node": node, "Address": address, "TaggedAddresses": self.node["TaggedAddresses"],
             "NodeMeta": marked(&self.node), "Checks": checks_of("") });
         let services = self.services.iter().map(|service| {
             let mut copy = service.clone();
             copy["Meta"] = marked(service).into();
-            let checks = checks_of(text(service, "ID"));
+            let checks = checks_of(str_field(service, "ID"));
             json!({ "Node": node, "Address": address, "SkipNodeUpdate": true, "Service": copy, "Checks": checks })
         });
         std::iter::once(host).chain(services).collect()
@@ -124,10 +125,10 @@ impl Host {
     /// Returns the host without the services and checks that were imported from `mark`.
     pub(super) fn without_imported(&self, mark: &str) -> Self {
         let mut own = self.clone();
-        own.retain(|service| !is_imported(service, mark));
+        own.retain_services(|service| !is_imported(service, mark));
         // The cluster takes over the check of the host's liveness.
         own.checks.retain(|check| {
-            check["CheckID"] == LIVENESS_CHECK || !text(check, "Notes").ends_with(&origin_suffix(mark))
+            check["CheckID"] == LIVENESS_CHECK_ID || !str_field(check, "Notes").ends_with(&check_notes_suffix(mark))
         });
         own
     }
@@ -135,7 +136,7 @@ impl Host {
     /// Returns deregistrations for everything that this host has and `wanted` has not.
     pub(super) fn deregistrations(&self, wanted: &Self) -> Vec<Value> {
         let ids = |rows: &[Value], field: &str| -> BTreeSet<String> {
-            rows.iter().map(|row| text(row, field).to_owned()).collect()
+            rows.iter().map(|row| str_field(row, field).to_owned()).collect()
         };
         let node = self.name();
         let services = &ids(&self.services, "ID") - &ids(&wanted.services, "ID");
@@ -165,7 +166,7 @@ mod tests {
         assert_eq!(all[0]["NodeMeta"], json!({ "rack": "a", "imported-from": "http://h:8500" }));
         assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");
         assert_eq!((all[1]["Checks"].as_array().unwrap().len(), &all[2]["Checks"][0]["CheckID"]), (0, &json!("up")));
-        assert_eq!(all[2]["Checks"][0]["Notes"], origin_suffix("http://h:8500"));
+        assert_eq!(all[2]["Checks"][0]["Notes"], check_notes_suffix("http://h:8500"));
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Reads the catalog and the prepared queries of the source. Changes nothing.
 
-use super::host::{self, Host, Nodes, SERVER_SERVICE};
+use super::host::{self, Host, NodesByName, SERVER_SERVICE_NAME};
 use crate::{
     client::{ApiRequest, Client},
     import::transfer::{Datacenters, may_hide_entries},
-    json::text,
+    json::str_field,
     path::Path,
 };
 use anyhow::bail;
@@ -13,13 +13,13 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 /// Number of hosts that are requested at a time.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_HOST_READS: usize = 16;
 
 /// The objects that clients can discover in the source.
 #[derive(Debug)]
 pub(super) struct Inventory {
     pub(super) datacenters: Datacenters,
-    pub(super) nodes: Nodes,
+    pub(super) nodes: NodesByName,
     pub(super) hosts: Vec<Host>,
     pub(super) queries: Vec<Value>,
     /// Whether the source may have omitted entries that the token may not read.
@@ -28,15 +28,15 @@ pub(super) struct Inventory {
 
 impl Inventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
-        let nodes = host::nodes(source).await?;
+        let nodes = host::read_nodes(source).await?;
         // Older versions of Consul do not report that a response is incomplete, so the service that every cluster has must be in it.
         let services: Map<String, Value> = host::get_unfiltered(Path::new("/v1/catalog/services"), source).await?;
-        if nodes.is_empty() || !services.contains_key(SERVER_SERVICE) {
+        if nodes.is_empty() || !services.contains_key(SERVER_SERVICE_NAME) {
             bail!("it does not list its own servers, so the token lacks permissions there; nothing was changed");
         }
-        let hosts = hosts(nodes.values().map(|node| text(node, "Node").to_owned()).collect(), source).await?;
+        let hosts = read_hosts(nodes.values().map(|node| str_field(node, "Node").to_owned()).collect(), source).await?;
         // A token for hosts and services alone is accepted, and the report then says that entries may be missing.
-        let response = source.send_accepting(&ApiRequest::get("/v1/query"), StatusCode::NOT_FOUND).await?;
+        let response = source.send_allowing_status(&ApiRequest::get("/v1/query"), StatusCode::NOT_FOUND).await?;
         let is_shortened = response.is_acl_filtered();
         let queries = response.list().await?;
         let may_be_incomplete = is_shortened || may_hide_entries(source).await?;
@@ -45,9 +45,9 @@ impl Inventory {
 }
 
 /// Reads these hosts, and omits those that no longer exist.
-pub(super) async fn hosts(names: Vec<String>, catalog: &Client) -> anyhow::Result<Vec<Host>> {
+pub(super) async fn read_hosts(names: Vec<String>, catalog: &Client) -> anyhow::Result<Vec<Host>> {
     let reads = stream::iter(names).map(|name| async move { Host::read(&name, catalog).await });
-    let mut hosts: Vec<Host> = reads.buffered(CONCURRENCY).try_collect().await?;
+    let mut hosts: Vec<Host> = reads.buffered(CONCURRENT_HOST_READS).try_collect().await?;
     hosts.retain(|host| !host.node.is_null());
     Ok(hosts)
 }

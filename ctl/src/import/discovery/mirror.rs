@@ -2,14 +2,14 @@
 
 use super::{
     changes, dry_run,
-    host::{self, Host, LIVENESS_CHECK},
+    host::{self, Host, LIVENESS_CHECK_ID},
     inventory,
-    plan::{self, Object, is_mesh_service, is_same_query},
+    plan::{self, DiscoveryObject, is_mesh_service, is_same_query},
 };
 use crate::{
     client::{ApiRequest, Client},
-    import::transfer::{self, Datacenters, Item, Report},
-    json::{text, without_empty},
+    import::transfer::{self, Datacenters, PlanItem, Report},
+    json::{str_field, without_empty_fields},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,32 +22,36 @@ pub(crate) enum TargetSystem {
 }
 
 /// Returns the names of the servers and agents, whether they run or not.
-pub(crate) async fn members(system: &Client) -> anyhow::Result<BTreeSet<String>> {
+pub(crate) async fn read_member_names(system: &Client) -> anyhow::Result<BTreeSet<String>> {
     let checks: Vec<Value> = system.get("/v1/health/state/any").await?;
-    Ok(checks.iter().filter(|it| it["CheckID"] == LIVENESS_CHECK).map(|it| text(it, "Node").to_owned()).collect())
+    Ok(checks
+        .iter()
+        .filter(|it| it["CheckID"] == LIVENESS_CHECK_ID)
+        .map(|it| str_field(it, "Node").to_owned())
+        .collect())
 }
 
 /// Returns the names of the services of these hosts.
-pub(crate) async fn service_names(
+pub(crate) async fn service_names_by_host(
     hosts: &BTreeSet<String>,
     system: &Client,
 ) -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
-    let names = |host: &Host| host.services.iter().map(|service| text(service, "Service").to_owned()).collect();
-    let hosts = inventory::hosts(hosts.iter().cloned().collect(), system).await?;
+    let names = |host: &Host| host.services.iter().map(|service| str_field(service, "Service").to_owned()).collect();
+    let hosts = inventory::read_hosts(hosts.iter().cloned().collect(), system).await?;
     Ok(hosts.iter().map(|host| (host.name().to_owned(), names(host))).collect())
 }
 
 /// Describes each difference that the clients of these hosts would notice.
-pub(crate) async fn differences(
+pub(crate) async fn catalog_differences(
     hosts: &BTreeSet<String>,
     consul: &Client,
     konsul: &Client,
 ) -> anyhow::Result<Vec<String>> {
     let names = || hosts.iter().cloned().collect();
-    let in_konsul = inventory::hosts(names(), konsul).await?;
+    let in_konsul = inventory::read_hosts(names(), konsul).await?;
     let mut lines = Vec::new();
-    for mut there in inventory::hosts(names(), consul).await? {
-        there.retain(|service| !is_mesh_service(service));
+    for mut there in inventory::read_hosts(names(), consul).await? {
+        there.retain_services(|service| !is_mesh_service(service));
         let here =
             in_konsul.iter().find(|host| host.name() == there.name()).map(compared_properties).unwrap_or_default();
         let facts = compared_properties(&there);
@@ -68,14 +72,14 @@ fn has_tag_override(service: &Value) -> bool {
 /// Copies the tags that clients have set in the catalog, which the agents of these hosts do not know. Returns what stays behind.
 pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
     let mut report = Report::default();
-    for mut host in inventory::hosts(hosts.iter().cloned().collect(), from).await? {
-        host.retain(|service| has_tag_override(service) && !is_mesh_service(service));
+    for mut host in inventory::read_hosts(hosts.iter().cloned().collect(), from).await? {
+        host.retain_services(|service| has_tag_override(service) && !is_mesh_service(service));
         host.checks.clear();
         for registration in host.registrations(None).iter().filter(|it| it["Service"].is_object()) {
             let request = ApiRequest::put("/v1/catalog/register").json(registration)?;
             if let Some(why) = transfer::try_write(&request, to).await? {
-                let id = text(&registration["Service"], "ID");
-                report.record_loss(&format!("the tags of the service {id} on {}", host.name()), &why);
+                let id = str_field(&registration["Service"], "ID");
+                report.record_not_copied(&format!("the tags of the service {id} on {}", host.name()), &why);
             }
         }
     }
@@ -83,31 +87,35 @@ pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Clie
 }
 
 fn compared_properties(host: &Host) -> BTreeMap<String, String> {
-    let mut facts = BTreeMap::from([("the address".to_owned(), text(&host.node, "Address").to_owned())]);
+    let mut facts = BTreeMap::from([("the address".to_owned(), str_field(&host.node, "Address").to_owned())]);
     for service in &host.services {
-        let tags = without_empty(&service["Tags"]).filter(|_| !has_tag_override(service));
+        let tags = without_empty_fields(&service["Tags"]).filter(|_| !has_tag_override(service));
         let tags = tags.map(|tags| format!(" {tags}")).unwrap_or_default();
         let port = service["Port"].as_u64().unwrap_or(0);
-        let fact = format!("{} at {}:{port}{tags}", text(service, "Service"), text(service, "Address"));
-        facts.insert(format!("service {}", text(service, "ID")), fact);
+        let fact = format!("{} at {}:{port}{tags}", str_field(service, "Service"), str_field(service, "Address"));
+        facts.insert(format!("service {}", str_field(service, "ID")), fact);
     }
     for check in &host.checks {
-        facts.insert(format!("check {}", text(check, "CheckID")), text(check, "Status").to_owned());
+        facts.insert(format!("check {}", str_field(check, "CheckID")), str_field(check, "Status").to_owned());
     }
     facts
 }
 
 /// Copies in one direction. A second pass writes only the hosts that have changed since the first one.
 pub(crate) struct Mirror {
-    to: TargetSystem,
+    target: TargetSystem,
     /// The hosts that register their services themselves, in lower case.
     agent_hosts: BTreeSet<String>,
-    written: BTreeMap<String, Host>,
+    written_hosts: BTreeMap<String, Host>,
 }
 
 impl Mirror {
-    pub(crate) fn new(to: TargetSystem, own: &BTreeSet<String>) -> Self {
-        Self { to, agent_hosts: own.iter().map(|name| name.to_ascii_lowercase()).collect(), written: BTreeMap::new() }
+    pub(crate) fn new(target: TargetSystem, own: &BTreeSet<String>) -> Self {
+        Self {
+            target,
+            agent_hosts: own.iter().map(|name| name.to_ascii_lowercase()).collect(),
+            written_hosts: BTreeMap::new(),
+        }
     }
 
     /// Returns what stays behind.
@@ -119,35 +127,36 @@ impl Mirror {
     }
 
     async fn external_hosts(&self, system: &Client) -> anyhow::Result<BTreeMap<String, Host>> {
-        let nodes = host::nodes(system).await?.into_iter().filter(|(name, _)| !self.agent_hosts.contains(name));
-        let hosts = inventory::hosts(nodes.map(|(_, node)| text(&node, "Node").to_owned()).collect(), system).await?;
+        let nodes = host::read_nodes(system).await?.into_iter().filter(|(name, _)| !self.agent_hosts.contains(name));
+        let hosts =
+            inventory::read_hosts(nodes.map(|(_, node)| str_field(&node, "Node").to_owned()).collect(), system).await?;
         Ok(hosts.into_iter().map(|host| (host.name().to_ascii_lowercase(), host)).collect())
     }
 
     async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
         let write = async |path: &str, body: &Value| {
-            to.json::<bool>(&ApiRequest::put(path).json(body)?).await.map_err(anyhow::Error::from)
+            to.send_for_json::<bool>(&ApiRequest::put(path).json(body)?).await.map_err(anyhow::Error::from)
         };
         let mut existing = self.external_hosts(to).await?;
         for (name, mut host) in self.external_hosts(from).await? {
             // The switch names these as losses of the mesh.
-            host.retain(|service| !is_mesh_service(service));
+            host.retain_services(|service| !is_mesh_service(service));
             // No agent runs the checks of a member that does not move.
-            let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK);
-            let mark = is_member.then_some(if self.to == TargetSystem::Konsul { "Consul" } else { "Konsul" });
-            if self.to == TargetSystem::Consul {
-                host.rename_liveness();
+            let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK_ID);
+            let mark = is_member.then_some(if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" });
+            if self.target == TargetSystem::Consul {
+                host.rename_liveness_check();
             }
             let before = existing.remove(&name);
-            if before.is_some() && self.written.get(&name) == Some(&host) {
+            if before.is_some() && self.written_hosts.get(&name) == Some(&host) {
                 continue;
             }
             let mut registrations = host.registrations(mark);
             if let Some(mut before) = before {
-                if self.to == TargetSystem::Consul {
+                if self.target == TargetSystem::Consul {
                     registrations = changes::changed_registrations(&before, registrations, report);
                 }
-                before.retain(|service| !is_mesh_service(service));
+                before.retain_services(|service| !is_mesh_service(service));
                 for row in before.deregistrations(&host) {
                     write("/v1/catalog/deregister", &row).await?;
                 }
@@ -155,10 +164,10 @@ impl Mirror {
             for registration in registrations {
                 let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
                 if let Some(why) = transfer::try_write(&request, to).await? {
-                    report.record_loss(&format!("a registration on {}", host.name()), &why);
+                    report.record_not_copied(&format!("a registration on {}", host.name()), &why);
                 }
             }
-            self.written.insert(name, host);
+            self.written_hosts.insert(name, host);
         }
         for gone in existing.values() {
             write("/v1/catalog/deregister", &json!({ "Node": gone.name() })).await?;
@@ -167,17 +176,18 @@ impl Mirror {
     }
 
     async fn copy_queries(&self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
-        let datacenter = Datacenters::read(from).await?.own;
-        let path = |query: &Value| format!("/v1/query/{}", text(query, "ID"));
+        let datacenter = Datacenters::read(from).await?.local;
+        let path = |query: &Value| format!("/v1/query/{}", str_field(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
         // Consul keeps the queries, and the parts of them, that could not come along.
-        existing.retain(|query| text(query, "Session").is_empty() && dry_run::refusal(query).is_none());
+        existing
+            .retain(|query| str_field(query, "Session").is_empty() && dry_run::query_rejection_reason(query).is_none());
         let mut failovers = BTreeMap::new();
         for query in &mut existing {
             failovers.insert(path(query), query["Service"]["Failover"]["Datacenters"].take());
         }
         let wanted: Vec<Value> = from.list("/v1/query").await?;
-        let is_same = |known: &Value, query: &Value| match self.to {
+        let is_same = |known: &Value, query: &Value| match self.target {
             TargetSystem::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
             TargetSystem::Consul if wanted.iter().any(|it| it["ID"] == known["ID"]) => known["ID"] == query["ID"],
             // Consul chooses the id of a new query itself.
@@ -188,28 +198,28 @@ impl Mirror {
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
-            let is_skipped = known.is_some_and(|known| match self.to {
+            let is_skipped = known.is_some_and(|known| match self.target {
                 // Konsul hides the token of a query, so a changed one would look the same.
-                TargetSystem::Konsul => text(query, "Token").is_empty() && is_same_query(known, query),
+                TargetSystem::Konsul => str_field(query, "Token").is_empty() && is_same_query(known, query),
                 TargetSystem::Consul => !changes::should_write_query(known, query, report),
             });
             if is_skipped {
                 continue;
             }
-            for Item { what, verdict } in plan::plan_query(query, &datacenter, &[]) {
-                let Some(Object::Query(mut body)) = report.record_verdict(&what, verdict) else { continue };
-                if let Some(known) = known.filter(|_| self.to == TargetSystem::Consul) {
+            for PlanItem { label, decision } in plan::plan_query(query, &datacenter, &[]) {
+                let Some(DiscoveryObject::Query(mut body)) = report.record_decision(&label, decision) else { continue };
+                if let Some(known) = known.filter(|_| self.target == TargetSystem::Consul) {
                     body["Service"]["Failover"]["Datacenters"] = failovers.remove(&path(known)).unwrap_or_default();
                 }
-                let request = match (known, self.to) {
+                let request = match (known, self.target) {
                     (Some(known), _) => ApiRequest::put(path(known)),
                     (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
                     (None, TargetSystem::Konsul) => {
-                        ApiRequest::put(format!("/v1/internal/migration/query/{}", text(query, "ID")))
+                        ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(query, "ID")))
                     }
                 };
                 if let Some(why) = transfer::try_write(&request.json(&body)?, to).await? {
-                    report.record_loss(&what, &why);
+                    report.record_not_copied(&label, &why);
                 }
             }
         }

@@ -11,20 +11,20 @@ mod inventory;
 pub(crate) mod mirror;
 mod plan;
 
-pub(crate) use dry_run::{forecast, mesh_services};
+pub(crate) use dry_run::{predict_import, predict_mesh_losses};
 
-use super::transfer::{self, Datacenters, Item, Report};
+use super::transfer::{self, Datacenters, PlanItem, Report};
 use crate::{
     client::{ApiRequest, Client, ClientError},
     context::Context,
-    exit::{Exit, usage},
-    json::text,
+    exit::{Exit, usage_error},
+    json::str_field,
 };
 use anyhow::{Context as _, bail};
-use host::{Host, Nodes, is_imported};
+use host::{Host, NodesByName, is_imported};
 use inventory::Inventory;
 use konsul_api::catalog::{NodeKind, NodeOverview};
-use plan::{Destination, Object, Plan, is_same_cluster};
+use plan::{DestinationState, DiscoveryObject, Plan, is_same_cluster};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
@@ -60,19 +60,19 @@ pub(crate) struct ImportSummary {
 }
 
 pub(crate) struct Importer<'c> {
-    from: Client,
-    origin: String,
+    source: Client,
+    source_address: String,
     context: &'c Context,
     /// The hosts as they were last written, by their names here.
-    written: BTreeMap<String, Host>,
+    written_hosts: BTreeMap<String, Host>,
     /// The servers and agents that are known to have no copies.
-    cleaned_hosts: BTreeSet<String>,
+    hosts_without_imports: BTreeSet<String>,
 }
 
 impl<'c> Importer<'c> {
-    /// `origin` is the address of the source, by which later imports recognize the copies.
-    pub(crate) fn new(from: Client, origin: String, context: &'c Context) -> Self {
-        Self { from, origin, context, written: BTreeMap::new(), cleaned_hosts: BTreeSet::new() }
+    /// `source_address` is the address of the source, by which later imports recognize the copies.
+    pub(crate) fn new(source: Client, source_address: String, context: &'c Context) -> Self {
+        Self { source, source_address, context, written_hosts: BTreeMap::new(), hosts_without_imports: BTreeSet::new() }
     }
 
     /// Returns the names of the hosts that belong to this cluster. The catalog follows a moment later, and until then such a host has the mark
@@ -84,7 +84,7 @@ impl<'c> Importer<'c> {
     }
 
     /// Imports every change, and never returns. `left` has what was already named as staying behind.
-    pub(crate) async fn follow(&mut self, mut left: Vec<String>) -> anyhow::Result<Exit> {
+    pub(crate) async fn import_continuously(&mut self, mut left: Vec<String>) -> anyhow::Result<Exit> {
         let output = self.context.output;
         let mut index = 1;
         loop {
@@ -115,68 +115,69 @@ impl<'c> Importer<'c> {
     async fn wait_for_change(&self, index: u64) -> anyhow::Result<u64> {
         let request =
             ApiRequest::get("/v1/health/state/any").blocking(index, BLOCKING_WAIT).extend_timeout(BLOCKING_WAIT * 2);
-        let response = self.from.send_ok(&request).await?;
+        let response = self.source.send_ok(&request).await?;
         let index = response.index().unwrap_or(1);
         response.bytes().await?;
         Ok(index)
     }
 
     pub(crate) async fn sync(&mut self) -> anyhow::Result<ImportSummary> {
-        let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.origin);
-        let source = Inventory::read(&self.from).await.with_context(reading)?;
-        let nodes = host::nodes(&self.context.client).await?;
+        let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.source_address);
+        let source = Inventory::read(&self.source).await.with_context(reading)?;
+        let nodes = host::read_nodes(&self.context.client).await?;
         if is_same_cluster(&source.nodes, &nodes) {
-            let mark = &self.origin;
-            return Err(usage(format!(
+            let mark = &self.source_address;
+            return Err(usage_error(format!(
                 "{mark} belongs to the cluster that would receive the services; nothing was changed"
             )));
         }
         let joined = self.joined_hosts().await?;
-        let here = self.destination(nodes, joined.as_ref(), &source.nodes).await?;
+        let here = self.read_destination(nodes, joined.as_ref(), &source.nodes).await?;
         let Plan { items, name_conflicts } = plan::plan(&source, &here);
         let mut imported = ImportSummary { kept: name_conflicts, ..ImportSummary::default() };
         let mut gone = here.imported_hosts.clone();
-        for Item { what, verdict } in items {
-            match imported.report.record_verdict(&what, verdict) {
-                Some(Object::Host { original, copy }) => {
+        for PlanItem { label, decision } in items {
+            match imported.report.record_decision(&label, decision) {
+                Some(DiscoveryObject::Host { source_name, copy }) => {
                     let is_known = gone.remove(&copy.name().to_ascii_lowercase());
-                    imported.count_host(original, &copy);
-                    self.write(copy, is_known).await?;
+                    imported.count_host(source_name, &copy);
+                    self.write_host(copy, is_known).await?;
                 }
-                Some(Object::Query(query)) => match self.create_query(&query).await? {
-                    Some(why) => imported.report.record_loss(&what, &why),
+                Some(DiscoveryObject::Query(query)) => match self.create_query(&query).await? {
+                    Some(why) => imported.report.record_not_copied(&label, &why),
                     None => imported.queries += 1,
                 },
-                Some(Object::KnownQuery) => imported.queries += 1,
+                Some(DiscoveryObject::ExistingQuery) => imported.queries += 1,
                 None => {}
             }
         }
         for name in gone {
-            let name = text(&here.nodes[&name], "Node").to_owned();
+            let name = str_field(&here.nodes[&name], "Node").to_owned();
             self.deregister(&json!({ "Node": name })).await?;
-            self.written.remove(&name);
+            self.written_hosts.remove(&name);
             imported.removed.push(name);
         }
-        imported.report.notes = self.clean_joined_hosts(joined.unwrap_or_default(), &imported.renamed).await?;
+        imported.report.notes = self.remove_imports_after_join(joined.unwrap_or_default(), &imported.renamed).await?;
         Ok(imported)
     }
 
-    async fn destination(
+    async fn read_destination(
         &self,
-        nodes: Nodes,
+        nodes: NodesByName,
         joined: Option<&BTreeSet<String>>,
-        there: &Nodes,
-    ) -> anyhow::Result<Destination> {
+        there: &NodesByName,
+    ) -> anyhow::Result<DestinationState> {
         let client = &self.context.client;
         let has_joined = |name: &String| joined.is_some_and(|joined| joined.contains(name));
-        let imported_hosts = nodes.iter().filter(|(name, node)| is_imported(node, &self.origin) && !has_joined(name));
+        let imported_hosts =
+            nodes.iter().filter(|(name, node)| is_imported(node, &self.source_address) && !has_joined(name));
         let imported_hosts: BTreeSet<String> = imported_hosts.map(|(name, _)| name.clone()).collect();
         let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !imported_hosts.contains(*name));
         let namesakes =
-            inventory::hosts(shared.map(|(_, node)| text(node, "Node").to_owned()).collect(), client).await?;
-        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_imported(&self.origin));
-        Ok(Destination {
-            datacenter: Datacenters::read(client).await?.own,
+            inventory::read_hosts(shared.map(|(_, node)| str_field(node, "Node").to_owned()).collect(), client).await?;
+        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
+        Ok(DestinationState {
+            datacenter: Datacenters::read(client).await?.local,
             is_consul: joined.is_none(),
             same_name_hosts: namesakes.iter().map(own).collect(),
             queries: client.list("/v1/query").await?,
@@ -187,20 +188,20 @@ impl<'c> Importer<'c> {
 
     /// Removes the copies that a host has taken over when it joined: it does not run their checks, so they would pass for ever. Returns a
     /// note about each such host. The services that the source still has were just imported under the host's other name.
-    async fn clean_joined_hosts(
+    async fn remove_imports_after_join(
         &mut self,
         joined: BTreeSet<String>,
         renamed: &BTreeMap<String, String>,
     ) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
-        let names = joined.difference(&self.cleaned_hosts).cloned().collect();
-        for host in inventory::hosts(names, &self.context.client).await? {
-            let surplus = host.deregistrations(&host.without_imported(&self.origin));
+        let names = joined.difference(&self.hosts_without_imports).cloned().collect();
+        for host in inventory::read_hosts(names, &self.context.client).await? {
+            let surplus = host.deregistrations(&host.without_imported(&self.source_address));
             let mut removed = Vec::new();
             for row in &surplus {
                 self.deregister(row).await?;
-                removed.push(match text(row, "CheckID") {
-                    "" => format!("service {}", text(row, "ServiceID")),
+                removed.push(match str_field(row, "CheckID") {
+                    "" => format!("service {}", str_field(row, "ServiceID")),
                     check => format!("check {check}"),
                 });
             }
@@ -215,13 +216,13 @@ impl<'c> Importer<'c> {
                 ));
             }
         }
-        self.cleaned_hosts = joined;
+        self.hosts_without_imports = joined;
         Ok(notes)
     }
 
-    async fn write(&mut self, host: Host, is_known: bool) -> anyhow::Result<()> {
+    async fn write_host(&mut self, host: Host, is_known: bool) -> anyhow::Result<()> {
         let name = host.name();
-        if is_known && self.written.get(name) == Some(&host) {
+        if is_known && self.written_hosts.get(name) == Some(&host) {
             return Ok(());
         }
         if is_known {
@@ -233,11 +234,11 @@ impl<'c> Importer<'c> {
                 self.deregister(&row).await?;
             }
         }
-        for registration in host.registrations(Some(&self.origin)) {
+        for registration in host.registrations(Some(&self.source_address)) {
             let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
             self.context.client.send_ok(&request).await?;
         }
-        self.written.insert(name.to_owned(), host);
+        self.written_hosts.insert(name.to_owned(), host);
         Ok(())
     }
 

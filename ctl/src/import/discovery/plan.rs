@@ -1,27 +1,27 @@
 //! Gives each host, service and prepared query of the source a verdict.
 
 use super::{
-    host::{Host, LIVENESS_CHECK, Nodes},
+    host::{Host, LIVENESS_CHECK_ID, NodesByName},
     inventory::Inventory,
 };
 use crate::{
-    import::transfer::{Item, Verdict},
-    json::{elements, text, without_empty},
+    import::transfer::{ImportDecision, PlanItem},
+    json::{array_field, str_field, without_empty_fields},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Suffix for an imported host whose name is already taken here: that is the name of a member, which only the member may change.
-const CONFLICT_SUFFIX: &str = "-consul";
-pub(super) const MESH_REASON: &str = "it is a part of the service mesh, which Konsul does not have";
+const NAME_CONFLICT_SUFFIX: &str = "-consul";
+pub(super) const MESH_UNSUPPORTED_REASON: &str = "it is a part of the service mesh, which Konsul does not have";
 const HIDDEN_SECRET: &str = "<hidden>";
 
 /// The current content of the receiving cluster.
 #[derive(Debug, Default)]
-pub(super) struct Destination {
+pub(super) struct DestinationState {
     pub(super) datacenter: String,
     pub(super) is_consul: bool,
-    pub(super) nodes: Nodes,
+    pub(super) nodes: NodesByName,
     /// The names, in lower case, of the hosts that an earlier import from this source has written, and that have not joined since.
     pub(super) imported_hosts: BTreeSet<String>,
     /// The other hosts whose names the source has too, by their names in lower case.
@@ -31,26 +31,26 @@ pub(super) struct Destination {
 
 /// An object in the form in which it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Object {
+pub(super) enum DiscoveryObject {
     Host {
         /// Its name in the source.
-        original: String,
+        source_name: String,
         copy: Host,
     },
     Query(Value),
     /// A query that the destination already has.
-    KnownQuery,
+    ExistingQuery,
 }
 
 /// The verdicts.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) items: Vec<Item<Object>>,
+    pub(super) items: Vec<PlanItem<DiscoveryObject>>,
     /// The hosts that stay behind because both of their possible names are taken.
     pub(super) name_conflicts: Vec<String>,
 }
 
-pub(super) fn plan(source: &Inventory, here: &Destination) -> Plan {
+pub(super) fn plan(source: &Inventory, here: &DestinationState) -> Plan {
     let mut plan = Plan { items: plan_settings(source, here), name_conflicts: Vec::new() };
     let is_taken = |name: &str| {
         let name = name.to_ascii_lowercase();
@@ -58,28 +58,28 @@ pub(super) fn plan(source: &Inventory, here: &Destination) -> Plan {
     };
     for host in &source.hosts {
         let original = host.name();
-        let what = format!("host {original}");
-        let name = if is_taken(original) { format!("{original}{CONFLICT_SUFFIX}") } else { original.to_owned() };
+        let label = format!("host {original}");
+        let name = if is_taken(original) { format!("{original}{NAME_CONFLICT_SUFFIX}") } else { original.to_owned() };
         if name != original && (is_taken(&name) || source.nodes.contains_key(&name.to_ascii_lowercase())) {
-            plan.items.push(Item::stays_behind(what, format!("this name and {name} are already in use")));
+            plan.items.push(PlanItem::not_copied(label, format!("this name and {name} are already in use")));
             plan.name_conflicts.push(original.to_owned());
             continue;
         }
         for proxy in host.services.iter().filter(|service| is_mesh_service(service)) {
-            let what = format!("service {} on {original}", text(proxy, "ID"));
-            plan.items.push(Item::stays_behind(what, MESH_REASON));
+            let label = format!("service {} on {original}", str_field(proxy, "ID"));
+            plan.items.push(PlanItem::not_copied(label, MESH_UNSUPPORTED_REASON));
         }
-        plan.items.push(Item { what, verdict: plan_host(host, &name, here) });
+        plan.items.push(PlanItem { label, decision: plan_host(host, &name, here) });
     }
     for query in &source.queries {
-        plan.items.extend(plan_query(query, &source.datacenters.own, &here.queries));
+        plan.items.extend(plan_query(query, &source.datacenters.local, &here.queries));
     }
     plan
 }
 
-fn plan_settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
+fn plan_settings(source: &Inventory, here: &DestinationState) -> Vec<PlanItem<DiscoveryObject>> {
     let mut items = Vec::new();
-    let there = &source.datacenters.own;
+    let there = &source.datacenters.local;
     if !there.eq_ignore_ascii_case(&here.datacenter) {
         let step = if here.is_consul {
             format!("Set up Consul with datacenter = \"{there}\"")
@@ -90,21 +90,21 @@ fn plan_settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
             "this cluster is {}, so ?dc={there} and names like web.service.{there}.consul fail here. {step}",
             here.datacenter
         );
-        items.push(Item::stays_behind(format!("the name of the datacenter {there}"), why));
+        items.push(PlanItem::not_copied(format!("the name of the datacenter {there}"), why));
     }
-    for other in source.datacenters.others.iter().filter(|other| **other != here.datacenter) {
+    for other in source.datacenters.federated.iter().filter(|other| **other != here.datacenter) {
         let why = "Konsul forwards no requests to other datacenters, and queries do not fail over to them";
-        items.push(Item::stays_behind(format!("datacenter {other}"), why));
+        items.push(PlanItem::not_copied(format!("datacenter {other}"), why));
     }
     if source.may_be_incomplete {
         let why = "there may be some; use --token-file with a management token of the other cluster";
-        items.push(Item::stays_behind("entries that the token may not read", why));
+        items.push(PlanItem::not_copied("entries that the token may not read", why));
     }
     items
 }
 
 pub(super) fn is_mesh_service(service: &Value) -> bool {
-    !text(service, "Kind").is_empty()
+    !str_field(service, "Kind").is_empty()
 }
 
 /// Returns whether both are the same instance, which clients would otherwise find twice.
@@ -112,70 +112,72 @@ fn is_same_service(own: &Value, other: &Value) -> bool {
     own["Service"] == other["Service"] && (own["ID"] == other["ID"] || own["Port"] == other["Port"])
 }
 
-fn plan_host(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
+fn plan_host(host: &Host, name: &str, here: &DestinationState) -> ImportDecision<DiscoveryObject> {
     let namesake = here.same_name_hosts.get(&host.name().to_ascii_lowercase());
     let own = namesake.map_or(&[][..], |namesake| namesake.services.as_slice());
     let mut copy = host.clone();
-    copy.retain(|service| !is_mesh_service(service) && !own.iter().any(|own| is_same_service(own, service)));
-    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK) {
+    copy.retain_services(|service| !is_mesh_service(service) && !own.iter().any(|own| is_same_service(own, service)));
+    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK_ID) {
         // An external host has no such check, and may be registered only for its name in DNS.
         if namesake.is_some() {
-            return Verdict::NotNeeded("it is registered here with all of its services".to_owned());
+            return ImportDecision::NotNeeded("it is registered here with all of its services".to_owned());
         } else if !copy.checks.is_empty() {
-            return Verdict::NotNeeded("it is a server or an agent without services".to_owned());
+            return ImportDecision::NotNeeded("it is a server or an agent without services".to_owned());
         }
     }
     copy.node["Node"] = name.into();
     if here.is_consul {
-        copy.rename_liveness();
+        copy.rename_liveness_check();
     }
-    Verdict::ComesAlong(Object::Host { original: host.name().to_owned(), copy })
+    ImportDecision::Copied(DiscoveryObject::Host { source_name: host.name().to_owned(), copy })
 }
 
 /// Returns the verdict on a prepared query, and on its failover if that is lost.
-pub(super) fn plan_query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Item<Object>> {
-    let name = text(query, "Name");
-    let what = format!("prepared query {}", if name.is_empty() { text(query, "ID") } else { name });
-    if !text(query, "Session").is_empty() {
-        return vec![Item::stays_behind(what, "it is bound to a session; its client has to create it again")];
+pub(super) fn plan_query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<PlanItem<DiscoveryObject>> {
+    let name = str_field(query, "Name");
+    let label = format!("prepared query {}", if name.is_empty() { str_field(query, "ID") } else { name });
+    if !str_field(query, "Session").is_empty() {
+        return vec![PlanItem::not_copied(label, "it is bound to a session; its client has to create it again")];
     }
     let mut items = Vec::new();
     let mut body = json!({ "Name": name, "Token": query["Token"], "Template": query["Template"],
         "Service": query["Service"], "DNS": query["DNS"] });
-    let failover = elements(&query["Service"]["Failover"], "Datacenters").iter().filter_map(Value::as_str);
+    let failover = array_field(&query["Service"]["Failover"], "Datacenters").iter().filter_map(Value::as_str);
     let others: Vec<&str> = failover.filter(|name| *name != datacenter).collect();
     if !others.is_empty() {
         let why = format!("Konsul cannot ask {}", others.join(", "));
-        items.push(Item::stays_behind(format!("failover of the {what}"), why));
+        items.push(PlanItem::not_copied(format!("failover of the {label}"), why));
     }
     body["Service"]["Failover"]["Datacenters"] = Value::Null;
     // An existing query is not replaced, because nothing shows whether it is a copy or has been changed here.
-    let known = known.iter().find(|known| text(known, "Name") == name && text(known, "Session").is_empty());
-    let verdict = match known {
-        Some(known) if is_same_query(known, &body) => Verdict::ComesAlong(Object::KnownQuery),
-        Some(_) => {
-            Verdict::StaysBehind("this cluster has another one of this name; delete it to import this one".to_owned())
-        }
-        None if body["Token"] == HIDDEN_SECRET => Verdict::StaysBehind(
+    let known = known.iter().find(|known| str_field(known, "Name") == name && str_field(known, "Session").is_empty());
+    let decision = match known {
+        Some(known) if is_same_query(known, &body) => ImportDecision::Copied(DiscoveryObject::ExistingQuery),
+        Some(_) => ImportDecision::NotCopied(
+            "this cluster has another one of this name; delete it to import this one".to_owned(),
+        ),
+        None if body["Token"] == HIDDEN_SECRET => ImportDecision::NotCopied(
             "the other cluster does not reveal its token; create it here with that token".to_owned(),
         ),
-        None => Verdict::ComesAlong(Object::Query(body)),
+        None => ImportDecision::Copied(DiscoveryObject::Query(body)),
     };
-    items.push(Item { what, verdict });
+    items.push(PlanItem { label, decision });
     items
 }
 
 /// Compares two queries. Their tokens may be hidden, so it only matters whether they have one.
 pub(super) fn is_same_query(one: &Value, other: &Value) -> bool {
-    ["Template", "Service", "DNS"].iter().all(|field| without_empty(&one[*field]) == without_empty(&other[*field]))
-        && text(one, "Token").is_empty() == text(other, "Token").is_empty()
+    ["Template", "Service", "DNS"]
+        .iter()
+        .all(|field| without_empty_fields(&one[*field]) == without_empty_fields(&other[*field]))
+        && str_field(one, "Token").is_empty() == str_field(other, "Token").is_empty()
 }
 
 /// Returns whether both catalogs share a host, so that they are the same cluster. Ids of hosts are unique, and an import does not copy
 /// them.
-pub(super) fn is_same_cluster(there: &Nodes, here: &Nodes) -> bool {
-    let ids = |nodes: &Nodes| -> BTreeSet<String> {
-        nodes.values().map(|node| text(node, "ID").to_ascii_lowercase()).filter(|id| !id.is_empty()).collect()
+pub(super) fn is_same_cluster(there: &NodesByName, here: &NodesByName) -> bool {
+    let ids = |nodes: &NodesByName| -> BTreeSet<String> {
+        nodes.values().map(|node| str_field(node, "ID").to_ascii_lowercase()).filter(|id| !id.is_empty()).collect()
     };
     !ids(there).is_disjoint(&ids(here))
 }
@@ -185,36 +187,39 @@ mod tests {
     use super::*;
     use crate::import::transfer::Datacenters;
 
-    fn nodes(names: &[&str]) -> Nodes {
+    fn nodes_named(names: &[&str]) -> NodesByName {
         names.iter().map(|name| (name.to_ascii_lowercase(), json!({ "Node": name, "ID": name }))).collect()
     }
 
     #[test]
     fn a_host_that_both_clusters_have_gets_another_name() {
-        let there = nodes(&["Old", "new", "Both", "odd"]);
+        let there = nodes_named(&["Old", "new", "Both", "odd"]);
         let host =
             |node: &Value| Host { node: node.clone(), services: vec![json!({ "ID": "web" })], checks: Vec::new() };
         let source = Inventory {
-            datacenters: Datacenters { own: String::new(), others: Vec::new() },
+            datacenters: Datacenters { local: String::new(), federated: Vec::new() },
             hosts: there.values().map(host).collect(),
             nodes: there,
             queries: Vec::new(),
             may_be_incomplete: false,
         };
-        let here = Destination {
-            nodes: nodes(&["old", "both", "odd", "odd-consul"]),
+        let here = DestinationState {
+            nodes: nodes_named(&["old", "both", "odd", "odd-consul"]),
             imported_hosts: ["old".to_owned()].into(),
-            ..Destination::default()
+            ..DestinationState::default()
         };
         let Plan { items, name_conflicts } = plan(&source, &here);
-        let names = items.iter().filter_map(|item| match &item.verdict {
-            Verdict::ComesAlong(Object::Host { original, copy }) => Some((original.as_str(), copy.name())),
+        let names = items.iter().filter_map(|item| match &item.decision {
+            ImportDecision::Copied(DiscoveryObject::Host { source_name, copy }) => {
+                Some((source_name.as_str(), copy.name()))
+            }
             _ => None,
         });
         assert_eq!(names.collect::<Vec<_>>(), [("Both", "Both-consul"), ("new", "new"), ("Old", "Old")]);
         assert_eq!(name_conflicts, ["odd"]);
         assert!(
-            is_same_cluster(&nodes(&["a", "b"]), &nodes(&["b"])) && !is_same_cluster(&nodes(&["a"]), &nodes(&["b"]))
+            is_same_cluster(&nodes_named(&["a", "b"]), &nodes_named(&["b"]))
+                && !is_same_cluster(&nodes_named(&["a"]), &nodes_named(&["b"]))
         );
     }
 

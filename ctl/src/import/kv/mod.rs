@@ -9,7 +9,7 @@ use crate::{
     context::Context,
     keys::{
         entries::{Entry, ObjectReader},
-        writes::{Reply, Write, request},
+        writes::{Write, WriteResponse, batch_request},
     },
 };
 use anyhow::{Context as _, ensure};
@@ -23,7 +23,7 @@ use std::{
 };
 
 /// Bytes of the file that are read at a time.
-const READ_BYTES: usize = 256 * 1024;
+const READ_CHUNK_BYTES: usize = 256 * 1024;
 /// The end of the error message for a file in another format.
 const FORMAT_HINT: &str = "expected an export of `konsulctl kv export` or `consul kv export`";
 
@@ -31,7 +31,7 @@ const FORMAT_HINT: &str = "expected an export of `konsulctl kv export` or `consu
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Options {
     /// Number of concurrent batches.
-    pub(crate) in_flight: u32,
+    pub(crate) concurrent_batches: u32,
     /// How long a batch is retried.
     pub(crate) retry_timeout: Duration,
 }
@@ -44,7 +44,7 @@ pub(crate) async fn send_all(
     options: Options,
     context: &Context,
 ) -> anyhow::Result<u64> {
-    let in_flight_max = usize::try_from(options.in_flight).context("--in-flight")?;
+    let in_flight_max = usize::try_from(options.concurrent_batches).context("--in-flight")?;
     let mut under_way: FuturesOrdered<LocalBoxFuture<'_, anyhow::Result<usize>>> = FuturesOrdered::new();
     let mut keys: VecDeque<HashSet<Vec<u8>>> = VecDeque::new();
     let mut confirmed = skipped;
@@ -61,29 +61,29 @@ pub(crate) async fn send_all(
             keys.pop_front();
             confirmed += to_u64(written);
             if let Some(state) = state {
-                state.confirm(confirmed)?;
+                state.record_confirmed(confirmed)?;
             }
         }
         if batch.is_empty() {
             return Ok(confirmed);
         }
         keys.push_back(batch_keys);
-        under_way.push_back(send(batch, options.retry_timeout, context).boxed_local());
+        under_way.push_back(send_batch(batch, options.retry_timeout, context).boxed_local());
     }
 }
 
 /// The entries of a file, of which only a part is in memory.
-pub(crate) struct Entries<R> {
+pub(crate) struct EntryReader<R> {
     source: R,
     decoder: Option<Decoder>,
-    objects: ObjectReader,
+    object_reader: ObjectReader,
     chunk: Vec<u8>,
     /// Number of entries to skip at the beginning.
-    skip: u64,
+    entries_to_skip: u64,
     prefix: String,
 }
 
-impl<R: Read> Iterator for Entries<R> {
+impl<R: Read> Iterator for EntryReader<R> {
     type Item = anyhow::Result<Write>;
 
     fn next(&mut self) -> Option<anyhow::Result<Write>> {
@@ -91,23 +91,25 @@ impl<R: Read> Iterator for Entries<R> {
     }
 }
 
-impl<R: Read> Entries<R> {
-    pub(crate) fn new(source: R, skip: u64, prefix: String) -> Self {
-        let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_BYTES]);
-        Self { source, decoder, objects: ObjectReader::default(), chunk, skip, prefix }
+impl<R: Read> EntryReader<R> {
+    pub(crate) fn new(source: R, entries_to_skip: u64, prefix: String) -> Self {
+        let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_CHUNK_BYTES]);
+        Self { source, decoder, object_reader: ObjectReader::default(), chunk, entries_to_skip, prefix }
     }
 
     fn next_entry(&mut self) -> anyhow::Result<Option<Write>> {
         loop {
-            let number = self.objects.count() + 1;
-            if let Some(entry) = self.objects.next().context(FORMAT_HINT)? {
-                if number <= self.skip {
+            let number = self.object_reader.count() + 1;
+            if let Some(entry) = self.object_reader.next().context(FORMAT_HINT)? {
+                if number <= self.entries_to_skip {
                     continue;
                 }
-                return to_write(&entry, &self.prefix).with_context(|| format!("read entry {number}")).map(Some);
+                return write_from_entry(&entry, &self.prefix)
+                    .with_context(|| format!("read entry {number}"))
+                    .map(Some);
             }
             if !self.read_chunk()? {
-                self.objects.end()?;
+                self.object_reader.check_complete()?;
                 return Ok(None);
             }
         }
@@ -118,24 +120,24 @@ impl<R: Read> Entries<R> {
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         let n = self.source.read(&mut self.chunk).context("read the entries")?;
         if n > 0 {
-            self.objects.push(&decoder.push(&self.chunk[..n])?);
+            self.object_reader.push(&decoder.push(&self.chunk[..n])?);
         } else if let Some(decoder) = self.decoder.take() {
-            self.objects.push(&decoder.finish()?);
+            self.object_reader.push(&decoder.finish()?);
         }
         Ok(true)
     }
 }
 
-fn to_write(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
-    let value = entry.bytes().context("the value is not base64")?;
+fn write_from_entry(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
+    let value = entry.decode_value().context("the value is not base64")?;
     let key = [prefix.as_bytes(), &entry.name()?].concat();
-    Ok(Write { key, value: Some((value, entry.flags)), index: None })
+    Ok(Write { key, value_and_flags: Some((value, entry.flags)), index: None })
 }
 
 /// Writes a batch. Setting a key twice is harmless, so the request may be repeated. Returns the number of entries in the batch.
-async fn send(writes: Vec<Write>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
+async fn send_batch(writes: Vec<Write>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
     let count = writes.len();
-    let reply: Reply = context.client.json_with_retry(&request(writes, false)?, timeout).await?;
-    ensure!(reply.written()? == count, "the server wrote only a part of a batch of {count} keys");
+    let reply: WriteResponse = context.client.json_with_retry(&batch_request(writes, false)?, timeout).await?;
+    ensure!(reply.applied_count()? == count, "the server wrote only a part of a batch of {count} keys");
     Ok(count)
 }

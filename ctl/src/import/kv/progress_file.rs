@@ -51,12 +51,12 @@ impl ProgressFile {
     }
 
     /// Returns the number of entries that need not be imported again.
-    pub(crate) fn confirmed(&self) -> u64 {
+    pub(crate) fn confirmed_entries(&self) -> u64 {
         self.progress.confirmed
     }
 
     /// Records the number of entries that the server has confirmed.
-    pub(crate) fn confirm(&mut self, confirmed: u64) -> anyhow::Result<()> {
+    pub(crate) fn record_confirmed(&mut self, confirmed: u64) -> anyhow::Result<()> {
         self.progress.confirmed = confirmed;
         if self.written_at.elapsed() < WRITE_INTERVAL {
             return Ok(());
@@ -79,7 +79,7 @@ impl ProgressFile {
 
     /// Removes the file after a complete import.
     pub(crate) fn remove(self) -> anyhow::Result<()> {
-        file::remove(&self.path)
+        file::remove_if_exists(&self.path)
     }
 }
 

@@ -1,12 +1,12 @@
 //! Requests to the two clusters of an import. Each of them may be Consul or Konsul.
 
-use super::MANAGEMENT_POLICY;
+use super::MANAGEMENT_POLICY_ID;
 use crate::{
     bearer,
     client::{ApiRequest, Client},
     context::Context,
-    json::{elements, text},
-    server::{Server, Source},
+    json::{array_field, str_field},
+    server::{AddressOrigin, Server},
 };
 use anyhow::Context as _;
 use serde_json::Value;
@@ -15,15 +15,19 @@ use std::time::Duration;
 /// Returns a client for the cluster that is imported. Without a file, it sends the same token as to this cluster.
 pub(crate) fn source(from: &Server, token_file: Option<&str>, context: &Context) -> anyhow::Result<Client> {
     let token = token_file.map(bearer::read_token_file).transpose()?;
-    Ok(context.client.with_servers(vec![from.clone()], Duration::MAX).with_source(Source::Flag).with_token(token))
+    Ok(context
+        .client
+        .with_servers(vec![from.clone()], Duration::MAX)
+        .with_server_source(AddressOrigin::Flag)
+        .with_token(token))
 }
 
 /// The datacenters that a cluster knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Datacenters {
-    pub(crate) own: String,
+    pub(crate) local: String,
     /// Those that it is federated with.
-    pub(crate) others: Vec<String>,
+    pub(crate) federated: Vec<String>,
 }
 
 impl Datacenters {
@@ -31,7 +35,7 @@ impl Datacenters {
         // This list needs no permission. It is sorted by distance, so the cluster's own name is the first.
         let names: Vec<String> = cluster.get("/v1/catalog/datacenters").await?;
         let (own, others) = names.split_first().context("the cluster lists no datacenter")?;
-        Ok(Self { own: own.clone(), others: others.to_vec() })
+        Ok(Self { local: own.clone(), federated: others.to_vec() })
     }
 }
 
@@ -45,8 +49,9 @@ pub(crate) async fn may_hide_entries(cluster: &Client) -> anyhow::Result<bool> {
     }
     match cluster.get::<Value>("/v1/acl/token/self").await {
         Ok(token) => {
-            let manages = matches!(elements(&token, "Policies"), [only] if text(only, "ID") == MANAGEMENT_POLICY);
-            Ok(!manages || !elements(&token, "Roles").is_empty())
+            let manages =
+                matches!(array_field(&token, "Policies"), [only] if str_field(only, "ID") == MANAGEMENT_POLICY_ID);
+            Ok(!manages || !array_field(&token, "Roles").is_empty())
         }
         // Access control is off.
         Err(error) if error.status() == Some(401) => Ok(false),

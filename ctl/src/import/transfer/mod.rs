@@ -7,7 +7,7 @@ mod cluster;
 mod verdict;
 
 pub(crate) use cluster::{Datacenters, may_hide_entries, source, try_write};
-pub(crate) use verdict::{Forecast, Item, Report, Verdict};
+pub(crate) use verdict::{DryRunItem, ImportDecision, PlanItem, Report};
 
 /// The id of the policy `global-management`, which every cluster has.
-pub(crate) const MANAGEMENT_POLICY: &str = "00000000-0000-0000-0000-000000000001";
+pub(crate) const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";

@@ -4,56 +4,56 @@ use serde::Serialize;
 
 /// The decision of an import about an object or a setting of the source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict<T> {
+pub(crate) enum ImportDecision<T> {
     /// It is written in this form.
-    ComesAlong(T),
+    Copied(T),
     /// No client will miss it, for this reason.
     NotNeeded(String),
     /// It is lost. The text has the reason and, if there is one, the next step.
-    StaysBehind(String),
+    NotCopied(String),
 }
 
 /// An object or a setting of the source, with its verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Item<T> {
+pub(crate) struct PlanItem<T> {
     /// Its kind and its name, as in `policy app`.
-    pub(crate) what: String,
-    pub(crate) verdict: Verdict<T>,
+    pub(crate) label: String,
+    pub(crate) decision: ImportDecision<T>,
 }
 
-impl<T> Verdict<T> {
-    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Verdict<U> {
+impl<T> ImportDecision<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> ImportDecision<U> {
         match self {
-            Self::ComesAlong(object) => Verdict::ComesAlong(convert(object)),
-            Self::NotNeeded(why) => Verdict::NotNeeded(why),
-            Self::StaysBehind(why) => Verdict::StaysBehind(why),
+            Self::Copied(object) => ImportDecision::Copied(convert(object)),
+            Self::NotNeeded(why) => ImportDecision::NotNeeded(why),
+            Self::NotCopied(why) => ImportDecision::NotCopied(why),
         }
     }
 }
 
 /// An item for people to read: if it comes along, the text says how.
-pub(crate) type Forecast = Item<String>;
+pub(crate) type DryRunItem = PlanItem<String>;
 
-impl Forecast {
-    pub(crate) fn comes_along(what: impl Into<String>, how: impl Into<String>) -> Self {
-        Self { what: what.into(), verdict: Verdict::ComesAlong(how.into()) }
+impl DryRunItem {
+    pub(crate) fn copied(what: impl Into<String>, how: impl Into<String>) -> Self {
+        Self { label: what.into(), decision: ImportDecision::Copied(how.into()) }
     }
 }
 
-impl<T> Item<T> {
+impl<T> PlanItem<T> {
     /// Returns the line for a report if it stays behind.
-    pub(crate) fn loss(self) -> Option<String> {
+    pub(crate) fn not_copied_message(self) -> Option<String> {
         let mut report = Report::default();
-        report.record_verdict(&self.what, self.verdict);
+        report.record_decision(&self.label, self.decision);
         report.left.pop()
     }
 
     pub(crate) fn not_needed(what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { what: what.into(), verdict: Verdict::NotNeeded(why.into()) }
+        Self { label: what.into(), decision: ImportDecision::NotNeeded(why.into()) }
     }
 
-    pub(crate) fn stays_behind(what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { what: what.into(), verdict: Verdict::StaysBehind(why.into()) }
+    pub(crate) fn not_copied(what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { label: what.into(), decision: ImportDecision::NotCopied(why.into()) }
     }
 }
 
@@ -70,17 +70,17 @@ pub(crate) struct Report {
 
 impl Report {
     /// Returns the object if it comes along, and otherwise records the verdict.
-    pub(crate) fn record_verdict<T>(&mut self, what: &str, verdict: Verdict<T>) -> Option<T> {
+    pub(crate) fn record_decision<T>(&mut self, what: &str, verdict: ImportDecision<T>) -> Option<T> {
         match verdict {
-            Verdict::ComesAlong(object) => return Some(object),
-            Verdict::NotNeeded(why) => self.not_needed.push(format!("{what}: {why}")),
-            Verdict::StaysBehind(why) => self.record_loss(what, &why),
+            ImportDecision::Copied(object) => return Some(object),
+            ImportDecision::NotNeeded(why) => self.not_needed.push(format!("{what}: {why}")),
+            ImportDecision::NotCopied(why) => self.record_not_copied(what, &why),
         }
         None
     }
 
     /// Records that something stays behind.
-    pub(crate) fn record_loss(&mut self, what: &str, why: &str) {
+    pub(crate) fn record_not_copied(&mut self, what: &str, why: &str) {
         self.left.push(format!("{what}: {why}"));
     }
 

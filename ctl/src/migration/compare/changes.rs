@@ -3,16 +3,16 @@
 //! Consul reports the index of a service even to a client that may not read it. So an agent needs no token for this.
 
 use super::{
-    dns::Subject,
+    dns::LookupTarget,
     http::HttpRead,
     observation::Difference,
     requests::RequestKind,
-    scope::Scope,
-    tokens::{AclLists, Caller},
+    scope::ComparisonScope,
+    tokens::{AclLists, ImitatedClient},
 };
 use crate::{
     client::{ApiRequest, Client},
-    json::{elements, text},
+    json::{array_field, str_field},
     path::Path,
 };
 use hyper::StatusCode;
@@ -20,26 +20,33 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Created after the responses of a round, so that it knows each change that they show.
-pub(super) struct Changes<'s> {
-    scope: &'s Scope<'s>,
-    services: BTreeMap<String, bool>,
+pub(super) struct ChangeDetector<'s> {
+    scope: &'s ComparisonScope<'s>,
+    is_changed_by_service: BTreeMap<String, bool>,
     /// Those of Consul and of Konsul.
     acl_lists: Option<[AclLists; 2]>,
 }
 
-impl<'s> Changes<'s> {
-    pub(super) fn new(scope: &'s Scope<'s>) -> Self {
-        Self { scope, services: BTreeMap::new(), acl_lists: None }
+impl<'s> ChangeDetector<'s> {
+    pub(super) fn new(scope: &'s ComparisonScope<'s>) -> Self {
+        Self { scope, is_changed_by_service: BTreeMap::new(), acl_lists: None }
     }
 
-    pub(super) async fn explain(&mut self, content: &RequestKind, difference: &Difference) -> anyhow::Result<bool> {
+    pub(super) async fn explains_difference(
+        &mut self,
+        content: &RequestKind,
+        difference: &Difference,
+    ) -> anyhow::Result<bool> {
         match content {
-            RequestKind::Dns(lookup) => match &lookup.subject {
-                Subject::Service(name) => self.has_service_changed(name).await,
-                Subject::Query(name) => self.has_query_changed(name).await,
-                Subject::OwnNode(_) | Subject::Foreign => Ok(false),
+            RequestKind::Dns(lookup) => match &lookup.target {
+                LookupTarget::Service(name) => self.has_service_changed(name).await,
+                LookupTarget::PreparedQuery(name) => self.has_query_changed(name).await,
+                LookupTarget::OwnNode(_) | LookupTarget::OutsideDomain => Ok(false),
             },
-            RequestKind::Http(HttpRead::Headers | HttpRead::ForeignHost | HttpRead::WithoutCertificate, _) => Ok(false),
+            RequestKind::Http(
+                HttpRead::ResponseHeaders | HttpRead::ProxiedHostName | HttpRead::WithoutCertificate,
+                _,
+            ) => Ok(false),
             RequestKind::Http(_, caller) if self.has_token_changed(caller).await? => Ok(true),
             RequestKind::Http(read, _) => match (read, &difference.item) {
                 (HttpRead::Services, Some(name)) | (HttpRead::Instances(name), Some(_)) => {
@@ -49,7 +56,7 @@ impl<'s> Changes<'s> {
                 (HttpRead::Key(_), Some(_)) => Ok(self
                     .list_if_unchanged(&self.scope.consul, read.path())
                     .await?
-                    .is_none_or(|all| all.iter().any(|it| !text(it, "Session").is_empty()))),
+                    .is_none_or(|all| all.iter().any(|it| !str_field(it, "Session").is_empty()))),
                 _independent_of_data => Ok(false),
             },
         }
@@ -57,13 +64,13 @@ impl<'s> Changes<'s> {
 
     /// Returns a list of Consul, unless it has changed after the copy.
     async fn list_if_unchanged(&self, consul: &Client, path: Path) -> anyhow::Result<Option<Vec<Value>>> {
-        let response = Box::pin(consul.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
+        let response = Box::pin(consul.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
         let has_changed = response.index() > Some(self.scope.copied_index);
         Ok(Some(response.list().await?).filter(|_| !has_changed))
     }
 
     async fn has_service_changed(&mut self, name: &str) -> anyhow::Result<bool> {
-        if let Some(known) = self.services.get(name) {
+        if let Some(known) = self.is_changed_by_service.get(name) {
             return Ok(*known);
         }
         let path = HttpRead::Instances(name.to_owned()).path();
@@ -71,7 +78,7 @@ impl<'s> Changes<'s> {
             Some(in_consul) => has_health_changed(&in_consul, &Box::pin(self.scope.dns.konsul.list(path)).await?),
             None => true,
         };
-        self.services.insert(name.to_owned(), has_changed);
+        self.is_changed_by_service.insert(name.to_owned(), has_changed);
         Ok(has_changed)
     }
 
@@ -82,11 +89,11 @@ impl<'s> Changes<'s> {
         };
         let index = query["RaftIndex"]["ModifyIndex"].as_u64().max(query["ModifyIndex"].as_u64());
         Ok(index > Some(self.scope.copied_index)
-            || self.has_service_changed(text(&query["Service"], "Service")).await?)
+            || self.has_service_changed(str_field(&query["Service"], "Service")).await?)
     }
 
     /// An agent cannot read policies. After a change of its default token's, the operator has to repeat the switch.
-    async fn has_token_changed(&mut self, caller: &Caller) -> anyhow::Result<bool> {
+    async fn has_token_changed(&mut self, caller: &ImitatedClient) -> anyhow::Result<bool> {
         let scope = self.scope;
         let Some(accessor) = caller.accessor.as_ref().filter(|_| scope.is_server) else { return Ok(false) };
         let [consul, konsul] = match &mut self.acl_lists {
@@ -96,18 +103,20 @@ impl<'s> Changes<'s> {
                 Box::pin(AclLists::read(scope.konsul)).await?,
             ]),
         };
-        Ok(consul.has_changed(accessor, konsul, scope.copied_index))
+        Ok(consul.has_token_changed(accessor, konsul, scope.copied_index))
     }
 }
 
 /// Returns whether Konsul has run a check with a new result before Consul. The step before has named the checks that disagreed then.
 fn has_health_changed(in_consul: &[Value], in_konsul: &[Value]) -> bool {
-    fn statuses(instances: &[Value]) -> BTreeMap<[&str; 2], &str> {
-        let checks = instances.iter().flat_map(|instance| elements(instance, "Checks"));
-        checks.map(|check| ([text(check, "Node"), text(check, "CheckID")], text(check, "Status"))).collect()
+    fn status_by_check(instances: &[Value]) -> BTreeMap<[&str; 2], &str> {
+        let checks = instances.iter().flat_map(|instance| array_field(instance, "Checks"));
+        checks
+            .map(|check| ([str_field(check, "Node"), str_field(check, "CheckID")], str_field(check, "Status")))
+            .collect()
     }
-    let known = statuses(in_consul);
-    statuses(in_konsul).iter().any(|(check, status)| known.get(check).is_some_and(|known| known != status))
+    let known = status_by_check(in_consul);
+    status_by_check(in_konsul).iter().any(|(check, status)| known.get(check).is_some_and(|known| known != status))
 }
 
 #[cfg(test)]

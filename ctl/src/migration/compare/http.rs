@@ -1,13 +1,13 @@
 //! Sends an HTTP request that changes nothing, and reduces the response to what a client relies on.
 
 use super::{
-    observation::Observation,
+    observation::ResponseSummary,
     scope::Endpoint,
-    tokens::{Caller, Permission},
+    tokens::{ImitatedClient, Permission},
 };
 use crate::{
-    connection::{self, Driver, Stream},
-    json::text,
+    connection::{self, ConnectionTask, Stream},
+    json::str_field,
     path::Path,
     tls,
 };
@@ -24,19 +24,19 @@ use std::{
 };
 use tokio::net::TcpSocket;
 
-const SECRET_HEADER: &str = "x-konsul-comparison";
+const COMPARISON_SECRET_HEADER: &str = "x-konsul-comparison";
 /// A reverse proxy on the host forwards such a name.
-const FOREIGN_HOST: &str = "consul.example.com";
+const PROXIED_HOST_NAME: &str = "consul.example.com";
 /// The beginnings of the headers that the systems send by themselves.
-const BUILTIN_HEADERS: [&str; 7] =
+const BUILTIN_HEADER_PREFIXES: [&str; 7] =
     ["x-consul-", "content-length", "content-type", "date", "vary", "connection", "transfer-"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HttpRead {
     /// Only the status counts, because the content describes the system itself, or is not copied yet.
-    Status(&'static str),
-    Headers,
-    ForeignHost,
+    StatusCodeOnly(&'static str),
+    ResponseHeaders,
+    ProxiedHostName,
     WithoutCertificate,
     Services,
     Instances(String),
@@ -50,7 +50,7 @@ pub(super) enum HttpRead {
 impl fmt::Display for HttpRead {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ForeignHost => write!(formatter, "a request for the host name {FOREIGN_HOST}"),
+            Self::ProxiedHostName => write!(formatter, "a request for the host name {PROXIED_HOST_NAME}"),
             Self::WithoutCertificate => formatter.write_str("HTTPS without a client certificate"),
             Self::OwnNode(_) => formatter.write_str("GET /v1/catalog/node/HOST"),
             Self::Permissions(_) => formatter.write_str("permissions"),
@@ -62,30 +62,36 @@ impl fmt::Display for HttpRead {
 impl HttpRead {
     pub(super) fn path(&self) -> Path {
         match self {
-            Self::Status(path) => Path::new(path),
-            Self::Headers | Self::ForeignHost | Self::WithoutCertificate => Path::new("/v1/status/leader"),
+            Self::StatusCodeOnly(path) => Path::new(path),
+            Self::ResponseHeaders | Self::ProxiedHostName | Self::WithoutCertificate => Path::new("/v1/status/leader"),
             Self::Services => Path::new("/v1/catalog/services"),
-            Self::Instances(name) => Path::below("/v1/health/service/", name),
-            Self::OwnNode(name) => Path::below("/v1/catalog/node/", name),
+            Self::Instances(name) => Path::of_object("/v1/health/service/", name),
+            Self::OwnNode(name) => Path::of_object("/v1/catalog/node/", name),
             Self::Key(key) => Path::kv(key),
-            Self::Prefix(prefix) => Path::kv(prefix).flag("keys", true).with("separator", "/"),
+            Self::Prefix(prefix) => Path::kv(prefix).with_flag("keys", true).with_param("separator", "/"),
             Self::Permissions(_) => Path::new("/v1/internal/acl/authorize"),
         }
     }
 
-    fn observe(&self, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> anyhow::Result<Observation> {
+    fn summarize_response(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> anyhow::Result<ResponseSummary> {
         // A missing key is a matter of the data, which clients change. A refusal is not.
         let is_absent = status == StatusCode::NOT_FOUND && matches!(self, Self::Key(_) | Self::Prefix(_));
         if status != StatusCode::OK && !is_absent {
-            return Ok(Observation::with_status(format!("status {}", status.as_u16())));
+            return Ok(ResponseSummary::with_status(format!("status {}", status.as_u16())));
         }
-        let mut seen = Observation::with_status("served");
+        let mut seen = ResponseSummary::with_status("served");
         let json = || serde_json::from_slice::<Value>(body);
         match self {
-            Self::Status(_) | Self::ForeignHost | Self::WithoutCertificate | Self::Prefix(_) => {}
-            Self::Headers => {
-                let added =
-                    headers.keys().filter(|name| !BUILTIN_HEADERS.iter().any(|own| name.as_str().starts_with(own)));
+            Self::StatusCodeOnly(_) | Self::ProxiedHostName | Self::WithoutCertificate | Self::Prefix(_) => {}
+            Self::ResponseHeaders => {
+                let added = headers
+                    .keys()
+                    .filter(|name| !BUILTIN_HEADER_PREFIXES.iter().any(|own| name.as_str().starts_with(own)));
                 seen.add_items(added.map(|name| format!("the header {name}")));
             }
             Self::Services => seen.add_items(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
@@ -95,12 +101,13 @@ impl HttpRead {
             Self::Key(_) => {
                 let entry = &json()?[0];
                 seen.add_items(["the key".to_owned()]);
-                seen.secret = Some(format!("{} {}", entry["Flags"], text(entry, "Value")));
+                seen.hidden_content = Some(format!("{} {}", entry["Flags"], str_field(entry, "Value")));
             }
             Self::Permissions(requested) => {
                 let verdicts: Vec<Value> = serde_json::from_slice(body)?;
                 let verdicts = verdicts.iter().map(|it| if it["Allow"] == true { "allowed" } else { "denied" });
-                seen.items.extend(requested.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
+                seen.description_by_item
+                    .extend(requested.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
             }
         }
         Ok(seen)
@@ -109,26 +116,26 @@ impl HttpRead {
 
 fn describe_instance(entry: &Value) -> String {
     let service = &entry["Service"];
-    let owner = if text(service, "Address").is_empty() { &entry["Node"] } else { service };
-    format!("{} at {}:{}", text(service, "ID"), text(owner, "Address"), service["Port"].as_u64().unwrap_or(0))
+    let owner = if str_field(service, "Address").is_empty() { &entry["Node"] } else { service };
+    format!("{} at {}:{}", str_field(service, "ID"), str_field(owner, "Address"), service["Port"].as_u64().unwrap_or(0))
 }
 
-type Connection = (SendRequest<Full<Bytes>>, Driver);
+type Connection = (SendRequest<Full<Bytes>>, ConnectionTask);
 
 /// The idle connections to one system.
 #[derive(Default)]
-pub(super) struct Connections(HashMap<(SocketAddr, Option<IpAddr>), Connection>);
+pub(super) struct ConnectionPool(HashMap<(SocketAddr, Option<IpAddr>), Connection>);
 
-impl Connections {
+impl ConnectionPool {
     pub(super) async fn send(
         &mut self,
         read: &HttpRead,
-        caller: &Caller,
+        caller: &ImitatedClient,
         endpoint: &Endpoint,
-    ) -> anyhow::Result<Observation> {
+    ) -> anyhow::Result<ResponseSummary> {
         if *read == HttpRead::WithoutCertificate {
-            let is_refused = Box::pin(tls::needs_certificate(endpoint.address)).await?;
-            return Ok(Observation::with_status(if is_refused { "refused" } else { "served" }));
+            let is_refused = Box::pin(tls::needs_client_certificate(endpoint.address)).await?;
+            return Ok(ResponseSummary::with_status(if is_refused { "refused" } else { "served" }));
         }
         let key = (endpoint.address, endpoint.source);
         let mut connection = match self.0.remove(&key).filter(|(sender, _)| !sender.is_closed()) {
@@ -163,13 +170,14 @@ async fn connect(endpoint: &Endpoint) -> anyhow::Result<Connection> {
 async fn exchange(
     (sender, _): &mut Connection,
     read: &HttpRead,
-    caller: &Caller,
+    caller: &ImitatedClient,
     endpoint: &Endpoint,
-) -> anyhow::Result<Observation> {
-    let host = if *read == HttpRead::ForeignHost { FOREIGN_HOST.to_owned() } else { endpoint.address.to_string() };
+) -> anyhow::Result<ResponseSummary> {
+    let host =
+        if *read == HttpRead::ProxiedHostName { PROXIED_HOST_NAME.to_owned() } else { endpoint.address.to_string() };
     let mut request = Request::get(read.path().as_str()).header(HOST, host);
-    if let Some(secret) = &endpoint.secret {
-        request = request.header(SECRET_HEADER, secret);
+    if let Some(secret) = &endpoint.standby_bypass_secret {
+        request = request.header(COMPARISON_SECRET_HEADER, secret);
     }
     if let Some(token) = &caller.secret {
         request = request.header(TOKEN, token);
@@ -180,7 +188,7 @@ async fn exchange(
     };
     sender.ready().await?;
     let (head, body) = sender.send_request(request?).await?.into_parts();
-    read.observe(head.status, &head.headers, &body.collect().await?.to_bytes())
+    read.summarize_response(head.status, &head.headers, &body.collect().await?.to_bytes())
 }
 
 #[cfg(test)]
@@ -193,8 +201,8 @@ mod tests {
     use std::{io::ErrorKind, net::TcpListener, rc::Rc};
 
     fn compare_bodies(read: &HttpRead, bodies: [Value; 2]) -> Vec<Difference> {
-        let [consul, konsul] =
-            bodies.map(|it| read.observe(StatusCode::OK, &HeaderMap::new(), it.to_string().as_bytes()).unwrap());
+        let [consul, konsul] = bodies
+            .map(|it| read.summarize_response(StatusCode::OK, &HeaderMap::new(), it.to_string().as_bytes()).unwrap());
         differences(&consul, &konsul)
     }
 
@@ -219,8 +227,13 @@ mod tests {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
         let address = other.local_addr().unwrap();
-        let endpoint =
-            Endpoint { address, is_encrypted: false, source: None, secret: None, owns_address: Rc::new(|_| false) };
+        let endpoint = Endpoint {
+            address,
+            is_encrypted: false,
+            source: None,
+            standby_bypass_secret: None,
+            owns_address: Rc::new(|_| false),
+        };
         assert!(connect(&endpoint).await.is_err());
         assert_eq!(other.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     }

@@ -10,13 +10,13 @@ mod requests;
 mod scope;
 mod tokens;
 
-pub(super) use scope::{DnsScope, Endpoint, Listener, Scope};
+pub(super) use scope::{ComparisonScope, DnsScope, Endpoint, ListenerPair};
 
 use super::loss::{LossKind, Losses};
-use changes::Changes;
-use dns::{Subject, TTL_ITEM};
-use http::{Connections, HttpRead};
-use observation::{Difference, MISSING, Observation, differences};
+use changes::ChangeDetector;
+use dns::{LookupTarget, TTL_ITEM_LABEL};
+use http::{ConnectionPool, HttpRead};
+use observation::{Difference, MISSING_ITEM_LABEL, ResponseSummary, differences};
 use requests::{Request, RequestKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -31,29 +31,33 @@ const RETRY_DELAYS_MS: [u64; 5] = [250, 750, 2000, 3000, 4000];
 const DIFFERENCES_PER_LINE_MAX: usize = 3;
 
 /// A request with different responses.
-struct Finding<'r> {
+struct Mismatch<'r> {
     request: &'r Request<'r>,
     kind: LossKind,
     differences: Vec<Difference>,
 }
 
 struct Comparison<'s> {
-    scope: &'s Scope<'s>,
-    consul: Connections,
-    konsul: Connections,
+    scope: &'s ComparisonScope<'s>,
+    consul: ConnectionPool,
+    konsul: ConnectionPool,
     /// The number of requests whose differences were all due to later changes.
-    explained_count: usize,
+    explained_mismatch_count: usize,
 }
 
-pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
+pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     let began = Instant::now();
     let late = |what: &str| Losses::with_kind(LossKind::NotCompared, [format!("the time did not suffice {what}")]);
-    let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::for_host(scope))).await else {
+    let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::requests_for_host(scope))).await else {
         return Ok(late("to list the services, keys and tokens"));
     };
     let requests = requests?;
-    let mut comparison =
-        Comparison { scope, consul: Connections::default(), konsul: Connections::default(), explained_count: 0 };
+    let mut comparison = Comparison {
+        scope,
+        consul: ConnectionPool::default(),
+        konsul: ConnectionPool::default(),
+        explained_mismatch_count: 0,
+    };
     let mut losses = Losses::default();
     let mut findings = Vec::new();
     for (sent, request) in requests.iter().enumerate() {
@@ -61,29 +65,33 @@ pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
             losses = late(&format!("for {} of {} requests, from {request} on", requests.len() - sent, requests.len()));
             break;
         }
-        findings.extend(comparison.send(request).await);
+        findings.extend(comparison.compare_request(request).await);
     }
     if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.retain_persistent(&mut findings))).await.is_err() {
         losses.merge(&late("to confirm that the differences last"));
     }
-    for Finding { request, kind, differences } in &findings {
+    for Mismatch { request, kind, differences } in &findings {
         let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::describe).collect();
         let rest = if differences.len() > words.len() { "; and more" } else { "" };
         losses.add(*kind, [format!("{request}: {}{rest}", words.join("; "))]);
     }
-    if scope.http.is_empty() {
+    if scope.http_listeners.is_empty() {
         losses.add(LossKind::NotCompared, ["reads and permissions: Konsul takes over no port for HTTP".to_owned()]);
     }
     tracing::info!(
         "of {} requests, {} differ, and {} were not compared because their subject changed after the copy",
         requests.len(),
         findings.len(),
-        comparison.explained_count
+        comparison.explained_mismatch_count
     );
     Ok(losses)
 }
 
-async fn observe(content: &RequestKind, endpoint: &Endpoint, connections: &mut Connections) -> Observation {
+async fn send_and_summarize(
+    content: &RequestKind,
+    endpoint: &Endpoint,
+    connections: &mut ConnectionPool,
+) -> ResponseSummary {
     let sent = match content {
         RequestKind::Dns(lookup) => timeout(RESPONSE_TIMEOUT, Box::pin(lookup.send(endpoint))).await,
         RequestKind::Http(read, caller) => {
@@ -92,39 +100,39 @@ async fn observe(content: &RequestKind, endpoint: &Endpoint, connections: &mut C
     };
     sent.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| {
         tracing::warn!("{} did not respond to the comparison: {error:#}", endpoint.address);
-        Observation::default()
+        ResponseSummary::default()
     })
 }
 
 impl Comparison<'_> {
     /// Sends one request at a time, because all hosts do so at once, beside the clients.
-    async fn send<'r>(&mut self, request: &'r Request<'r>) -> Option<Finding<'r>> {
-        let Request { listener, content } = request;
+    async fn compare_request<'r>(&mut self, request: &'r Request<'r>) -> Option<Mismatch<'r>> {
+        let Request { listener, kind: content } = request;
         let (consul, konsul) = tokio::join!(
-            observe(content, &listener.consul, &mut self.consul),
-            observe(content, &listener.konsul, &mut self.konsul)
+            send_and_summarize(content, &listener.consul, &mut self.consul),
+            send_and_summarize(content, &listener.konsul, &mut self.konsul)
         );
         let mut differences = differences(&consul, &konsul);
-        if let RequestKind::Http(HttpRead::Headers, _) = content {
+        if let RequestKind::Http(HttpRead::ResponseHeaders, _) = content {
             // Clients ignore further headers.
-            differences.retain(|difference| difference.consul != MISSING);
+            differences.retain(|difference| difference.consul_value != MISSING_ITEM_LABEL);
         }
         let kind = match content {
             _ if consul.status.is_none() => LossKind::NotCompared,
             // `plan` names the settings behind these differences with the same kinds, so the operator need not accept a wider one.
-            RequestKind::Dns(lookup) if lookup.subject == Subject::Foreign => LossKind::Recursors,
-            RequestKind::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM)) => {
+            RequestKind::Dns(lookup) if lookup.target == LookupTarget::OutsideDomain => LossKind::Recursors,
+            RequestKind::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM_LABEL)) => {
                 LossKind::DnsRecords
             }
-            RequestKind::Http(HttpRead::Headers, _) if consul.status == konsul.status => LossKind::Headers,
+            RequestKind::Http(HttpRead::ResponseHeaders, _) if consul.status == konsul.status => LossKind::Headers,
             RequestKind::Dns(_) => LossKind::DnsAnswers,
             RequestKind::Http(HttpRead::Permissions(_) | HttpRead::WithoutCertificate, _) => LossKind::Permissions,
             RequestKind::Http(..) => LossKind::Responses,
         };
-        (!differences.is_empty()).then_some(Finding { request, kind, differences })
+        (!differences.is_empty()).then_some(Mismatch { request, kind, differences })
     }
 
-    async fn retain_persistent(&mut self, findings: &mut Vec<Finding<'_>>) {
+    async fn retain_persistent(&mut self, findings: &mut Vec<Mismatch<'_>>) {
         for delay_ms in RETRY_DELAYS_MS {
             if findings.is_empty() {
                 return;
@@ -132,24 +140,24 @@ impl Comparison<'_> {
             sleep(Duration::from_millis(delay_ms)).await;
             let mut again = Vec::new();
             for finding in &*findings {
-                again.extend(self.send(finding.request).await);
+                again.extend(self.compare_request(finding.request).await);
             }
-            let mut changes = Changes::new(self.scope);
+            let mut changes = ChangeDetector::new(self.scope);
             for finding in &mut again {
                 finding.retain_unexplained(&mut changes).await;
             }
-            self.explained_count += again.extract_if(.., |finding| finding.differences.is_empty()).count();
+            self.explained_mismatch_count += again.extract_if(.., |finding| finding.differences.is_empty()).count();
             *findings = again;
         }
     }
 }
 
-impl Finding<'_> {
-    async fn retain_unexplained(&mut self, changes: &mut Changes<'_>) {
+impl Mismatch<'_> {
+    async fn retain_unexplained(&mut self, changes: &mut ChangeDetector<'_>) {
         for difference in std::mem::take(&mut self.differences) {
             // A failed search explains nothing. The next round repeats it.
             if self.differences.len() <= DIFFERENCES_PER_LINE_MAX
-                && !Box::pin(changes.explain(&self.request.content, &difference)).await.unwrap_or(false)
+                && !Box::pin(changes.explains_difference(&self.request.kind, &difference)).await.unwrap_or(false)
             {
                 self.differences.push(difference);
             }

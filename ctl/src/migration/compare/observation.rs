@@ -2,69 +2,78 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-const NO_RESPONSE: &str = "no response";
-pub(super) const MISSING: &str = "missing";
+const NO_RESPONSE_LABEL: &str = "no response";
+pub(super) const MISSING_ITEM_LABEL: &str = "missing";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Observation {
+pub(super) struct ResponseSummary {
     /// The status of HTTP, or the response code of DNS; `None`: there was no valid response.
     pub(super) status: Option<String>,
     /// The entries of the response, each with a description. They contain no secret.
-    pub(super) items: BTreeMap<String, String>,
+    pub(super) description_by_item: BTreeMap<String, String>,
     /// Content that is compared, but never shown.
-    pub(super) secret: Option<String>,
+    pub(super) hidden_content: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Difference {
     /// `None`: the status differs.
     pub(super) item: Option<String>,
-    pub(super) consul: String,
-    pub(super) konsul: String,
+    pub(super) consul_value: String,
+    pub(super) konsul_value: String,
 }
 
-impl Observation {
+impl ResponseSummary {
     pub(super) fn with_status(status: impl Into<String>) -> Self {
         Self { status: Some(status.into()), ..Self::default() }
     }
 
     pub(super) fn add_items(&mut self, items: impl IntoIterator<Item = String>) {
-        self.items.extend(items.into_iter().map(|item| (item, "listed".to_owned())));
+        self.description_by_item.extend(items.into_iter().map(|item| (item, "listed".to_owned())));
     }
 }
 
 impl Difference {
     fn new(item: Option<&str>, [consul, konsul]: [&str; 2]) -> Self {
-        Self { item: item.map(str::to_owned), consul: consul.to_owned(), konsul: konsul.to_owned() }
+        Self { item: item.map(str::to_owned), consul_value: consul.to_owned(), konsul_value: konsul.to_owned() }
     }
 
     pub(super) fn describe(&self) -> String {
         let item = self.item.as_ref().map(|item| format!("{} is ", item.replace(char::is_control, " ")));
-        format!("{}{} in Consul, {} in Konsul", item.unwrap_or_default(), self.consul, self.konsul)
+        format!("{}{} in Consul, {} in Konsul", item.unwrap_or_default(), self.consul_value, self.konsul_value)
     }
 }
 
 /// Two missing responses count as a difference, because they are no evidence.
-pub(super) fn differences(consul: &Observation, konsul: &Observation) -> Vec<Difference> {
+pub(super) fn differences(consul: &ResponseSummary, konsul: &ResponseSummary) -> Vec<Difference> {
     let both = [consul, konsul];
     if consul.status != konsul.status || consul.status.is_none() {
-        return vec![Difference::new(None, both.map(|it| it.status.as_deref().unwrap_or(NO_RESPONSE)))];
+        return vec![Difference::new(None, both.map(|it| it.status.as_deref().unwrap_or(NO_RESPONSE_LABEL)))];
     }
-    if consul.items == konsul.items && consul.secret != konsul.secret {
+    if consul.description_by_item == konsul.description_by_item && consul.hidden_content != konsul.hidden_content {
         return vec![Difference::new(Some("the content"), ["one value", "another"])];
     }
-    let items: BTreeSet<&String> = consul.items.keys().chain(konsul.items.keys()).collect();
-    let describe =
-        |item: &String| Difference::new(Some(item), both.map(|it| it.items.get(item).map_or(MISSING, String::as_str)));
-    items.into_iter().filter(|item| consul.items.get(*item) != konsul.items.get(*item)).map(describe).collect()
+    let items: BTreeSet<&String> = consul.description_by_item.keys().chain(konsul.description_by_item.keys()).collect();
+    let describe = |item: &String| {
+        Difference::new(
+            Some(item),
+            both.map(|it| it.description_by_item.get(item).map_or(MISSING_ITEM_LABEL, String::as_str)),
+        )
+    };
+    items
+        .into_iter()
+        .filter(|item| consul.description_by_item.get(*item) != konsul.description_by_item.get(*item))
+        .map(describe)
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn response(items: &[&str], secret: &str) -> Observation {
-        let mut observation = Observation { secret: Some(secret.to_owned()), ..Observation::with_status("200") };
+    fn response(items: &[&str], secret: &str) -> ResponseSummary {
+        let mut observation =
+            ResponseSummary { hidden_content: Some(secret.to_owned()), ..ResponseSummary::with_status("200") };
         observation.add_items(items.iter().map(|item| (*item).to_owned()));
         observation
     }
@@ -75,9 +84,9 @@ mod tests {
         for (consul, konsul, expected) in [
             (response(&["a", "b"], "s"), response(&["b", "a"], "s"), ""),
             (response(&["a", "b"], ""), response(&["b", "c"], ""), moved),
-            (response(&["a"], "s"), Observation::with_status("403"), "200 in Consul, 403 in Konsul"),
+            (response(&["a"], "s"), ResponseSummary::with_status("403"), "200 in Consul, 403 in Konsul"),
             (response(&[], "s"), response(&[], "t"), "the content is one value in Consul, another in Konsul"),
-            (Observation::default(), Observation::default(), "no response in Consul, no response in Konsul"),
+            (ResponseSummary::default(), ResponseSummary::default(), "no response in Consul, no response in Konsul"),
         ] {
             let lines: Vec<String> = differences(&consul, &konsul).iter().map(Difference::describe).collect();
             assert_eq!(lines.join("; "), expected);

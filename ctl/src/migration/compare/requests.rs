@@ -1,17 +1,17 @@
 //! Chooses the requests of this host. The coordinator covers the data, and each other host what depends on its own settings.
 
 use super::{
-    dns::{Lookup, Subject},
+    dns::{Lookup, LookupTarget},
     http::HttpRead,
-    scope::{Listener, Scope},
-    tokens::{AclLists, Caller, Permission, UNLISTED_NAME},
+    scope::{ComparisonScope, ListenerPair},
+    tokens::{AclLists, ImitatedClient, NAME_WITHOUT_EXACT_RULE, Permission},
 };
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
     client::Client,
-    import::acl::default_token,
-    json::text,
-    path::{Path, normalized},
+    import::acl::read_default_token,
+    json::str_field,
+    path::{Path, normalized_key},
 };
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
@@ -22,17 +22,17 @@ use std::{
 };
 
 /// The size of a sample of services, queries, prefixes or keys. With it, a host sends about 200 requests to each system.
-const SAMPLE_MAX: usize = 8;
+const SAMPLE_SIZE_MAX: usize = 8;
 /// The prefixes that the coordinator lists to find keys.
-const PREFIXES_MAX: usize = 64;
+const LISTED_PREFIXES_MAX: usize = 64;
 /// The tokens that also read the sample. The others only have their permissions checked.
-const READING_TOKENS_MAX: usize = 100;
+const SAMPLE_READER_TOKENS_MAX: usize = 100;
 const PERMISSIONS_PER_TOKEN_MAX: usize = 512;
 /// Consul accepts no more.
 const PERMISSIONS_PER_REQUEST_MAX: usize = 64;
 /// The service of the servers, whose port differs after every move.
-const SERVER_SERVICE: &str = "consul";
-const STATUS_PATHS: [&str; 9] = [
+const SERVER_SERVICE_NAME: &str = "consul";
+const STATUS_CODE_ONLY_PATHS: [&str; 9] = [
     "/v1/agent/self",
     "/v1/agent/services",
     "/v1/agent/checks",
@@ -46,18 +46,18 @@ const STATUS_PATHS: [&str; 9] = [
 
 pub(super) enum RequestKind {
     Dns(Lookup),
-    Http(HttpRead, Rc<Caller>),
+    Http(HttpRead, Rc<ImitatedClient>),
 }
 
 pub(super) struct Request<'s> {
-    pub(super) listener: &'s Listener,
-    pub(super) content: RequestKind,
+    pub(super) listener: &'s ListenerPair,
+    pub(super) kind: RequestKind,
 }
 
 impl fmt::Display for Request<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let port = self.listener.consul.address.port();
-        match &self.content {
+        match &self.kind {
             RequestKind::Dns(lookup) => write!(formatter, "{lookup} at port {port}"),
             RequestKind::Http(read, caller) => write!(formatter, "{read} at port {port}, {}", caller.description),
         }
@@ -65,7 +65,10 @@ impl fmt::Display for Request<'_> {
 }
 
 /// Returns at most `count` items, evenly spread.
-fn sample<T>(items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>, count: usize) -> impl Iterator<Item = T> {
+fn sample_evenly<T>(
+    items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
+    count: usize,
+) -> impl Iterator<Item = T> {
     let items = items.into_iter();
     let step = items.len().div_ceil(count).max(1);
     items.step_by(step)
@@ -90,7 +93,7 @@ struct ObjectNames {
 }
 
 impl ObjectNames {
-    async fn read(scope: &Scope<'_>) -> anyhow::Result<Self> {
+    async fn read(scope: &ComparisonScope<'_>) -> anyhow::Result<Self> {
         let mut names = Self { prefixes: vec![String::new()], ..Self::default() };
         for system in [&scope.dns.consul, scope.konsul] {
             let all = get_or_null(system, "/v1/catalog/services").await?;
@@ -98,18 +101,22 @@ impl ObjectNames {
             let own = get_or_null(system, "/v1/agent/services").await?;
             names
                 .own_services
-                .extend(own.as_object().into_iter().flatten().map(|(_, it)| text(it, "Service").to_owned()));
+                .extend(own.as_object().into_iter().flatten().map(|(_, it)| str_field(it, "Service").to_owned()));
         }
-        names.services.remove(SERVER_SERVICE);
-        names.own_services.remove(SERVER_SERVICE);
+        names.services.remove(SERVER_SERVICE_NAME);
+        names.own_services.remove(SERVER_SERVICE_NAME);
         let queries = get_or_null(&scope.dns.consul, "/v1/query").await?;
-        for query in queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVER_SERVICE) {
-            let service = names.services.first().filter(|_| !text(&query["Template"], "Type").is_empty());
-            let name = format!("{}{}", text(query, "Name"), service.map_or("", String::as_str));
+        for query in
+            queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVER_SERVICE_NAME)
+        {
+            let service = names.services.first().filter(|_| !str_field(&query["Template"], "Type").is_empty());
+            let name = format!("{}{}", str_field(query, "Name"), service.map_or("", String::as_str));
             // The id of a query without a name is a secret.
             names.queries.extend(Some(name).filter(|name| !name.is_empty()));
         }
-        names.find_keys(&scope.consul, if scope.is_coordinator { PREFIXES_MAX } else { SAMPLE_MAX }).await?;
+        names
+            .find_keys(&scope.consul, if scope.is_coordinator { LISTED_PREFIXES_MAX } else { SAMPLE_SIZE_MAX })
+            .await?;
         Ok(names)
     }
 
@@ -119,125 +126,136 @@ impl ObjectNames {
             let Some(prefix) = self.prefixes.get(position).cloned() else { break };
             let listed = get_or_null(consul, HttpRead::Prefix(prefix.clone()).path()).await?;
             let listed = listed.as_array().into_iter().flatten().filter_map(Value::as_str);
-            let listed = listed.filter(|name| *name != prefix && normalized(name.as_bytes()).is_none());
+            let listed = listed.filter(|name| *name != prefix && normalized_key(name.as_bytes()).is_none());
             let (prefixes, keys): (Vec<_>, Vec<_>) = listed.map(str::to_owned).partition(|name| name.ends_with('/'));
-            self.prefixes.extend(sample(prefixes, prefixes_max));
+            self.prefixes.extend(sample_evenly(prefixes, prefixes_max));
             self.keys.extend(keys.into_iter().next());
         }
         Ok(())
     }
 
     fn services(&self, count: usize) -> BTreeSet<String> {
-        sample(&self.services, count).chain(sample(&self.own_services, count)).cloned().collect()
+        sample_evenly(&self.services, count).chain(sample_evenly(&self.own_services, count)).cloned().collect()
     }
 
-    fn permissions(&self) -> BTreeSet<Permission> {
+    fn permissions_to_check(&self) -> BTreeSet<Permission> {
         let services =
-            self.services(SAMPLE_MAX).into_iter().flat_map(|name| Permission::read_and_write("service", &name));
+            self.services(SAMPLE_SIZE_MAX).into_iter().flat_map(|name| Permission::read_and_write("service", &name));
         services.chain(self.keys.iter().flat_map(|key| Permission::read_and_write("key", key))).collect()
     }
 
-    fn reads(&self, host: &str) -> Vec<HttpRead> {
-        let mut reads =
-            vec![HttpRead::Services, HttpRead::OwnNode(host.to_owned()), HttpRead::Key(UNLISTED_NAME.to_owned())];
-        reads.extend(STATUS_PATHS.map(HttpRead::Status));
-        reads.extend(self.services(SAMPLE_MAX).into_iter().filter(|name| !name.contains('/')).map(HttpRead::Instances));
+    fn http_reads(&self, host: &str) -> Vec<HttpRead> {
+        let mut reads = vec![
+            HttpRead::Services,
+            HttpRead::OwnNode(host.to_owned()),
+            HttpRead::Key(NAME_WITHOUT_EXACT_RULE.to_owned()),
+        ];
+        reads.extend(STATUS_CODE_ONLY_PATHS.map(HttpRead::StatusCodeOnly));
+        reads.extend(
+            self.services(SAMPLE_SIZE_MAX).into_iter().filter(|name| !name.contains('/')).map(HttpRead::Instances),
+        );
         // The last one is the deepest, and so the cheapest to list.
         reads.extend(self.prefixes.last().cloned().map(HttpRead::Prefix));
         reads.extend(self.keys.iter().cloned().map(HttpRead::Key));
         reads
     }
 
-    fn lookups(&self, scope: &Scope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
-        let mut subjects = vec![Subject::OwnNode(scope.name.to_owned()), Subject::Service(SERVER_SERVICE.to_owned())];
-        subjects.extend(scope.dns.has_recursors.then_some(Subject::Foreign));
+    fn dns_lookups(&self, scope: &ComparisonScope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
+        let mut subjects =
+            vec![LookupTarget::OwnNode(scope.name.to_owned()), LookupTarget::Service(SERVER_SERVICE_NAME.to_owned())];
+        subjects.extend(scope.dns.has_recursors.then_some(LookupTarget::OutsideDomain));
         let mut questions: Vec<_> = subjects.into_iter().map(|subject| (subject, RecordType::A)).collect();
-        let queries = sample(&self.queries, count).cloned().map(Subject::Query);
+        let queries = sample_evenly(&self.queries, count).cloned().map(LookupTarget::PreparedQuery);
         // In DNS, the part before a dot is a tag.
         let services = self.services(count).into_iter().filter(|name| !name.contains('.'));
-        for subject in services.map(Subject::Service).chain(queries) {
+        for subject in services.map(LookupTarget::Service).chain(queries) {
             questions.extend([RecordType::A, RecordType::SRV].map(|kind| (subject.clone(), kind)));
         }
-        let both = |(subject, kind): (Subject, RecordType)| {
-            [false, true].map(|is_tcp| Lookup { subject: subject.clone(), domain: domain.to_owned(), kind, is_tcp })
+        let both = |(subject, kind): (LookupTarget, RecordType)| {
+            [false, true].map(|is_tcp| Lookup { target: subject.clone(), domain: domain.to_owned(), kind, is_tcp })
         };
         questions.into_iter().flat_map(both).filter(Lookup::is_valid).collect()
     }
 }
 
 fn permission_checks(mut permissions: BTreeSet<Permission>) -> Vec<HttpRead> {
-    permissions.extend(Permission::general());
+    permissions.extend(Permission::for_unnamed_resources());
     Vec::from_iter(permissions)
         .chunks(PERMISSIONS_PER_REQUEST_MAX)
         .map(|some| HttpRead::Permissions(some.to_vec()))
         .collect()
 }
 
-fn caller_requests(caller: Caller, reads: Vec<HttpRead>, listener: &Listener) -> impl Iterator<Item = Request<'_>> {
+fn caller_requests(
+    caller: ImitatedClient,
+    reads: Vec<HttpRead>,
+    listener: &ListenerPair,
+) -> impl Iterator<Item = Request<'_>> {
     let caller = Rc::new(caller);
-    reads.into_iter().map(move |read| Request { listener, content: RequestKind::Http(read, Rc::clone(&caller)) })
+    reads.into_iter().map(move |read| Request { listener, kind: RequestKind::Http(read, Rc::clone(&caller)) })
 }
 
-pub(super) async fn for_host<'s>(scope: &'s Scope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
+pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
     let names = ObjectNames::read(scope).await?;
     let mut requests = Vec::new();
-    let mut reads = names.reads(scope.name);
-    let default = Box::pin(default_token(&scope.consul)).await?;
+    let mut reads = names.http_reads(scope.name);
+    let default = Box::pin(read_default_token(&scope.consul)).await?;
     let mut accessor = None;
     if scope.has_access_control {
-        reads.extend(permission_checks(names.permissions()));
-        accessor = Some(default.as_ref().map_or(ANONYMOUS_TOKEN_ID, |token| text(token, "AccessorID")).to_owned());
+        reads.extend(permission_checks(names.permissions_to_check()));
+        accessor = Some(default.as_ref().map_or(ANONYMOUS_TOKEN_ID, |token| str_field(token, "AccessorID")).to_owned());
     }
-    let caller = |words: &str, secret| Caller { description: words.to_owned(), secret, accessor: accessor.clone() };
-    for listener in &scope.http {
-        let mut all = [&[HttpRead::Headers, HttpRead::ForeignHost], &reads[..]].concat();
+    let caller =
+        |words: &str, secret| ImitatedClient { description: words.to_owned(), secret, accessor: accessor.clone() };
+    for listener in &scope.http_listeners {
+        let mut all = [&[HttpRead::ResponseHeaders, HttpRead::ProxiedHostName], &reads[..]].concat();
         all.extend(listener.consul.is_encrypted.then_some(HttpRead::WithoutCertificate));
         requests.extend(caller_requests(caller("without a token", None), all, listener));
-        if let Some(secret) = default.as_ref().map(|token| text(token, "SecretID").to_owned()) {
+        if let Some(secret) = default.as_ref().map(|token| str_field(token, "SecretID").to_owned()) {
             requests.extend(caller_requests(caller("with the default token", Some(secret)), reads.clone(), listener));
         }
     }
-    let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_MAX };
+    let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_SIZE_MAX };
     for listener in &scope.dns.listeners {
         for domain in &scope.dns.domains {
-            let lookups = names.lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_MAX));
-            requests.extend(lookups.into_iter().map(|lookup| Request { listener, content: RequestKind::Dns(lookup) }));
+            let lookups = names.dns_lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_SIZE_MAX));
+            requests.extend(lookups.into_iter().map(|lookup| Request { listener, kind: RequestKind::Dns(lookup) }));
         }
     }
-    if let Some(listener) = scope.http.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
-        requests.extend(Box::pin(for_all_tokens(scope, &names, listener)).await?);
+    if let Some(listener) = scope.http_listeners.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
+        requests.extend(Box::pin(requests_for_all_tokens(scope, &names, listener)).await?);
     }
     Ok(requests)
 }
 
-async fn for_all_tokens<'s>(
-    scope: &Scope<'_>,
+async fn requests_for_all_tokens<'s>(
+    scope: &ComparisonScope<'_>,
     names: &ObjectNames,
-    listener: &'s Listener,
+    listener: &'s ListenerPair,
 ) -> anyhow::Result<Vec<Request<'s>>> {
     let lists = AclLists::read(&scope.consul).await?;
     let mut of_policies = BTreeMap::new();
     for id in lists.policies.keys() {
-        let policy = get_or_null(&scope.consul, Path::below("/v1/acl/policy/", id)).await?;
-        of_policies.insert(id.as_str(), Permission::from_rules(text(&policy, "Rules")));
+        let policy = get_or_null(&scope.consul, Path::of_object("/v1/acl/policy/", id)).await?;
+        of_policies.insert(id.as_str(), Permission::from_rules(str_field(&policy, "Rules")));
     }
-    let reading: BTreeSet<&String> = sample(lists.tokens.keys(), READING_TOKENS_MAX).collect();
+    let reading: BTreeSet<&String> = sample_evenly(lists.tokens.keys(), SAMPLE_READER_TOKENS_MAX).collect();
     let mut requests = Vec::new();
     for accessor in lists.tokens.keys().filter(|accessor| !accessor.is_empty()) {
-        let token = get_or_null(&scope.consul, Path::below("/v1/acl/token/", accessor)).await?;
+        let token = get_or_null(&scope.consul, Path::of_object("/v1/acl/token/", accessor)).await?;
         let Some(secret) = token["SecretID"].as_str() else { continue };
         let mentioned = lists
             .relevant_permissions(accessor, &of_policies)
             .into_iter()
-            .chain(Permission::from_rules(text(&token, "Rules")));
+            .chain(Permission::from_rules(str_field(&token, "Rules")));
         let mut permissions: BTreeSet<_> = mentioned.take(PERMISSIONS_PER_TOKEN_MAX).collect();
         let mut reads = Vec::new();
         if reading.contains(accessor) {
-            permissions.extend(names.permissions());
-            reads = names.reads(scope.name);
+            permissions.extend(names.permissions_to_check());
+            reads = names.http_reads(scope.name);
         }
         let description = format!("with the token {accessor}");
-        let caller = Caller { description, secret: Some(secret.to_owned()), accessor: Some(accessor.clone()) };
+        let caller = ImitatedClient { description, secret: Some(secret.to_owned()), accessor: Some(accessor.clone()) };
         requests.extend(caller_requests(caller, [permission_checks(permissions), reads].concat(), listener));
     }
     Ok(requests)
@@ -249,8 +267,8 @@ mod tests {
 
     #[test]
     fn a_sample_is_bounded_and_spread() {
-        assert_eq!(Vec::from_iter(sample(0..10, 3)), [0, 4, 8]);
-        assert_eq!(sample(0..10, usize::MAX).count(), 10);
-        assert_eq!(sample(0..0, 3).count(), 0);
+        assert_eq!(Vec::from_iter(sample_evenly(0..10, 3)), [0, 4, 8]);
+        assert_eq!(sample_evenly(0..10, usize::MAX).count(), 10);
+        assert_eq!(sample_evenly(0..0, 3).count(), 0);
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     client::Client,
     hcl,
-    json::{elements, text},
+    json::{array_field, str_field},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -14,12 +14,12 @@ use std::{
 
 const NAMED_RESOURCES: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
 /// A name that only a rule for a prefix matches.
-pub(super) const UNLISTED_NAME: &str = "any-other";
+pub(super) const NAME_WITHOUT_EXACT_RULE: &str = "any-other";
 /// The beginnings of the names of the policies that the copy adds in Konsul.
 const ADDED_POLICY_PREFIXES: [&str; 2] = ["templated-", "legacy-"];
 
 /// The client whose request is imitated.
-pub(super) struct Caller {
+pub(super) struct ImitatedClient {
     pub(super) description: String,
     pub(super) secret: Option<String>,
     /// The token that applies; `None`: Consul has no access control.
@@ -47,8 +47,9 @@ impl Permission {
     }
 
     /// Returns those that concern no particular object.
-    pub(super) fn general() -> impl Iterator<Item = Self> {
-        let named = NAMED_RESOURCES.into_iter().flat_map(|resource| Self::read_and_write(resource, UNLISTED_NAME));
+    pub(super) fn for_unnamed_resources() -> impl Iterator<Item = Self> {
+        let named =
+            NAMED_RESOURCES.into_iter().flat_map(|resource| Self::read_and_write(resource, NAME_WITHOUT_EXACT_RULE));
         named.chain(Self::read_and_write("acl", "")).chain(Self::read_and_write("operator", ""))
     }
 
@@ -63,7 +64,7 @@ impl Permission {
             };
             for (name, _) in rules.objects().into_iter().flatten().filter(|(name, _)| !name.is_empty()) {
                 all.extend(Self::read_and_write(resource, name));
-                all.extend(Self::read_and_write(resource, &format!("{name}{UNLISTED_NAME}")));
+                all.extend(Self::read_and_write(resource, &format!("{name}{NAME_WITHOUT_EXACT_RULE}")));
             }
         }
         all
@@ -82,7 +83,7 @@ impl AclLists {
     pub(super) async fn read(system: &Client) -> anyhow::Result<Self> {
         let list = async |path: &str, id: &str| {
             let all: Vec<Value> = system.get(path).await?;
-            anyhow::Ok(all.into_iter().map(|object| (text(&object, id).to_owned(), object)).collect())
+            anyhow::Ok(all.into_iter().map(|object| (str_field(&object, id).to_owned(), object)).collect())
         };
         let tokens = list("/v1/acl/tokens", "AccessorID").await?;
         Ok(Self { tokens, roles: list("/v1/acl/roles", "ID").await?, policies: list("/v1/acl/policies", "ID").await? })
@@ -92,8 +93,8 @@ impl AclLists {
     fn permission_sources(&self, accessor: &str) -> Vec<&Value> {
         let mut sources: Vec<&Value> = self.tokens.get(accessor).into_iter().collect();
         for (field, objects) in [("Roles", &self.roles), ("Policies", &self.policies)] {
-            let links = sources.clone().into_iter().flat_map(|holder| elements(holder, field));
-            sources.extend(links.filter_map(|link| objects.get(text(link, "ID"))));
+            let links = sources.clone().into_iter().flat_map(|holder| array_field(holder, field));
+            sources.extend(links.filter_map(|link| objects.get(str_field(link, "ID"))));
         }
         sources
     }
@@ -106,11 +107,11 @@ impl AclLists {
     ) -> BTreeSet<Permission> {
         let mut all = BTreeSet::new();
         for source in self.permission_sources(accessor) {
-            all.extend(of_policies.get(text(source, "ID")).into_iter().flatten().cloned());
-            let services = elements(source, "ServiceIdentities").iter().map(|it| text(it, "ServiceName"));
-            let nodes = elements(source, "NodeIdentities").iter().map(|it| text(it, "NodeName"));
+            all.extend(of_policies.get(str_field(source, "ID")).into_iter().flatten().cloned());
+            let services = array_field(source, "ServiceIdentities").iter().map(|it| str_field(it, "ServiceName"));
+            let nodes = array_field(source, "NodeIdentities").iter().map(|it| str_field(it, "NodeName"));
             let templated =
-                elements(source, "TemplatedPolicies").iter().map(|it| text(&it["TemplateVariables"], "Name"));
+                array_field(source, "TemplatedPolicies").iter().map(|it| str_field(&it["TemplateVariables"], "Name"));
             for name in services.chain(nodes).chain(templated).filter(|name| !name.is_empty()) {
                 all.extend(
                     ["service", "node"].into_iter().flat_map(|resource| Permission::read_and_write(resource, name)),
@@ -121,9 +122,9 @@ impl AclLists {
     }
 
     /// Returns whether a token of Consul, or a source of its permissions, was written or deleted after the copy.
-    pub(super) fn has_changed(&self, accessor: &str, copy: &Self, copied_index: u64) -> bool {
+    pub(super) fn has_token_changed(&self, accessor: &str, copy: &Self, copied_index: u64) -> bool {
         let is_deleted = |copied: &&Value| {
-            let name = text(copied, "Name");
+            let name = str_field(copied, "Name");
             let is_added = ADDED_POLICY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             !is_added && !self.roles.values().chain(self.policies.values()).any(|object| object["Name"] == name)
         };
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn lists(policy: &str, index: u64) -> AclLists {
+    fn acl_lists(policy: &str, index: u64) -> AclLists {
         let role = json!({ "Name": "role", "Policies": [{ "ID": "p" }], "NodeIdentities": [{ "NodeName": "n1" }] });
         AclLists {
             tokens: [("t".to_owned(), json!({ "Roles": [{ "ID": "r" }] })), ("other".to_owned(), json!({}))].into(),
@@ -150,21 +151,21 @@ mod tests {
 
     #[test]
     fn a_token_counts_as_changed_only_if_it_or_its_links_changed_after_the_copy() {
-        let copy = lists("app", 1);
-        let without_policy = AclLists { policies: BTreeMap::new(), ..lists("app", 1) };
-        assert!(lists("app", 11).has_changed("t", &copy, 10));
-        assert!(without_policy.has_changed("t", &copy, 10));
-        assert!(AclLists::default().has_changed("t", &copy, 10));
-        assert!(!lists("app", 10).has_changed("t", &copy, 10));
-        assert!(!lists("app", 11).has_changed("other", &copy, 10));
-        assert!(!lists("app", 10).has_changed("t", &AclLists::default(), 10));
-        assert!(!without_policy.has_changed("t", &lists("templated-dns", 1), 10));
+        let copy = acl_lists("app", 1);
+        let without_policy = AclLists { policies: BTreeMap::new(), ..acl_lists("app", 1) };
+        assert!(acl_lists("app", 11).has_token_changed("t", &copy, 10));
+        assert!(without_policy.has_token_changed("t", &copy, 10));
+        assert!(AclLists::default().has_token_changed("t", &copy, 10));
+        assert!(!acl_lists("app", 10).has_token_changed("t", &copy, 10));
+        assert!(!acl_lists("app", 11).has_token_changed("other", &copy, 10));
+        assert!(!acl_lists("app", 10).has_token_changed("t", &AclLists::default(), 10));
+        assert!(!without_policy.has_token_changed("t", &acl_lists("templated-dns", 1), 10));
     }
 
     #[test]
     fn a_token_is_checked_on_the_names_of_its_rules_and_identities() {
         let of_policies = [("p", Permission::from_rules(r#"key_prefix "a/" { policy = "read" } acl = "read""#))].into();
-        let all = lists("app", 1).relevant_permissions("t", &of_policies);
+        let all = acl_lists("app", 1).relevant_permissions("t", &of_policies);
         let writes: Vec<_> =
             all.iter().filter(|it| it.access == "write").map(|it| (it.resource, it.segment.as_str())).collect();
         assert_eq!(writes, [("key", "a/"), ("key", "a/any-other"), ("node", "n1"), ("service", "n1")]);

@@ -1,126 +1,132 @@
 //! Judges the configuration of an agent as a whole: what is in force, including Consul's defaults, and where Konsul behaves differently.
 
 use super::{
-    configuration::{Document, is_on, text, tls_setting, values},
+    configuration::{ConfigSource, effective_setting, is_setting_enabled, setting_values, tls_setting},
     definitions,
     finding::{
         Finding,
-        Verdict::{Differs, Fatal, StaysBehind},
+        MigrationImpact::{BehaviorDiffers, BlocksPrepare, Lost},
     },
 };
 use crate::migration::loss::LossKind;
 use std::net::{IpAddr, SocketAddr};
 
 /// The names of one setting in the versions of Consul, the one that takes precedence first.
-const VERIFY_INCOMING: [&str; 4] =
+const VERIFY_INCOMING_SETTINGS: [&str; 4] =
     ["tls.https.verify_incoming", "verify_incoming_https", "tls.defaults.verify_incoming", "verify_incoming"];
-pub(crate) const SELF_SIGNED_CERT: &str = "/etc/konsul/tls/consul-self-signed.pem";
+pub(crate) const SELF_SIGNED_CERT_PATH: &str = "/etc/konsul/tls/consul-self-signed.pem";
 const DNS_PORT: u16 = 53;
 
-fn first_setting<'d>(documents: &'d [Document], names: &[&str]) -> Option<&'d str> {
-    names.iter().find_map(|name| text(documents, name)).map(|(value, _)| value)
+fn first_setting<'d>(documents: &'d [ConfigSource], names: &[&str]) -> Option<&'d str> {
+    names.iter().find_map(|name| effective_setting(documents, name)).map(|(value, _)| value)
 }
 
-pub(crate) fn is_server(documents: &[Document]) -> bool {
-    is_on(documents, "server") || is_on(documents, "dev")
+pub(crate) fn is_server(documents: &[ConfigSource]) -> bool {
+    is_setting_enabled(documents, "server") || is_setting_enabled(documents, "dev")
 }
 
-pub(crate) fn has_access_control(documents: &[Document]) -> bool {
-    text(documents, "acl.enabled").map_or_else(|| text(documents, "acl_datacenter").is_some(), |(on, _)| on == "true")
+pub(crate) fn has_access_control(documents: &[ConfigSource]) -> bool {
+    effective_setting(documents, "acl.enabled")
+        .map_or_else(|| effective_setting(documents, "acl_datacenter").is_some(), |(on, _)| on == "true")
 }
 
-pub(super) fn has_https(documents: &[Document]) -> bool {
-    text(documents, "ports.https").is_some_and(|(port, _)| port.parse::<u16>().is_ok_and(|port| port > 0))
+pub(super) fn has_https(documents: &[ConfigSource]) -> bool {
+    effective_setting(documents, "ports.https").is_some_and(|(port, _)| port.parse::<u16>().is_ok_and(|port| port > 0))
 }
 
-pub(crate) fn lacks_certificate(documents: &[Document]) -> bool {
+pub(crate) fn lacks_certificate(documents: &[ConfigSource]) -> bool {
     has_https(documents) && tls_setting(documents, "cert_file").is_none()
 }
 
-pub(crate) fn has_ui(documents: &[Document]) -> bool {
+pub(crate) fn has_ui(documents: &[ConfigSource]) -> bool {
     first_setting(documents, &["ui_config.enabled", "ui", "dev"]) == Some("true")
         || first_setting(documents, &["ui_config.dir", "ui_dir"]).is_some()
 }
 
 /// Returns whether a file defines a script check, or a client may register one.
-pub(crate) fn runs_scripts(documents: &[Document]) -> bool {
-    is_on(documents, "enable_script_checks") || definitions::has_scripts(documents)
+pub(crate) fn may_run_script_checks(documents: &[ConfigSource]) -> bool {
+    is_setting_enabled(documents, "enable_script_checks") || definitions::has_script_checks(documents)
 }
 
 /// Returns whether clients of HTTPS need a certificate. `None`: the settings contradict each other, and the version decides. Before 1.12,
 /// either of the old settings switched the check on.
-pub(crate) fn verifies_clients(documents: &[Document]) -> Option<bool> {
-    let verifies = first_setting(documents, &VERIFY_INCOMING) == Some("true");
-    (verifies || !is_on(documents, "verify_incoming") || !values(documents, "tls").is_empty()).then_some(verifies)
+pub(crate) fn verifies_clients(documents: &[ConfigSource]) -> Option<bool> {
+    let verifies = first_setting(documents, &VERIFY_INCOMING_SETTINGS) == Some("true");
+    (verifies || !is_setting_enabled(documents, "verify_incoming") || !setting_values(documents, "tls").is_empty())
+        .then_some(verifies)
 }
 
 /// Returns the recursors of all files. `None` stands for a name or a template.
-pub(crate) fn recursors(documents: &[Document]) -> Vec<Option<SocketAddr>> {
+pub(crate) fn recursors(documents: &[ConfigSource]) -> Vec<Option<SocketAddr>> {
     let address = |text: &str| {
         let ip = text.trim_matches(['[', ']']).parse::<IpAddr>();
         ip.map(|ip| SocketAddr::new(ip, DNS_PORT)).or_else(|_| text.parse()).ok()
     };
-    let all = ["recursor", "recursors"].into_iter().flat_map(|name| values(documents, name));
-    all.flat_map(|(value, _)| value.texts()).filter(|text| !["", "null"].contains(text)).map(address).collect()
+    let all = ["recursor", "recursors"].into_iter().flat_map(|name| setting_values(documents, name));
+    all.flat_map(|(value, _)| value.string_list()).filter(|text| !["", "null"].contains(text)).map(address).collect()
 }
 
 /// Returns the findings that no single setting causes.
-pub(super) fn agent_findings(documents: &[Document]) -> Vec<Finding> {
+pub(super) fn agent_findings(documents: &[ConfigSource]) -> Vec<Finding> {
     let mut found = Vec::new();
     let allows = first_setting(documents, &["acl.default_policy", "acl_default_policy"]) != Some("deny");
     if allows && is_server(documents) && has_access_control(documents) {
         let why = "Konsul refuses what no rule allows; first give the clients their permissions, and set \
                    acl.default_policy = \"deny\" in Consul";
-        found.push(Fatal.finding("the default policy \"allow\"", why));
+        found.push(BlocksPrepare.into_finding("the default policy \"allow\"", why));
     }
     if lacks_certificate(documents) {
         let effect = format!(
             "it is in no file, as with auto_encrypt, so `prepare` creates a self-signed one; clients that verify it need \
-             {SELF_SIGNED_CERT} in their CA file"
+             {SELF_SIGNED_CERT_PATH} in their CA file"
         );
-        found.push(StaysBehind(LossKind::Tls).finding("the certificate for HTTPS", effect));
+        found.push(Lost(LossKind::Tls).into_finding("the certificate for HTTPS", effect));
     }
     // Konsul would otherwise accept clients that Consul refuses.
     if has_https(documents) && verifies_clients(documents) != Some(false) && tls_setting(documents, "ca_file").is_none()
     {
-        found.push(Fatal.finding("the CA of clients", "Konsul needs it in one file; set ca_file"));
+        found.push(BlocksPrepare.into_finding("the CA of clients", "Konsul needs it in one file; set ca_file"));
     }
-    found.extend(differences(documents).chain(address_templates(documents)));
+    found.extend(behavior_differences(documents).chain(address_template_findings(documents)));
     found
 }
 
-fn differences(documents: &[Document]) -> impl Iterator<Item = Finding> {
+fn behavior_differences(documents: &[ConfigSource]) -> impl Iterator<Item = Finding> {
     let is_client = !is_server(documents);
     // `cluster.leave_on_shutdown` is not equivalent: a host that has left needs a new join token, and could not take part in `back`.
-    let leaves = text(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
+    let leaves = effective_setting(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
     let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
                      cluster.leave_on_shutdown after `migrate finish`";
     let is_consistent = first_setting(documents, &["dns_config.allow_stale"]) == Some("false");
     [
-        leaves.then(|| Differs.finding("this host when it is shut down", shut_down)),
-        runs_scripts(documents).then(|| {
-            Differs.finding("script checks", "they run as the user konsul, and in both systems until the switch")
+        leaves.then(|| BehaviorDiffers.into_finding("this host when it is shut down", shut_down)),
+        may_run_script_checks(documents).then(|| {
+            BehaviorDiffers
+                .into_finding("script checks", "they run as the user konsul, and in both systems until the switch")
         }),
-        is_consistent
-            .then(|| Differs.finding("DNS", "any server answers, also without a leader; dns.max_stale limits the age")),
+        is_consistent.then(|| {
+            BehaviorDiffers
+                .into_finding("DNS", "any server answers, also without a leader; dns.max_stale limits the age")
+        }),
     ]
     .into_iter()
     .flatten()
 }
 
 /// Names the addresses that Consul evaluates at each start.
-fn address_templates(documents: &[Document]) -> impl Iterator<Item = Finding> {
+fn address_template_findings(documents: &[ConfigSource]) -> impl Iterator<Item = Finding> {
     let of_server = ["bind_addr", "advertise_addr"].into_iter().filter(|_| is_server(documents));
     let names = ["client_addr", "addresses.http", "addresses.https", "addresses.dns"].into_iter().chain(of_server);
     let effect = "konsul.toml gets the present address; change it there if the host gets another one";
-    let templates = names.filter(|name| text(documents, name).is_some_and(|(value, _)| value.contains("{{")));
-    templates.map(move |name| Differs.finding(format!("the template in {name}"), effect))
+    let templates =
+        names.filter(|name| effective_setting(documents, name).is_some_and(|(value, _)| value.contains("{{")));
+    templates.map(move |name| BehaviorDiffers.into_finding(format!("the template in {name}"), effect))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::consul::configuration::parsed;
+    use crate::migration::consul::configuration::parse_config_texts;
 
     #[test]
     fn the_setting_for_https_takes_precedence() {
@@ -132,7 +138,7 @@ mod tests {
             ("verify_incoming = true tls { https { verify_incoming = false } }", Some(false)),
             ("verify_incoming_https = false tls { defaults { verify_incoming = true } }", Some(false)),
         ] {
-            assert_eq!(verifies_clients(&parsed(&[text])), expected, "{text}");
+            assert_eq!(verifies_clients(&parse_config_texts(&[text])), expected, "{text}");
         }
     }
 
@@ -141,15 +147,16 @@ mod tests {
         for (text, expected) in [
             ("enable_local_script_checks = true", None),
             (r#"acl { enabled = true default_policy = "deny" }"#, None),
-            ("acl { enabled = true }", Some(Fatal)),
-            (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(Fatal)),
-            ("ports { https = 1 }", Some(StaysBehind(LossKind::Tls))),
-            (r#"client_addr = "{{ GetPrivateIP }}""#, Some(Differs)),
-            (r#"service { name = "a" check { args = ["b"] } }"#, Some(Differs)),
-            ("server = false", Some(Differs)),
+            ("acl { enabled = true }", Some(BlocksPrepare)),
+            (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(BlocksPrepare)),
+            ("ports { https = 1 }", Some(Lost(LossKind::Tls))),
+            (r#"client_addr = "{{ GetPrivateIP }}""#, Some(BehaviorDiffers)),
+            (r#"service { name = "a" check { args = ["b"] } }"#, Some(BehaviorDiffers)),
+            ("server = false", Some(BehaviorDiffers)),
             ("server = false leave_on_terminate = false", None),
         ] {
-            let found: Vec<_> = agent_findings(&parsed(&["server = true", text])).iter().map(|it| it.verdict).collect();
+            let found: Vec<_> =
+                agent_findings(&parse_config_texts(&["server = true", text])).iter().map(|it| it.impact).collect();
             assert_eq!(found, Vec::from_iter(expected), "{text}");
         }
     }

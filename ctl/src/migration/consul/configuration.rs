@@ -2,7 +2,7 @@
 
 use super::process;
 use crate::{
-    exit::usage,
+    exit::usage_error,
     file,
     hcl::{self, Fields, Format, Value},
 };
@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Flags whose setting does not simply have underscores in place of the dashes.
-const FLAG_SETTINGS: [(&str, &str); 13] = [
+const SETTING_BY_FLAG: [(&str, &str); 13] = [
     ("advertise", "advertise_addr"),
     ("advertise-wan", "advertise_addr_wan"),
     ("bind", "bind_addr"),
@@ -29,45 +29,49 @@ const FLAG_SETTINGS: [(&str, &str); 13] = [
     ("syslog", "enable_syslog"),
 ];
 /// The names of a setting for HTTPS in the versions of Consul, the one that takes precedence first.
-const TLS_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
-pub(crate) const COMMAND_LINE: &str = "the command line";
+const TLS_SETTING_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
+pub(crate) const COMMAND_LINE_ORIGIN: &str = "the command line";
 /// The files that the move adds to Consul's configuration for one start. Their names sort first and last.
-pub(crate) const START_FILES: [&str; 2] = ["!konsul-migrate.hcl", "~konsul-migrate.hcl"];
+pub(crate) const TEMPORARY_CONFIG_FILES: [&str; 2] = ["!konsul-migrate.hcl", "~konsul-migrate.hcl"];
 
 /// A file, or the flags of an agent.
 #[derive(Debug)]
-pub(crate) struct Document {
+pub(crate) struct ConfigSource {
     pub(crate) origin: String,
     /// An error becomes a verdict, so that one file does not hide the others.
     pub(crate) settings: anyhow::Result<Fields>,
 }
 
 /// Reads the files and directories that the user names.
-pub(crate) fn read_paths(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
+pub(crate) fn read_paths(paths: &[PathBuf]) -> anyhow::Result<Vec<ConfigSource>> {
     if let Some(missing) = paths.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
-        return Err(usage(format!("{} does not exist", missing.display())));
+        return Err(usage_error(format!("{} does not exist", missing.display())));
     }
-    Ok(paths.iter().flat_map(|path| read(path, path, false)).collect())
+    Ok(paths.iter().flat_map(|path| read_file_or_dir(path, path, false)).collect())
 }
 
 /// Reads the configuration of each agent of Consul that runs on this host.
-pub(crate) fn read_agents() -> anyhow::Result<Vec<Document>> {
+pub(crate) fn read_all_agent_configs() -> anyhow::Result<Vec<ConfigSource>> {
     let mut documents = Vec::new();
-    for agent in process::agents()? {
+    for agent in process::find_running_agents()? {
         // As the process sees them, which may run in a container.
-        documents.extend(read_agent(&agent.arguments, &agent.dir.join("root"), &agent.dir.join("cwd")));
+        documents.extend(read_agent_config(
+            &agent.arguments,
+            &agent.proc_dir.join("root"),
+            &agent.proc_dir.join("cwd"),
+        ));
     }
     if documents.is_empty() {
         let settings = Err(anyhow!("no agent of Consul runs here; name its files with --config"));
-        documents.push(Document { origin: "this host".to_owned(), settings });
+        documents.push(ConfigSource { origin: "this host".to_owned(), settings });
     }
     Ok(documents)
 }
 
 /// Returns each value of a setting such as `ports.http`, with its origin. The last one overrides the others.
-pub(crate) fn values<'d>(documents: &'d [Document], name: &str) -> Vec<(&'d Value, &'d str)> {
+pub(crate) fn setting_values<'d>(documents: &'d [ConfigSource], name: &str) -> Vec<(&'d Value, &'d str)> {
     let mut found = Vec::new();
-    for Document { origin, settings } in documents {
+    for ConfigSource { origin, settings } in documents {
         let values = settings.iter().flat_map(|fields| nested_values(fields, name));
         found.extend(values.map(|value| (value, origin.as_str())));
     }
@@ -75,18 +79,19 @@ pub(crate) fn values<'d>(documents: &'d [Document], name: &str) -> Vec<(&'d Valu
 }
 
 /// Returns the value of a setting that is in force, with its origin.
-pub(crate) fn text<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
-    let mut texts = values(documents, name).into_iter().filter_map(|(value, origin)| Some((value.as_str()?, origin)));
+pub(crate) fn effective_setting<'d>(documents: &'d [ConfigSource], name: &str) -> Option<(&'d str, &'d str)> {
+    let mut texts =
+        setting_values(documents, name).into_iter().filter_map(|(value, origin)| Some((value.as_str()?, origin)));
     texts.next_back().filter(|(text, _)| !["", "null"].contains(text))
 }
 
-pub(crate) fn is_on(documents: &[Document], name: &str) -> bool {
-    text(documents, name).is_some_and(|(value, _)| value == "true")
+pub(crate) fn is_setting_enabled(documents: &[ConfigSource], name: &str) -> bool {
+    effective_setting(documents, name).is_some_and(|(value, _)| value == "true")
 }
 
 /// Returns a setting for HTTPS, with its origin.
-pub(crate) fn tls_setting<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
-    TLS_PREFIXES.iter().find_map(|prefix| text(documents, &format!("{prefix}{name}")))
+pub(crate) fn tls_setting<'d>(documents: &'d [ConfigSource], name: &str) -> Option<(&'d str, &'d str)> {
+    TLS_SETTING_PREFIXES.iter().find_map(|prefix| effective_setting(documents, &format!("{prefix}{name}")))
 }
 
 fn nested_values<'m>(fields: &'m Fields, name: &str) -> Vec<&'m Value> {
@@ -104,7 +109,7 @@ fn nested_values<'m>(fields: &'m Fields, name: &str) -> Vec<&'m Value> {
 }
 
 /// Pairs the flags with their values. The agent has no other arguments, so a word without a dash is a value.
-fn flags(arguments: &[String]) -> Vec<(&str, &str)> {
+fn parse_flags(arguments: &[String]) -> Vec<(&str, &str)> {
     let is_value = |word: &&str| !word.starts_with('-') || word.parse::<i64>().is_ok();
     let mut words = arguments.iter().map(String::as_str).peekable();
     let mut flags = Vec::new();
@@ -116,8 +121,8 @@ fn flags(arguments: &[String]) -> Vec<(&str, &str)> {
 }
 
 /// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags override the files.
-pub(crate) fn read_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Document> {
-    let flags = flags(arguments);
+pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -> Vec<ConfigSource> {
+    let flags = parse_flags(arguments);
     let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
     let resolved = |path: &Path| path.strip_prefix("/").map_or_else(|_| cwd.join(path), |rest| root.join(rest));
     let mut documents = Vec::new();
@@ -127,14 +132,17 @@ pub(crate) fn read_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<D
             "config-format" => {}
             "config-dir" | "config-file" => {
                 let path = resolved(Path::new(value));
-                documents.extend(read(&path, Path::new(value), reads_all));
+                documents.extend(read_file_or_dir(&path, Path::new(value), reads_all));
             }
-            "hcl" => documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: hcl::parse(value) }),
+            "hcl" => {
+                documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: hcl::parse(value) })
+            }
             _ => settings.push((setting_name(flag), Value::Text(value.to_owned()))),
         }
     }
-    documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: Ok(settings) });
-    let data_dir = text(&documents, "data_dir").filter(|_| is_on(&documents, "acl.enable_token_persistence"));
+    documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: Ok(settings) });
+    let data_dir = effective_setting(&documents, "data_dir")
+        .filter(|_| is_setting_enabled(&documents, "acl.enable_token_persistence"));
     if let Some(path) = data_dir.map(|(dir, _)| Path::new(dir).join("acl-tokens.json")) {
         documents.extend(stored_tokens(&resolved(&path), &path));
     }
@@ -142,43 +150,48 @@ pub(crate) fn read_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<D
 }
 
 /// Reads the tokens that were set through the API, as settings. They override those of the files.
-fn stored_tokens(path: &Path, shown: &Path) -> Option<Document> {
-    let Document { origin, settings } = path.exists().then(|| read(path, shown, false).pop())??;
+fn stored_tokens(path: &Path, shown: &Path) -> Option<ConfigSource> {
+    let ConfigSource { origin, settings } = path.exists().then(|| read_file_or_dir(path, shown, false).pop())??;
     let as_settings = |tokens: Fields| {
-        let set = tokens.into_iter().filter(|(_, secret)| !secret.is(""));
+        let set = tokens.into_iter().filter(|(_, secret)| !secret.equals_str(""));
         set.map(|(name, secret)| (format!("acl.tokens.{name}"), secret)).collect()
     };
-    Some(Document { origin, settings: settings.map(as_settings) })
+    Some(ConfigSource { origin, settings: settings.map(as_settings) })
 }
 
 /// Returns the directories that an agent with these arguments reads.
 pub(crate) fn config_dirs(arguments: &[String]) -> Vec<&Path> {
-    flags(arguments).into_iter().filter(|(flag, _)| *flag == "config-dir").map(|(_, dir)| Path::new(dir)).collect()
+    parse_flags(arguments)
+        .into_iter()
+        .filter(|(flag, _)| *flag == "config-dir")
+        .map(|(_, dir)| Path::new(dir))
+        .collect()
 }
 
 /// Returns the format in which an agent with these arguments reads a file whose name ends with `.hcl`.
-pub(crate) fn format(arguments: &[String]) -> Format {
-    if flags(arguments).contains(&("config-format", "json")) { Format::Json } else { Format::Hcl }
+pub(crate) fn config_format(arguments: &[String]) -> Format {
+    if parse_flags(arguments).contains(&("config-format", "json")) { Format::Json } else { Format::Hcl }
 }
 
 /// Returns arguments for the same configuration without its watches. `save` stores the rest of a file, and returns its path.
-pub(crate) fn without_watches(
+pub(crate) fn args_without_watches(
     arguments: &[String],
     cwd: &Path,
     mut save: impl FnMut(&Fields) -> anyhow::Result<String>,
 ) -> anyhow::Result<Vec<String>> {
     let rest = |settings: &anyhow::Result<Fields>| -> Option<Fields> {
-        let settings = settings.as_ref().ok().filter(|it| hcl::field(it, "watches").is_some())?;
+        let settings = settings.as_ref().ok().filter(|it| hcl::find_field(it, "watches").is_some())?;
         Some(settings.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("watches")).cloned().collect())
     };
-    let flags = flags(arguments);
+    let flags = parse_flags(arguments);
     let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
     let mut words = Vec::new();
     for (flag, value) in flags {
         let is_path = matches!(flag, "config-dir" | "config-file");
-        let documents = if is_path { read(&cwd.join(value), Path::new(value), reads_all) } else { Vec::new() };
+        let documents =
+            if is_path { read_file_or_dir(&cwd.join(value), Path::new(value), reads_all) } else { Vec::new() };
         if documents.iter().any(|it| rest(&it.settings).is_some()) {
-            for Document { origin, settings } in documents {
+            for ConfigSource { origin, settings } in documents {
                 words.push(format!("-config-file={}", rest(&settings).map_or(Ok(origin), |rest| save(&rest))?));
             }
         } else if flag == "hcl"
@@ -194,17 +207,17 @@ pub(crate) fn without_watches(
 
 /// Returns the name that a flag has in a file.
 fn setting_name(flag: &str) -> String {
-    let name = FLAG_SETTINGS.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
+    let name = SETTING_BY_FLAG.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
     name.strip_suffix("-port").map_or_else(|| name.to_owned(), |port| format!("ports.{port}")).replace('-', "_")
 }
 
 /// Reads a file, or the files of a directory that Consul reads. `shown` is the path for messages.
-fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
+fn read_file_or_dir(path: &Path, shown: &Path, reads_all: bool) -> Vec<ConfigSource> {
     let unreadable = |error: io::Error| {
         let step = if error.kind() == io::ErrorKind::PermissionDenied { "; use sudo" } else { "" };
         anyhow!("{error}{step}")
     };
-    let document = |path: &Path, shown: &Path| Document {
+    let document = |path: &Path, shown: &Path| ConfigSource {
         origin: shown.display().to_string(),
         settings: file::read_regular(path)
             .and_then(|bytes| file::decode_text(&bytes))
@@ -217,17 +230,19 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
     let names = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name().into())).collect());
     let mut names: Vec<PathBuf> = match names {
         Ok(names) => names,
-        Err(error) => return vec![Document { origin: shown.display().to_string(), settings: Err(unreadable(error)) }],
+        Err(error) => {
+            return vec![ConfigSource { origin: shown.display().to_string(), settings: Err(unreadable(error)) }];
+        }
     };
     names.retain(|name| reads_all || name.extension().is_some_and(|end| end == "json" || end == "hcl"));
-    names.retain(|name| !START_FILES.map(Path::new).contains(&name.as_path()) && !path.join(name).is_dir());
+    names.retain(|name| !TEMPORARY_CONFIG_FILES.map(Path::new).contains(&name.as_path()) && !path.join(name).is_dir());
     names.sort();
     names.iter().map(|name| document(&path.join(name), &shown.join(name))).collect()
 }
 
 #[cfg(test)]
-pub(crate) fn parsed(files: &[&str]) -> Vec<Document> {
-    files.iter().map(|text| Document { origin: "a".to_owned(), settings: hcl::parse(text) }).collect()
+pub(crate) fn parse_config_texts(files: &[&str]) -> Vec<ConfigSource> {
+    files.iter().map(|text| ConfigSource { origin: "a".to_owned(), settings: hcl::parse(text) }).collect()
 }
 
 #[cfg(test)]
@@ -241,15 +256,18 @@ mod tests {
         for (persists, expected) in [(true, ["api", "file"]), (false, ["file", "file"])] {
             let tokens = r#"tokens { dns = "file" default = "file" }"#;
             let acl = format!("-hcl=acl {{ enable_token_persistence = {persists} {tokens} }}");
-            let documents = read_agent(&["-data-dir=/".to_owned(), acl], dir.path(), dir.path());
-            assert_eq!(["acl.tokens.dns", "acl.tokens.default"].map(|it| text(&documents, it).unwrap().0), expected);
+            let documents = read_agent_config(&["-data-dir=/".to_owned(), acl], dir.path(), dir.path());
+            assert_eq!(
+                ["acl.tokens.dns", "acl.tokens.default"].map(|it| effective_setting(&documents, it).unwrap().0),
+                expected
+            );
         }
     }
 
     #[test]
     fn flags_are_read_in_each_spelling_and_named_as_in_files() {
         let words = ["-server", "--node", "n1", "-serf-wan-port", "-1", "-data-dir=/a=b", "-ui"].map(str::to_owned);
-        let flags = flags(&words);
+        let flags = parse_flags(&words);
         let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting_name(flag))).collect();
         assert_eq!(named, ["server true", "node_name n1", "ports.serf_wan -1", "data_dir /a=b", "ui true"]);
     }
@@ -260,7 +278,7 @@ mod tests {
         fs::write(dir.path().join("a.hcl"), "a = 1").unwrap();
         fs::write(dir.path().join("b.json"), r#"{"b": 2, "watches": [{}]}"#).unwrap();
         let words = ["-server", "-config-dir", ".", "-hcl", "c = 3 watches {}"].map(str::to_owned);
-        let found = without_watches(&words, dir.path(), |rest| Ok(hcl::serialize(rest, Format::Json))).unwrap();
+        let found = args_without_watches(&words, dir.path(), |rest| Ok(hcl::serialize(rest, Format::Json))).unwrap();
         assert_eq!(found, ["-server=true", "-config-file=./a.hcl", r#"-config-file={"b": 2}"#, r#"-hcl="c" = 3"#]);
     }
 }

@@ -1,15 +1,15 @@
 //! Gives the services, checks and watches in Consul's configuration a verdict, and converts those that come along.
 
 use super::{
-    configuration::{Document, text, values},
+    configuration::{ConfigSource, effective_setting, setting_values},
     finding::{
         Finding,
-        Verdict::{ComesAlong, NotNeeded, StaysBehind},
+        MigrationImpact::{Copied, Lost, NotNeeded},
     },
 };
 use crate::{
     duration,
-    hcl::{Fields, Value, field, scalar},
+    hcl::{Fields, Value, field_text, find_field},
     migration::loss::LossKind,
 };
 use serde_json::{Value as Json, json};
@@ -21,12 +21,15 @@ const CHECK_FIELDS: &str = "id checkid name notes status serviceid token http me
                         tcpusetls udp grpc grpcusetls h2ping h2pingusetls tlsskipverify tlsservername args scriptargs \
                         aliasnode aliasservice osservice shell interval timeout ttl successbeforepassing \
                         failuresbeforewarning failuresbeforecritical deregistercriticalserviceafter outputmaxsize";
-const COPY_DETAIL: &str = "as a definition in /etc/konsul/services.d";
+const COPIED_DEFINITION_NOTE: &str = "as a definition in /etc/konsul/services.d";
 /// The handler of a watch that sends requests.
-const CURL: &str = "/usr/bin/curl";
+const CURL_PATH: &str = "/usr/bin/curl";
 
 pub(crate) fn name(fields: &Fields) -> &str {
-    scalar(fields, "id").filter(|id| !id.is_empty()).or_else(|| scalar(fields, "name")).unwrap_or("without a name")
+    field_text(fields, "id")
+        .filter(|id| !id.is_empty())
+        .or_else(|| field_text(fields, "name"))
+        .unwrap_or("without a name")
 }
 
 fn is_one_of(names: &str, field_name: &str) -> bool {
@@ -36,14 +39,14 @@ fn is_one_of(names: &str, field_name: &str) -> bool {
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Text(text) => text.is_empty(),
-        Value::Word(word) => word == "null",
+        Value::Unquoted(word) => word == "null",
         Value::List(values) => values.is_empty(),
         Value::Object(fields) => fields.is_empty(),
     }
 }
 
 fn is_mesh_service(service: &Fields) -> bool {
-    !matches!(scalar(service, "kind"), None | Some("" | "typical"))
+    !matches!(field_text(service, "kind"), None | Some("" | "typical"))
 }
 
 fn is_server_service(service: &Fields) -> bool {
@@ -54,40 +57,40 @@ pub(super) fn is_in_container(check: &Fields) -> bool {
     check.iter().any(|(field_name, value)| is_one_of("dockercontainerid", field_name) && !is_empty(value))
 }
 
-pub(crate) fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Fields> {
-    names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
+pub(crate) fn definition_blocks<'d>(documents: &'d [ConfigSource], names: [&str; 2]) -> Vec<&'d Fields> {
+    names.into_iter().flat_map(|name| setting_values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
 }
 
 /// Omits the definitions that a later one with the same id replaces.
-fn effective_blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Fields> {
+fn effective_blocks<'d>(documents: &'d [ConfigSource], names: [&str; 2]) -> Vec<&'d Fields> {
     let mut kept: Vec<&Fields> = Vec::new();
-    for block in documents.chunks(1).flat_map(|document| blocks(document, names)) {
+    for block in documents.chunks(1).flat_map(|document| definition_blocks(document, names)) {
         kept.retain(|earlier| name(earlier) != name(block));
         kept.push(block);
     }
     kept
 }
 
-pub(super) fn has_scripts(documents: &[Document]) -> bool {
-    let members = blocks(documents, ["services", "service"]).into_iter().flatten();
+pub(super) fn has_script_checks(documents: &[ConfigSource]) -> bool {
+    let members = definition_blocks(documents, ["services", "service"]).into_iter().flatten();
     let of_services = members.filter(|(name, _)| is_one_of("check checks", name)).flat_map(|(_, it)| it.objects());
-    let mut fields = of_services.chain(blocks(documents, ["checks", "check"])).flatten();
+    let mut fields = of_services.chain(definition_blocks(documents, ["checks", "check"])).flatten();
     fields.any(|(name, value)| is_one_of("args scriptargs", name) && !is_empty(value))
 }
 
 /// Returns the ids of the services, each with the token with which the agent registers it; empty: the default token.
-pub(crate) fn tokens(documents: &[Document]) -> Vec<(&str, &str)> {
-    let usual = text(documents, "acl.tokens.config_file_service_registration").map(|(token, _)| token);
-    let services = blocks(documents, ["service", "services"]).into_iter();
-    services.map(|service| (name(service), scalar(service, "token").or(usual).unwrap_or_default())).collect()
+pub(crate) fn tokens_by_service_id(documents: &[ConfigSource]) -> Vec<(&str, &str)> {
+    let usual = effective_setting(documents, "acl.tokens.config_file_service_registration").map(|(token, _)| token);
+    let services = definition_blocks(documents, ["service", "services"]).into_iter();
+    services.map(|service| (name(service), field_text(service, "token").or(usual).unwrap_or_default())).collect()
 }
 
 /// Returns the services and checks that come along, as the content of a file for Konsul. It needs no tokens.
-pub(crate) fn services_file(documents: &[Document]) -> Json {
+pub(crate) fn services_file_content(documents: &[ConfigSource]) -> Json {
     let converted = |fields: &Fields, known: &str| -> Json {
         let kept = fields.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
         let kept = kept.filter(|(name, _)| !is_one_of("token", name));
-        Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).json()
+        Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).to_json()
     };
     let checks = |checks: Vec<&Fields>| -> Json {
         let checks = checks.into_iter().filter(|check| !check.is_empty() && !is_in_container(check));
@@ -105,11 +108,11 @@ pub(crate) fn services_file(documents: &[Document]) -> Json {
     json!({ "services": services.map(service).collect::<Json>(), "checks": checks(effective_blocks(documents, ["checks", "check"])) })
 }
 
-/// Describes the losses of [`services_file()`].
-pub(crate) fn omitted_parts(documents: &[Document]) -> impl Iterator<Item = String> {
+/// Describes the losses of [`services_file_content()`].
+pub(crate) fn omitted_parts(documents: &[ConfigSource]) -> impl Iterator<Item = String> {
     let services = effective_blocks(documents, ["services", "service"]).into_iter().flat_map(service_findings);
     let checks = effective_blocks(documents, ["checks", "check"]).into_iter().flat_map(check_findings);
-    services.chain(checks).filter(|finding| finding.loss().is_some()).map(|finding| finding.line())
+    services.chain(checks).filter(|finding| finding.loss_kind().is_some()).map(|finding| finding.report_line())
 }
 
 /// Returns the fields of a service that do not come along.
@@ -122,26 +125,26 @@ pub(super) fn service_findings(fields: &Fields) -> Vec<Finding> {
     let what = format!("service {}", name(fields));
     if is_mesh_service(fields) {
         return vec![
-            StaysBehind(LossKind::Mesh).finding(what, "it is a part of the service mesh, which Konsul does not have"),
+            Lost(LossKind::Mesh).into_finding(what, "it is a part of the service mesh, which Konsul does not have"),
         ];
     }
     if is_server_service(fields) {
         let adds = fields.iter().any(|(field_name, value)| !is_one_of("id name token", field_name) && !is_empty(value));
         let why = "Konsul registers its servers with this id";
         return vec![if adds {
-            StaysBehind(LossKind::Catalog).finding(what, format!("{why}; another id keeps its port, tags and checks"))
+            Lost(LossKind::Catalog).into_finding(what, format!("{why}; another id keeps its port, tags and checks"))
         } else {
-            NotNeeded.finding(what, why)
+            NotNeeded.into_finding(what, why)
         }];
     }
-    let mut items = vec![ComesAlong.finding(&what, COPY_DETAIL)];
+    let mut items = vec![Copied.into_finding(&what, COPIED_DEFINITION_NOTE)];
     for (field_name, value) in fields {
         if is_one_of("check checks", field_name) {
             let checks = value.objects().into_iter().filter(|check| !check.is_empty());
             items.extend(checks.flat_map(|one| named_check_findings(format!("a check of the {what}"), one)));
         } else if !is_one_of("kind", field_name) && !is_one_of(SERVICE_FIELDS, field_name) && !is_empty(value) {
             let kind = if is_one_of("connect proxy", field_name) { LossKind::Mesh } else { LossKind::Catalog };
-            items.push(unknown_field(kind, field_name, &what));
+            items.push(unknown_field_finding(kind, field_name, &what));
         }
     }
     items
@@ -153,42 +156,43 @@ pub(super) fn check_findings(fields: &Fields) -> Vec<Finding> {
 
 fn named_check_findings(what: String, check: &Fields) -> Vec<Finding> {
     if is_in_container(check) {
-        return vec![StaysBehind(LossKind::Checks).finding(what, "Konsul runs no checks in containers; use a script")];
+        return vec![Lost(LossKind::Checks).into_finding(what, "Konsul runs no checks in containers; use a script")];
     }
     let others = check.iter().filter(|(field_name, value)| !is_one_of(CHECK_FIELDS, field_name) && !is_empty(value));
-    let others = others.map(|(field_name, _)| unknown_field(LossKind::Checks, field_name, &what));
-    std::iter::once(ComesAlong.finding(&what, COPY_DETAIL)).chain(others).collect()
+    let others = others.map(|(field_name, _)| unknown_field_finding(LossKind::Checks, field_name, &what));
+    std::iter::once(Copied.into_finding(&what, COPIED_DEFINITION_NOTE)).chain(others).collect()
 }
 
-fn unknown_field(kind: LossKind, field_name: &str, of: &str) -> Finding {
-    StaysBehind(kind).finding(format!("{field_name} of {of}"), "Konsul does not support it")
+fn unknown_field_finding(kind: LossKind, field_name: &str, of: &str) -> Finding {
+    Lost(kind).into_finding(format!("{field_name} of {of}"), "Konsul does not support it")
 }
 
 pub(super) fn watch_findings(fields: &Fields) -> Vec<Finding> {
-    let kind = scalar(fields, "type").unwrap_or_default();
-    let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|field_name| scalar(fields, field_name));
+    let kind = field_text(fields, "type").unwrap_or_default();
+    let subject =
+        ["key", "prefix", "service", "name"].into_iter().find_map(|field_name| field_text(fields, field_name));
     let what = format!("watch of {kind} {}", subject.unwrap_or_default()).trim_end().to_owned();
-    vec![match Watch::convert(fields) {
-        Ok(_) => ComesAlong.finding(what, "as a unit of konsul-watch@"),
-        Err(why) => StaysBehind(LossKind::Watches).finding(what, format!("{why}; its handler no longer runs")),
+    vec![match ConvertedWatch::convert(fields) {
+        Ok(_) => Copied.into_finding(what, "as a unit of konsul-watch@"),
+        Err(why) => Lost(LossKind::Watches).into_finding(what, format!("{why}; its handler no longer runs")),
     }]
 }
 
 /// The replacement of a watch.
-pub(crate) struct Watch {
+pub(crate) struct ConvertedWatch {
     /// The arguments of `konsulctl watch`.
     pub(crate) arguments: Vec<String>,
     /// The options of curl, which may have secrets. The path of a file with them is the last argument.
     pub(crate) curl_config: Option<String>,
 }
 
-impl Watch {
+impl ConvertedWatch {
     /// Converts a watch, or returns the reason why it stays behind.
     pub(crate) fn convert(watch: &Fields) -> Result<Self, String> {
-        let request = (scalar(watch, "handler_type") == Some("http")).then(|| curl_config(watch)).transpose()?;
-        let handler = match (field(watch, "args").map(Value::texts), scalar(watch, "handler")) {
+        let request = (field_text(watch, "handler_type") == Some("http")).then(|| curl_config(watch)).transpose()?;
+        let handler = match (find_field(watch, "args").map(Value::string_list), field_text(watch, "handler")) {
             _ if request.is_some() => {
-                vec![CURL, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
+                vec![CURL_PATH, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
             }
             (Some(words), _) if !words.is_empty() => words,
             (_, Some(line)) => vec!["/bin/sh", "-c", line],
@@ -203,8 +207,8 @@ impl Watch {
 
 /// Returns the arguments of `konsulctl watch` before the command.
 fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
-    let text = |name: &str| scalar(watch, name).unwrap_or_default();
-    let tags = field(watch, "tag").map(Value::texts).unwrap_or_default();
+    let text = |name: &str| field_text(watch, name).unwrap_or_default();
+    let tags = find_field(watch, "tag").map(Value::string_list).unwrap_or_default();
     let (mut arguments, known) = match text("type") {
         "key" => (vec!["key", text("key")], "key"),
         "keyprefix" => (vec!["prefix", text("prefix")], "prefix"),
@@ -226,10 +230,10 @@ fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
 }
 
 fn curl_config(watch: &Fields) -> Result<String, String> {
-    if !Path::new(CURL).exists() {
-        return Err(format!("its requests need {CURL}, which is not installed"));
+    if !Path::new(CURL_PATH).exists() {
+        return Err(format!("its requests need {CURL_PATH}, which is not installed"));
     }
-    let config = field(watch, "http_handler_config").map(Value::json).unwrap_or_default();
+    let config = find_field(watch, "http_handler_config").map(Value::to_json).unwrap_or_default();
     let timeout = config["timeout"].as_str().and_then(duration::parse_go).map_or(10, |it| it.as_secs().max(1));
     let line = |name: &str, value: &str| format!("{name} = {}\n", Json::from(value));
     let mut lines = line("url", config["path"].as_str().ok_or("it has no URL")?);
@@ -257,7 +261,10 @@ mod tests {
         let checks = json!([{ "ttl": "1s" }, { "tcp": "h:1" }]);
         let expected = json!({ "services": [{ "name": "a", "port": 1, "meta": { "Rack": "1" }, "checks": checks }],
             "checks": [{ "id": "c", "args": ["x"] }] });
-        assert_eq!(services_file(&[Document { origin: String::new(), settings: hcl::parse(text) }]), expected);
+        assert_eq!(
+            services_file_content(&[ConfigSource { origin: String::new(), settings: hcl::parse(text) }]),
+            expected
+        );
     }
 
     #[test]
@@ -271,7 +278,7 @@ mod tests {
             (r#"type = "checks" service = "w" args = ["b"]"#, "`konsulctl watch` lacks its parameter service"),
             (r#"type = "event" args = ["b"]"#, "`konsulctl watch` lacks this type"),
         ] {
-            let found = Watch::convert(&hcl::parse(text).unwrap());
+            let found = ConvertedWatch::convert(&hcl::parse(text).unwrap());
             assert_eq!(found.map_or_else(|why| why, |watch| watch.arguments.join(" ")), expected);
         }
     }

@@ -1,63 +1,63 @@
 //! What the move does to one object, setting or behaviour of Consul.
 
 use crate::{
-    import::transfer::{self, Forecast},
+    import::transfer::{self, DryRunItem},
     migration::loss::{LossKind, Losses},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    ComesAlong,
+pub(crate) enum MigrationImpact {
+    Copied,
     NotNeeded,
     /// It serves a feature that Konsul lacks, and is only missed if the cluster has a loss of this kind.
-    OnlyForFeature(LossKind),
+    LostIfFeatureUsed(LossKind),
     /// Only the operator can judge it, because Consul does not show whether a client depends on it.
-    Differs,
+    BehaviorDiffers,
     /// It needs Consul's files or unit until `migrate finish`.
-    UntilFinish,
+    NeedsConsulUntilFinish,
     /// This run lacks the means to examine it.
     NotExamined,
     /// A part of the configuration cannot be read, and may contain any loss.
-    Unreadable,
-    StaysBehind(LossKind),
+    UnreadableConfig,
+    Lost(LossKind),
     /// `prepare` refuses the host.
-    Fatal,
+    BlocksPrepare,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
-    pub(crate) what: String,
+    pub(crate) subject: String,
     /// How it comes along, or why it does not.
     pub(crate) detail: String,
-    pub(crate) verdict: Verdict,
+    pub(crate) impact: MigrationImpact,
 }
 
-impl Verdict {
-    pub(crate) fn finding(self, what: impl Into<String>, detail: impl Into<String>) -> Finding {
-        Finding { what: what.into(), detail: detail.into(), verdict: self }
+impl MigrationImpact {
+    pub(crate) fn into_finding(self, what: impl Into<String>, detail: impl Into<String>) -> Finding {
+        Finding { subject: what.into(), detail: detail.into(), impact: self }
     }
 }
 
 impl Finding {
     /// Converts the verdict of an import, whose losses have this kind.
-    pub(crate) fn from_import(kind: LossKind, item: Forecast) -> Self {
-        match item.verdict {
-            transfer::Verdict::ComesAlong(how) => Verdict::ComesAlong.finding(item.what, how),
-            transfer::Verdict::NotNeeded(why) => Verdict::NotNeeded.finding(item.what, why),
-            transfer::Verdict::StaysBehind(why) => Verdict::StaysBehind(kind).finding(item.what, why),
+    pub(crate) fn from_import(kind: LossKind, item: DryRunItem) -> Self {
+        match item.decision {
+            transfer::ImportDecision::Copied(how) => MigrationImpact::Copied.into_finding(item.label, how),
+            transfer::ImportDecision::NotNeeded(why) => MigrationImpact::NotNeeded.into_finding(item.label, why),
+            transfer::ImportDecision::NotCopied(why) => MigrationImpact::Lost(kind).into_finding(item.label, why),
         }
     }
 
     /// Returns the kind if it stays behind.
-    pub(crate) fn loss(&self) -> Option<LossKind> {
-        if let Verdict::StaysBehind(kind) = self.verdict { Some(kind) } else { None }
+    pub(crate) fn loss_kind(&self) -> Option<LossKind> {
+        if let MigrationImpact::Lost(kind) = self.impact { Some(kind) } else { None }
     }
 
-    pub(crate) fn line(&self) -> String {
-        format!("{}: {}", konsul_api::text::escape_name(self.what.as_bytes()), self.detail)
+    pub(crate) fn report_line(&self) -> String {
+        format!("{}: {}", konsul_api::text::escape_name(self.subject.as_bytes()), self.detail)
     }
 }
 
-pub(crate) fn losses(findings: &[Finding]) -> Losses {
-    findings.iter().filter_map(|finding| Some((finding.loss()?, finding.line()))).collect()
+pub(crate) fn collect_losses(findings: &[Finding]) -> Losses {
+    findings.iter().filter_map(|finding| Some((finding.loss_kind()?, finding.report_line()))).collect()
 }

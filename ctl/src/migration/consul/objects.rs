@@ -2,18 +2,18 @@
 
 use super::finding::{
     Finding,
-    Verdict::{ComesAlong, Differs, NotNeeded, OnlyForFeature, StaysBehind},
+    MigrationImpact::{BehaviorDiffers, Copied, Lost, LostIfFeatureUsed, NotNeeded},
 };
 use crate::{
     client::{ApiRequest, Client},
-    exit::unmet,
+    exit::precondition_error,
     import::{
         acl, discovery,
-        transfer::{Datacenters, Forecast, Item, may_hide_entries},
+        transfer::{Datacenters, DryRunItem, PlanItem, may_hide_entries},
     },
-    json::text,
+    json::str_field,
     migration::loss::LossKind,
-    output::{counted, shortened},
+    output::{count_with_noun, shorten_for_cell},
     server::Server,
 };
 use hyper::StatusCode;
@@ -31,72 +31,74 @@ const CONFIG_ENTRY_KINDS: &str = "api-gateway control-plane-request-limit export
 /// The ways in which Consul says that it lacks a feature, besides status 404.
 const UNSUPPORTED_MESSAGES: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
-pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
+pub(crate) async fn cluster_findings(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
     // Reports a server that does not respond, or an unknown token, in the usual words.
     Datacenters::read(source).await?;
     if !source.reaches_consul().await {
-        return Err(unmet(format!("{address} is not Consul; name a server or an agent of Consul")));
+        return Err(precondition_error(format!("{address} is not Consul; name a server or an agent of Consul")));
     }
     if may_hide_entries(source).await? {
-        return Err(unmet(
+        return Err(precondition_error(
             "Consul omits what this token may not read, so the plan would be incomplete. Use --token-file with a \
              management token of Consul",
         ));
     }
-    let mut items = import_findings(LossKind::Keys, forecast_keys(source).await?);
+    let mut items = import_findings(LossKind::Keys, predict_key_import(source).await?);
     for session in source.list::<Value>("/v1/session/list").await? {
-        let what = format!("session {} on {}", session_name(&session), text(&session, "Node"));
-        items.push(ComesAlong.finding(what, "with its id and its locks"));
+        let what = format!("session {} on {}", session_name(&session), str_field(&session, "Node"));
+        items.push(Copied.into_finding(what, "with its id and its locks"));
     }
-    items.extend(import_findings(LossKind::Catalog, discovery::forecast(source).await?));
-    items.extend(import_findings(LossKind::Acl, acl::forecast(source).await?));
+    items.extend(import_findings(LossKind::Catalog, discovery::predict_import(source).await?));
+    items.extend(import_findings(LossKind::Acl, acl::predict_import(source).await?));
     items.extend(unsupported_objects(source).await?);
-    items.extend(differences(source).await?);
+    items.extend(behavior_differences(source).await?);
     Ok(items)
 }
 
-fn import_findings(kind: LossKind, items: Vec<Forecast>) -> Vec<Finding> {
+fn import_findings(kind: LossKind, items: Vec<DryRunItem>) -> Vec<Finding> {
     items.into_iter().map(|item| Finding::from_import(kind, item)).collect()
 }
 
 /// Names where this cluster will behave differently without any setting.
-async fn differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
+async fn behavior_differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
     let snapshot = "its archive holds only keys; `konsulctl snapshot save` makes a complete backup";
-    let mut found = vec![Differs.finding("`consul snapshot save`", snapshot)];
+    let mut found = vec![BehaviorDiffers.into_finding("`consul snapshot save`", snapshot)];
     let members: Vec<Value> = source.get("/v1/agent/members").await?;
     if members.len() > 1 {
-        found.push(Differs.finding("a failed host", "it stays in the catalog until `konsulctl cluster remove`"));
+        found.push(
+            BehaviorDiffers.into_finding("a failed host", "it stays in the catalog until `konsulctl cluster remove`"),
+        );
     }
     if source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED {
         let files =
             "they need no token, so root on a host can register any service; the role konsul-agents limits that";
-        found.push(Differs.finding("services in files", files));
-        found.push(Differs.finding("metrics", "Konsul's are at /metrics, which needs no token"));
+        found.push(BehaviorDiffers.into_finding("services in files", files));
+        found.push(BehaviorDiffers.into_finding("metrics", "Konsul's are at /metrics, which needs no token"));
     } else if members.iter().any(|member| member["Tags"]["role"] == "node") {
         let effect = "without access control, only servers accept `consul snapshot`, `leave`, `force-leave` and changes \
                       by `consul operator`; a backup job has to address a server";
-        found.push(Differs.finding("administration on clients of Consul", effect));
+        found.push(BehaviorDiffers.into_finding("administration on clients of Consul", effect));
     }
     Ok(found)
 }
 
 /// Returns the name of a session. Its id would let a reader of the plan end it.
 fn session_name(session: &Value) -> String {
-    match text(session, "Name") {
-        "" => text(session, "ID").chars().take(8).collect(),
+    match str_field(session, "Name") {
+        "" => str_field(session, "ID").chars().take(8).collect(),
         name => format!("{name:?}"),
     }
 }
 
-async fn forecast_keys(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+async fn predict_key_import(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
     let keys: Vec<String> = source.list("/v1/kv/?keys").await?;
-    let refused: Vec<Forecast> = keys.iter().filter_map(|key| refused_key(key)).collect();
-    let all = Item::comes_along(counted(to_u64(keys.len() - refused.len()), "key"), "with higher indexes");
+    let refused: Vec<DryRunItem> = keys.iter().filter_map(|key| unsupported_key_item(key)).collect();
+    let all = PlanItem::copied(count_with_noun(to_u64(keys.len() - refused.len()), "key"), "with higher indexes");
     Ok(std::iter::once(all).chain(refused).collect())
 }
 
 /// Returns the verdict on a key that cannot come along.
-pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
+pub(crate) fn unsupported_key_item(key: &str) -> Option<DryRunItem> {
     let why = if key.len() > KEY_BYTES_MAX {
         format!("its name has more than {KEY_BYTES_MAX} bytes")
     } else if key.contains(char::REPLACEMENT_CHARACTER) {
@@ -104,52 +106,56 @@ pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
     } else {
         return None;
     };
-    Some(Item::stays_behind(format!("key {}", shortened(key)), why))
+    Some(PlanItem::not_copied(format!("key {}", shorten_for_cell(key)), why))
 }
 
 /// Names the objects of features that Konsul does not have.
 pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<Finding>> {
-    let mut items = import_findings(LossKind::Mesh, discovery::mesh_services(source).await?);
-    for name in Datacenters::read(source).await?.others {
+    let mut items = import_findings(LossKind::Mesh, discovery::predict_mesh_losses(source).await?);
+    for name in Datacenters::read(source).await?.federated {
         items.push(
-            StaysBehind(LossKind::Datacenters).finding(format!("datacenter {name}"), "requests to and from it fail"),
+            Lost(LossKind::Datacenters).into_finding(format!("datacenter {name}"), "requests to and from it fail"),
         );
     }
-    for intention in optional_list("/v1/connect/intentions", source).await? {
-        let what = format!("intention {} => {}", text(&intention, "SourceName"), text(&intention, "DestinationName"));
-        items.push(StaysBehind(LossKind::Mesh).finding(what, "Konsul has no service mesh, so nothing enforces it"));
+    for intention in read_list_if_supported("/v1/connect/intentions", source).await? {
+        let what = format!(
+            "intention {} => {}",
+            str_field(&intention, "SourceName"),
+            str_field(&intention, "DestinationName")
+        );
+        items.push(Lost(LossKind::Mesh).into_finding(what, "Konsul has no service mesh, so nothing enforces it"));
     }
     for kind in CONFIG_ENTRY_KINDS.split(' ') {
-        for entry in optional_list(&format!("/v1/config/{kind}"), source).await? {
-            let what = format!("{kind} {}", text(&entry, "Name"));
+        for entry in read_list_if_supported(&format!("/v1/config/{kind}"), source).await? {
+            let what = format!("{kind} {}", str_field(&entry, "Name"));
             items.push(if kind == "control-plane-request-limit" {
-                StaysBehind(LossKind::Restrictions).finding(what, "Konsul has only http.rate_per_client")
+                Lost(LossKind::Restrictions).into_finding(what, "Konsul has only http.rate_per_client")
             } else {
-                OnlyForFeature(LossKind::Mesh).finding(what, "it only configures the proxies of a service mesh")
+                LostIfFeatureUsed(LossKind::Mesh).into_finding(what, "it only configures the proxies of a service mesh")
             });
         }
     }
     for kind in ["namespace", "partition", "peering"] {
-        for object in optional_list(&format!("/v1/{kind}s"), source).await? {
+        for object in read_list_if_supported(&format!("/v1/{kind}s"), source).await? {
             if kind == "peering" || object["Name"] != "default" {
                 let why = format!("Konsul has no {kind}s; nothing of this one is copied");
                 let loss = if kind == "peering" { LossKind::Datacenters } else { LossKind::Partitions };
-                items.push(StaysBehind(loss).finding(format!("{kind} {}", text(&object, "Name")), why));
+                items.push(Lost(loss).into_finding(format!("{kind} {}", str_field(&object, "Name")), why));
             }
         }
     }
-    Ok(resolve_features(items))
+    Ok(resolve_feature_losses(items))
 }
 
 /// Decides on everything that only serves a feature: it stays behind if the other findings show that the feature is in use.
-pub(crate) fn resolve_features(mut findings: Vec<Finding>) -> Vec<Finding> {
-    let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss).collect();
+pub(crate) fn resolve_feature_losses(mut findings: Vec<Finding>) -> Vec<Finding> {
+    let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss_kind).collect();
     for finding in &mut findings {
-        let OnlyForFeature(kind) = finding.verdict else { continue };
+        let LostIfFeatureUsed(kind) = finding.impact else { continue };
         if used.contains(&kind) {
-            finding.verdict = StaysBehind(kind);
+            finding.impact = Lost(kind);
         } else {
-            finding.verdict = NotNeeded;
+            finding.impact = NotNeeded;
             finding.detail.push_str(", and this cluster has none");
         }
     }
@@ -157,8 +163,8 @@ pub(crate) fn resolve_features(mut findings: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// Reads a list that only some versions and configurations of Consul have.
-async fn optional_list(path: &str, source: &Client) -> anyhow::Result<Vec<Value>> {
-    match source.send_accepting(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
+async fn read_list_if_supported(path: &str, source: &Client) -> anyhow::Result<Vec<Value>> {
+    match source.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
         Ok(response) if response.status == StatusCode::NOT_FOUND => Ok(response.list().await?),
         Ok(response) => Ok(response.json::<Option<_>>().await?.unwrap_or_default()),
         Err(error) if UNSUPPORTED_MESSAGES.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),

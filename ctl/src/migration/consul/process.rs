@@ -9,40 +9,42 @@ use std::{
 };
 
 /// The state of a listening socket in `/proc/net/tcp`.
-const TCP_LISTEN: &str = "0A";
+const TCP_STATE_LISTEN: &str = "0A";
 /// The directories that the move may add to the arguments of an agent, before and after those of the operator.
-pub(crate) const ADDED_DIRS: [&str; 2] = ["/run/konsul-migrate-first", "/run/konsul-migrate-last"];
+pub(crate) const ADDED_CONFIG_DIRS: [&str; 2] = ["/run/konsul-migrate-first", "/run/konsul-migrate-last"];
 
 /// A process of `consul agent`.
 #[derive(Debug, Clone)]
 pub(crate) struct Process {
     /// Its directory in `/proc`.
-    pub(crate) dir: PathBuf,
+    pub(crate) proc_dir: PathBuf,
     /// The words after `agent`.
     pub(crate) arguments: Vec<String>,
 }
 
-pub(crate) fn agents() -> anyhow::Result<Vec<Process>> {
+pub(crate) fn find_running_agents() -> anyhow::Result<Vec<Process>> {
     let mut agents = Vec::new();
     for entry in fs::read_dir("/proc").context("list the processes")? {
-        let dir = entry.context("list the processes")?.path();
+        let proc_dir = entry.context("list the processes")?.path();
         // Other entries are not processes, or have ended meanwhile.
-        let Ok(line) = fs::read(dir.join("cmdline")) else { continue };
+        let Ok(line) = fs::read(proc_dir.join("cmdline")) else { continue };
         let line = String::from_utf8_lossy(&line);
-        let is_added = |word: &str| word.strip_prefix("-config-dir=").is_some_and(|dir| ADDED_DIRS.contains(&dir));
+        let is_added = |word: &str| {
+            word.strip_prefix("-config-dir=").is_some_and(|proc_dir| ADDED_CONFIG_DIRS.contains(&proc_dir))
+        };
         let words: Vec<&str> = line.split_terminator('\0').filter(|word| !is_added(word)).collect();
         if let [program, "agent", arguments @ ..] = words.as_slice()
             && Path::new(program).ends_with("consul")
         {
-            agents.push(Process { dir, arguments: arguments.iter().map(|word| (*word).to_owned()).collect() });
+            agents.push(Process { proc_dir, arguments: arguments.iter().map(|word| (*word).to_owned()).collect() });
         }
     }
     Ok(agents)
 }
 
 /// Returns whether the agent in this unit accepts the connections to this address.
-pub(crate) fn listens(unit: &str, address: SocketAddr) -> anyhow::Result<bool> {
-    Ok(agents()?.iter().any(|agent| agent.unit().as_deref() == Some(unit) && agent.listens(address)))
+pub(crate) fn unit_listens_on(unit: &str, address: SocketAddr) -> anyhow::Result<bool> {
+    Ok(find_running_agents()?.iter().any(|agent| agent.unit().as_deref() == Some(unit) && agent.listens_on(address)))
 }
 
 /// Returns the line of `/proc/PID/cgroup` that names a system service. Users choose the names below their own service manager.
@@ -65,15 +67,15 @@ fn pid_of(dir: &Path) -> Option<u32> {
 impl Process {
     /// Returns the target of a link such as `exe` or `cwd`.
     pub(crate) fn read_link(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let path = self.dir.join(name);
+        let path = self.proc_dir.join(name);
         let target = fs::read_link(&path).with_context(|| format!("read {}", path.display()))?;
         // An upgrade has replaced the binary.
         Ok(target.to_string_lossy().trim_end_matches(" (deleted)").into())
     }
 
     /// Returns the ids of its user and its group. The owner of its directory is root if the binary has capabilities.
-    pub(crate) fn owner(&self) -> anyhow::Result<(u32, u32)> {
-        let status = fs::read_to_string(self.dir.join("status")).context("read the user of Consul")?;
+    pub(crate) fn uid_and_gid(&self) -> anyhow::Result<(u32, u32)> {
+        let status = fs::read_to_string(self.proc_dir.join("status")).context("read the user of Consul")?;
         let id =
             |name| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
         id("Uid:").zip(id("Gid:")).context("read the user of Consul")
@@ -83,14 +85,14 @@ impl Process {
     pub(crate) fn unit(&self) -> Option<String> {
         let is_own = |name: &str| self.read_link(name).ok() == fs::read_link(Path::new("/proc/self").join(name)).ok();
         let groups =
-            fs::read_to_string(self.dir.join("cgroup")).ok().filter(|_| is_own("ns/net") && is_own("ns/pid"))?;
+            fs::read_to_string(self.proc_dir.join("cgroup")).ok().filter(|_| is_own("ns/net") && is_own("ns/pid"))?;
         service_cgroup(&groups)?.rsplit('/').next().map(str::to_owned)
     }
 
     /// Returns the names of the other processes in its unit, by process id. Its wrapper, checks and handlers do not count.
-    pub(crate) fn other_processes(&self) -> anyhow::Result<BTreeMap<u32, String>> {
-        let groups = fs::read_to_string(self.dir.join("cgroup")).context("read the unit of Consul")?;
-        let (group, own) = service_cgroup(&groups).zip(pid_of(&self.dir)).context("read the unit of Consul")?;
+    pub(crate) fn other_processes_in_unit(&self) -> anyhow::Result<BTreeMap<u32, String>> {
+        let groups = fs::read_to_string(self.proc_dir.join("cgroup")).context("read the unit of Consul")?;
+        let (group, own) = service_cgroup(&groups).zip(pid_of(&self.proc_dir)).context("read the unit of Consul")?;
         let member = |dir: PathBuf| {
             let groups = fs::read_to_string(dir.join("cgroup")).ok()?;
             groups.lines().find(|line| Path::new(line).starts_with(group))?;
@@ -105,33 +107,35 @@ impl Process {
 
     /// Returns the addresses on which it accepts TCP connections. Its configuration may have templates in their place.
     pub(crate) fn listeners(&self) -> anyhow::Result<BTreeSet<SocketAddr>> {
-        let files = fs::read_dir(self.dir.join("fd")).context("list the sockets of Consul")?;
+        let files = fs::read_dir(self.proc_dir.join("fd")).context("list the sockets of Consul")?;
         let own: BTreeSet<PathBuf> = files.flatten().filter_map(|file| fs::read_link(file.path()).ok()).collect();
-        let is_own = |socket: &Socket| own.contains(Path::new(&format!("socket:[{}]", socket.inode)));
-        Ok(sockets(&self.dir).into_iter().filter(is_own).map(|socket| socket.address).collect())
+        let is_own = |socket: &ListeningSocket| own.contains(Path::new(&format!("socket:[{}]", socket.inode)));
+        Ok(listening_sockets(&self.proc_dir).into_iter().filter(is_own).map(|socket| socket.address).collect())
     }
 
     /// Returns whether it accepts the connections to this address. A process that has just ended has no list of sockets.
-    pub(crate) fn listens(&self, address: SocketAddr) -> bool {
-        self.listeners().is_ok_and(|all| all.iter().any(|own| covers(*own, address)))
+    pub(crate) fn listens_on(&self, address: SocketAddr) -> bool {
+        self.listeners().is_ok_and(|all| all.iter().any(|own| listener_covers_address(*own, address)))
     }
 }
 
 /// A socket that accepts TCP connections.
-struct Socket {
+struct ListeningSocket {
     address: SocketAddr,
-    user: u32,
+    uid: u32,
     inode: u64,
 }
 
 /// Returns the sockets in the network namespace of a process.
-fn sockets(dir: &Path) -> Vec<Socket> {
+fn listening_sockets(dir: &Path) -> Vec<ListeningSocket> {
     // A kernel without IPv6 lacks the second table.
     let tables = ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(dir.join(name)).unwrap_or_default());
     let socket = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, local, _, TCP_LISTEN, _, _, _, user, _, inode, ..] => {
-            Some(Socket { address: parse_address(local)?, user: user.parse().ok()?, inode: inode.parse().ok()? })
-        }
+        [_, local, _, TCP_STATE_LISTEN, _, _, _, user, _, inode, ..] => Some(ListeningSocket {
+            address: parse_address(local)?,
+            uid: user.parse().ok()?,
+            inode: inode.parse().ok()?,
+        }),
         _ => None,
     };
     tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
@@ -139,10 +143,14 @@ fn sockets(dir: &Path) -> Vec<Socket> {
 
 /// Returns the users who accept connections to this address. Unlike their processes, they are visible without root.
 pub(crate) fn listening_users(address: SocketAddr) -> Vec<u32> {
-    sockets(Path::new("/proc/self")).iter().filter(|it| covers(it.address, address)).map(|it| it.user).collect()
+    listening_sockets(Path::new("/proc/self"))
+        .iter()
+        .filter(|it| listener_covers_address(it.address, address))
+        .map(|it| it.uid)
+        .collect()
 }
 
-fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
+fn listener_covers_address(listener: SocketAddr, address: SocketAddr) -> bool {
     listener == address || (listener.ip().is_unspecified() && listener.port() == address.port())
 }
 
@@ -179,7 +187,7 @@ mod tests {
     #[test]
     fn the_listeners_of_a_process_are_found() {
         let listener = TcpListener::bind("127.0.0.2:0").unwrap();
-        let process = Process { dir: "/proc/self".into(), arguments: Vec::new() };
+        let process = Process { proc_dir: "/proc/self".into(), arguments: Vec::new() };
         assert!(process.listeners().unwrap().contains(&listener.local_addr().unwrap()));
     }
 }

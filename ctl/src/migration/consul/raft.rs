@@ -1,6 +1,6 @@
 //! Reads the Raft state of Consul's servers.
 
-use crate::{client::Client, json::text};
+use crate::{client::Client, json::str_field};
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde_json::Value;
@@ -20,7 +20,7 @@ pub(crate) struct Server {
     pub(crate) voter: bool,
 }
 
-pub(crate) async fn servers(consul: &Client) -> anyhow::Result<Vec<Server>> {
+pub(crate) async fn read_servers(consul: &Client) -> anyhow::Result<Vec<Server>> {
     let mut configuration: Value = consul.get("/v1/operator/raft/configuration").await?;
     Ok(serde_json::from_value(configuration["Servers"].take())?)
 }
@@ -33,21 +33,22 @@ pub(crate) struct RaftStatus {
     pub(crate) last_index: u64,
     pub(crate) applied_index: u64,
     /// Whether all committed entries are applied.
-    pub(crate) is_applied: bool,
+    pub(crate) has_applied_all_commits: bool,
 }
 
 impl RaftStatus {
     pub(crate) async fn read(server: &Client) -> anyhow::Result<Self> {
         let agent: Value = server.get("/v1/agent/self").await?;
         let stats = &agent["Stats"]["raft"];
-        let number = |name| text(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
+        let number =
+            |name| str_field(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
         let applied_index = number("applied_index")?;
         Ok(Self {
             is_leader: stats["state"] == "Leader",
             term: number("term")?,
             last_index: number("last_log_index")?,
             applied_index,
-            is_applied: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
+            has_applied_all_commits: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
         })
     }
 
@@ -56,7 +57,7 @@ impl RaftStatus {
         let end = Instant::now() + APPLY_TIMEOUT;
         loop {
             let raft = read().await?;
-            if raft.is_applied {
+            if raft.has_applied_all_commits {
                 return Ok(raft);
             }
             ensure!(Instant::now() < end, "Consul does not apply its log");

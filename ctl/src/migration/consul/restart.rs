@@ -5,39 +5,39 @@
 //! first. Both override the data directory.
 
 use super::{
-    configuration::Document,
-    definitions::{blocks, is_in_container, name},
+    configuration::ConfigSource,
+    definitions::{definition_blocks, is_in_container, name},
     stored::AgentData,
 };
-use crate::hcl::{self, Fields, Value, scalar};
+use crate::hcl::{self, Fields, Value, field_text};
 use konsul_api::migration::HostDefinitions;
 use std::collections::{BTreeMap, BTreeSet};
 
-const CRITICAL: &str = "critical";
+const STATUS_CRITICAL: &str = "critical";
 
 #[derive(Debug, Default)]
-pub(crate) struct InitialStatus {
+pub(crate) struct InitialStatusConfig {
     /// Top-level checks, for a file that Consul reads first.
     pub(crate) checks: Vec<Value>,
     /// Whole services, for a file that Consul reads last.
     pub(crate) services: Vec<Value>,
     /// The ids of the checks that are taken from the data directory. Consul deletes their files.
-    pub(crate) stored_ids: BTreeSet<String>,
+    pub(crate) data_dir_check_ids: BTreeSet<String>,
     /// The ids of the checks that begin as critical, although no check of their service is critical in Konsul.
-    pub(crate) lost_ids: BTreeSet<String>,
+    pub(crate) check_ids_losing_status: BTreeSet<String>,
 }
 
-struct Builder<'k> {
-    konsul: &'k HostDefinitions,
-    statuses: BTreeMap<&'k str, &'k str>,
+struct InitialStatusBuilder<'k> {
+    konsul_definitions: &'k HostDefinitions,
+    status_by_check_id: BTreeMap<&'k str, &'k str>,
     /// The ids of the checks in Consul's files.
-    ids_in_files: BTreeSet<String>,
-    result: InitialStatus,
+    check_ids_in_files: BTreeSet<String>,
+    config: InitialStatusConfig,
 }
 
 /// Returns a field that Consul accepts with and without its underscores.
-fn field<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
-    scalar(fields, name).or_else(|| scalar(fields, &name.replace('_', ""))).filter(|text| !text.is_empty())
+fn field_in_any_spelling<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> {
+    field_text(fields, name).or_else(|| field_text(fields, &name.replace('_', ""))).filter(|text| !text.is_empty())
 }
 
 /// Returns the blocks of this name.
@@ -46,41 +46,57 @@ fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
     values.flat_map(|(_, value)| value.objects_mut()).filter(|block| !block.is_empty()).collect()
 }
 
-impl InitialStatus {
-    pub(crate) fn derive(documents: &[Document], stored: &AgentData, konsul: &HostDefinitions) -> anyhow::Result<Self> {
-        let statuses = konsul.checks.iter().map(|row| (row.check.id.as_str(), row.check.status.as_str())).collect();
-        let mut builder = Builder { konsul, statuses, ids_in_files: BTreeSet::new(), result: Self::default() };
+impl InitialStatusConfig {
+    pub(crate) fn derive(
+        documents: &[ConfigSource],
+        stored: &AgentData,
+        konsul_definitions: &HostDefinitions,
+    ) -> anyhow::Result<Self> {
+        let status_by_check_id =
+            konsul_definitions.checks.iter().map(|row| (row.check.id.as_str(), row.check.status.as_str())).collect();
+        let mut builder = InitialStatusBuilder {
+            konsul_definitions,
+            status_by_check_id,
+            check_ids_in_files: BTreeSet::new(),
+            config: Self::default(),
+        };
         let mut services: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
         for document in documents.chunks(1) {
-            for service in blocks(document, ["services", "service"]).into_iter().filter(|it| !it.is_empty()) {
+            for service in definition_blocks(document, ["services", "service"]).into_iter().filter(|it| !it.is_empty())
+            {
                 services.insert(name(service));
                 builder.add_service(service);
             }
-            for check in blocks(document, ["checks", "check"]).into_iter().filter(|it| !it.is_empty()) {
+            for check in definition_blocks(document, ["checks", "check"]).into_iter().filter(|it| !it.is_empty()) {
                 let mut repeated = check.clone();
-                builder.set_status(&mut repeated, name(check), field(check, "service_id").unwrap_or_default());
-                builder.result.checks.push(Value::Object(repeated));
+                builder.set_status(
+                    &mut repeated,
+                    name(check),
+                    field_in_any_spelling(check, "service_id").unwrap_or_default(),
+                );
+                builder.config.checks.push(Value::Object(repeated));
             }
         }
         for (id, row) in &stored.checks {
-            let status = builder.statuses.get(id.as_str()).copied();
+            let status = builder.status_by_check_id.get(id.as_str()).copied();
             // Consul does not start if its configuration has a check without its service.
-            let is_loaded = services.contains(row.check.service_id.as_str()) && !builder.ids_in_files.contains(id);
-            if !is_loaded || status == Some(CRITICAL) {
+            let is_loaded =
+                services.contains(row.check.service_id.as_str()) && !builder.check_ids_in_files.contains(id);
+            if !is_loaded || status == Some(STATUS_CRITICAL) {
                 continue;
             }
             if let Some(definition) = status.and_then(|status| row.definition(status)) {
-                builder.result.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
-                builder.result.stored_ids.insert(id.clone());
+                builder.config.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
+                builder.config.data_dir_check_ids.insert(id.clone());
             } else if !row.unknown_fields().is_empty() {
-                builder.record_loss(id, &row.check.service_id);
+                builder.record_lost_status(id, &row.check.service_id);
             }
         }
-        Ok(builder.result)
+        Ok(builder.config)
     }
 }
 
-impl Builder<'_> {
+impl InitialStatusBuilder<'_> {
     fn add_service(&mut self, service: &Fields) {
         // The order in which checks without an id are numbered. Konsul lacks those in containers.
         let kinds = ["checks", "check"];
@@ -91,33 +107,35 @@ impl Builder<'_> {
         for kind in kinds {
             for check in blocks_mut(&mut repeated, kind) {
                 if is_in_container(check) {
-                    self.record_loss(&format!("service:{id}"), id);
+                    self.record_lost_status(&format!("service:{id}"), id);
                     continue;
                 }
                 number += 1;
-                let check_id = match field(check, "id").or_else(|| field(check, "check_id")) {
-                    Some(own) => own.to_owned(),
-                    None if counts.iter().sum::<usize>() == 1 => format!("service:{id}"),
-                    None => format!("service:{id}:{number}"),
-                };
+                let check_id =
+                    match field_in_any_spelling(check, "id").or_else(|| field_in_any_spelling(check, "check_id")) {
+                        Some(own) => own.to_owned(),
+                        None if counts.iter().sum::<usize>() == 1 => format!("service:{id}"),
+                        None => format!("service:{id}:{number}"),
+                    };
                 self.set_status(check, &check_id, id);
             }
         }
-        self.result.services.push(Value::Object(repeated));
+        self.config.services.push(Value::Object(repeated));
     }
 
     fn set_status(&mut self, check: &mut Fields, id: &str, service_id: &str) {
-        self.ids_in_files.insert(id.to_owned());
-        let Some(status) = self.statuses.get(id) else { return self.record_loss(id, service_id) };
+        self.check_ids_in_files.insert(id.to_owned());
+        let Some(status) = self.status_by_check_id.get(id) else { return self.record_lost_status(id, service_id) };
         check.retain(|(name, _)| !name.eq_ignore_ascii_case("status"));
         check.push(("status".to_owned(), Value::Text((*status).to_owned())));
     }
 
-    fn record_loss(&mut self, id: &str, service_id: &str) {
-        let exists = service_id.is_empty() || self.konsul.services.iter().any(|row| row.service.id == service_id);
-        let mut own = self.konsul.checks.iter().filter(|row| row.check.service_id == service_id);
-        if exists && own.all(|row| row.check.status != CRITICAL) {
-            self.result.lost_ids.insert(id.to_owned());
+    fn record_lost_status(&mut self, id: &str, service_id: &str) {
+        let exists =
+            service_id.is_empty() || self.konsul_definitions.services.iter().any(|row| row.service.id == service_id);
+        let mut own = self.konsul_definitions.checks.iter().filter(|row| row.check.service_id == service_id);
+        if exists && own.all(|row| row.check.status != STATUS_CRITICAL) {
+            self.config.check_ids_losing_status.insert(id.to_owned());
         }
     }
 }
@@ -127,11 +145,11 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    fn derive(text: &str, stored: &AgentData, statuses: &[(&str, &str)]) -> InitialStatus {
+    fn derive_initial_status(text: &str, stored: &AgentData, statuses: &[(&str, &str)]) -> InitialStatusConfig {
         let check = |(id, status): &(&str, &str)| json!({ "Check": { "CheckID": id, "Status": status, "ServiceID": "a" }, "IsInFile": false });
         let konsul = json!({ "Services": [], "Checks": statuses.iter().map(check).collect::<Vec<_>>() });
-        let documents = [Document { origin: String::new(), settings: hcl::parse(text) }];
-        InitialStatus::derive(&documents, stored, &from_value(konsul).unwrap()).unwrap()
+        let documents = [ConfigSource { origin: String::new(), settings: hcl::parse(text) }];
+        InitialStatusConfig::derive(&documents, stored, &from_value(konsul).unwrap()).unwrap()
     }
 
     #[test]
@@ -146,11 +164,11 @@ mod tests {
             service("", r#"Status = "passing""#)
         );
         let statuses = [("service:a:1", "passing"), ("service:a:2", "critical"), ("disk", "warning")];
-        let found = derive(&text, &AgentData::default(), &statuses);
+        let found = derive_initial_status(&text, &AgentData::default(), &statuses);
         let expected = service(r#"status = "passing""#, r#"status = "critical""#);
         assert_eq!(found.services, [Value::Object(hcl::parse(&expected).unwrap())]);
-        assert_eq!(found.checks[0].json(), json!({ "name": "disk", "status": "warning" }));
-        assert_eq!(json!(found.lost_ids), json!(["new"]));
+        assert_eq!(found.checks[0].to_json(), json!({ "name": "disk", "status": "warning" }));
+        assert_eq!(json!(found.check_ids_losing_status), json!(["new"]));
     }
 
     #[test]
@@ -165,14 +183,14 @@ mod tests {
                 json!({ "Check": { "CheckID": id, "Name": "n", "ServiceID": service }, "ChkType": job, "Token": "s" });
             stored.checks.insert(id.to_owned(), from_value(row).unwrap());
         }
-        let found = derive(
+        let found = derive_initial_status(
             "",
             &stored,
             &[("up", "passing"), ("down", "critical"), ("orphan", "passing"), ("novel", "passing")],
         );
         let expected = json!({ "id": "up", "name": "n", "notes": "", "service_id": "", "token": "s", "status": "passing",
             "args": ["x"], "interval": "30s", "tls_skip_verify": true });
-        assert_eq!(found.checks.iter().map(Value::json).collect::<Vec<_>>(), [expected]);
-        assert_eq!(json!([found.stored_ids, found.lost_ids]), json!([["up"], ["novel"]]));
+        assert_eq!(found.checks.iter().map(Value::to_json).collect::<Vec<_>>(), [expected]);
+        assert_eq!(json!([found.data_dir_check_ids, found.check_ids_losing_status]), json!([["up"], ["novel"]]));
     }
 }

@@ -2,37 +2,37 @@
 
 use super::{
     behavior,
-    configuration::{Document, tls_setting, values},
+    configuration::{ConfigSource, setting_values, tls_setting},
     definitions,
-    finding::{Finding, Verdict},
+    finding::{Finding, MigrationImpact},
 };
 use crate::{
     duration::parse_go,
-    hcl::{Fields, Value, scalar},
+    hcl::{Fields, Value, field_text},
     migration::loss::LossKind as Kind,
 };
-use Rule::{Blocks, Copied, Derived, ForFeature, Handled, Lost, LostIf, Unneeded};
+use SettingRule::{CheckedPerBlock, Copied, Derived, Lost, LostIf, LostIfFeatureUsed, MigratedOtherwise, Unneeded};
 use std::{ops::RangeInclusive, time::Duration};
 
 /// The effect of the move on a setting.
 #[derive(Debug, Clone, Copy)]
-enum Rule {
+enum SettingRule {
     /// Its value becomes that of this key of konsul.toml.
     Copied(&'static str, ValueType),
     /// These keys of konsul.toml are derived from it.
     Derived(&'static str),
     /// It comes along in this way.
-    Handled(&'static str),
+    MigratedOtherwise(&'static str),
     /// It is not needed, for this reason.
     Unneeded(&'static str),
     /// Unless it is switched off, it stays behind with this effect.
     Lost(Kind, &'static str),
     /// If its value and the other settings meet the condition, it stays behind with this effect. Otherwise, the last rule applies.
-    LostIf(fn(&Value, &[Document]) -> bool, Kind, &'static str, &'static Rule),
+    LostIf(fn(&Value, &[ConfigSource]) -> bool, Kind, &'static str, &'static SettingRule),
     /// It only serves a feature that the cluster may not use.
-    ForFeature(Kind, &'static str),
+    LostIfFeatureUsed(Kind, &'static str),
     /// Each of its blocks is judged by this function.
-    Blocks(fn(&Fields) -> Vec<Finding>),
+    CheckedPerBlock(fn(&Fields) -> Vec<Finding>),
 }
 
 /// The type of a value that is copied.
@@ -42,29 +42,29 @@ pub(crate) enum ValueType {
     Flag,
     Number,
     /// A number, of which a negative one means no limit.
-    Limit,
+    NumberOrUnlimited,
     /// A duration, of which a very long one means no limit.
-    Age,
+    DurationOrUnlimited,
     Bytes,
     Seconds,
     Duration,
-    /// A duration, limited to [`SESSION_TTL_MIN`].
+    /// A duration, limited to [`SESSION_TTL_MIN_RANGE`].
     SessionTtl,
 }
 
 /// The values that `cluster.session_ttl_min` accepts.
-pub(crate) const SESSION_TTL_MIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
+pub(crate) const SESSION_TTL_MIN_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
 
-const NO_EFFECT: &Rule = &Unneeded("it has no effect");
-const NO_SOCKET: &str = "clients of this socket have to use TCP";
+const NO_EFFECT_RULE: &SettingRule = &Unneeded("it has no effect");
+const SOCKET_LOSS_MESSAGE: &str = "clients of this socket have to use TCP";
 /// The time after which Consul removes a failed host by default.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
+const CONSUL_RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 
 /// The names of settings, separated by spaces, and their rule. The name of a block covers all of its fields.
-const SETTINGS: &[(&str, Rule)] = &[
-    ("service services", Blocks(definitions::service_findings)),
-    ("check checks", Blocks(definitions::check_findings)),
-    ("watches", Blocks(definitions::watch_findings)),
+const SETTING_RULES: &[(&str, SettingRule)] = &[
+    ("service services", CheckedPerBlock(definitions::service_findings)),
+    ("check checks", CheckedPerBlock(definitions::check_findings)),
+    ("watches", CheckedPerBlock(definitions::watch_findings)),
     ("datacenter", Derived("http.datacenter")),
     ("domain", Copied("dns.domain", ValueType::Domain)),
     ("alt_domain", Copied("dns.alt_domain", ValueType::Domain)),
@@ -72,14 +72,14 @@ const SETTINGS: &[(&str, Rule)] = &[
     ("node_meta", Derived("node.meta")),
     ("client_addr", Derived("http.listen and dns.listen")),
     ("ports.http", Derived("http.listen")),
-    ("addresses.http", LostIf(is_socket, Kind::Sockets, NO_SOCKET, &Derived("http.listen"))),
+    ("addresses.http", LostIf(is_unix_socket, Kind::Sockets, SOCKET_LOSS_MESSAGE, &Derived("http.listen"))),
     ("ports.https", Derived("https.listen")),
     (
         "addresses.https",
         LostIf(
-            |value, all| is_socket(value, all) && behavior::has_https(all),
+            |value, all| is_unix_socket(value, all) && behavior::has_https(all),
             Kind::Sockets,
-            NO_SOCKET,
+            SOCKET_LOSS_MESSAGE,
             &Derived("https.listen"),
         ),
     ),
@@ -92,8 +92,8 @@ const SETTINGS: &[(&str, Rule)] = &[
     ("dns_config.node_ttl", Copied("dns.node_ttl", ValueType::Duration)),
     ("dns_config.service_ttl.*", Copied("dns.service_ttl", ValueType::Duration)),
     ("dns_config.only_passing", Copied("dns.only_passing", ValueType::Flag)),
-    ("dns_config.max_stale", Copied("dns.max_stale", ValueType::Age)),
-    ("dns_config.allow_stale", Handled("Konsul always answers from the state of one server")),
+    ("dns_config.max_stale", Copied("dns.max_stale", ValueType::DurationOrUnlimited)),
+    ("dns_config.allow_stale", MigratedOtherwise("Konsul always answers from the state of one server")),
     ("dns_config.enable_truncate", Copied("dns.mark_truncated", ValueType::Flag)),
     ("dns_config.udp_answer_limit", Copied("dns.udp_answers_max", ValueType::Number)),
     ("dns_config.soa.min_ttl", Copied("dns.soa_minimum", ValueType::Seconds)),
@@ -106,17 +106,17 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
          tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
-        Handled(
+        MigratedOtherwise(
             "as https.client_ca_file, if clients of HTTPS need certificates; these need X.509 version 3, and neither P-521 nor CA:TRUE",
         ),
     ),
     ("limits.kv_max_value_size", Copied("http.value_bytes_max", ValueType::Bytes)),
     ("limits.txn_max_req_len", Copied("http.txn_bytes_max", ValueType::Bytes)),
-    ("limits.http_max_conns_per_client", Copied("http.connections_per_client_max", ValueType::Limit)),
+    ("limits.http_max_conns_per_client", Copied("http.connections_per_client_max", ValueType::NumberOrUnlimited)),
     (
         "session_ttl_min",
         LostIf(
-            |value, _| duration(value).is_some_and(|ttl| !SESSION_TTL_MIN.contains(&ttl)),
+            |value, _| parse_duration_value(value).is_some_and(|ttl| !SESSION_TTL_MIN_RANGE.contains(&ttl)),
             Kind::Sessions,
             "cluster.session_ttl_min gets the nearest time from 1s to 10s",
             &Copied("cluster.session_ttl_min", ValueType::SessionTtl),
@@ -124,33 +124,33 @@ const SETTINGS: &[(&str, Rule)] = &[
     ),
     ("log_level", Derived("log.level")),
     ("acl.tokens.default acl_token", Derived("http.default_token_file")),
-    ("acl.tokens.dns", Handled("its permissions, as the role dns-as-in-consul")),
+    ("acl.tokens.dns", MigratedOtherwise("its permissions, as the role dns-as-in-consul")),
     (
         "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
         LostIf(
-            is_token,
+            is_token_in_effect,
             Kind::RecoveryToken,
             "Konsul refuses this token; root has the admin socket of each host",
-            NO_EFFECT,
+            NO_EFFECT_RULE,
         ),
     ),
-    ("server", Handled("as the role with which this host joins")),
+    ("server", MigratedOtherwise("as the role with which this host joins")),
     (
         "non_voting_server read_replica",
         Lost(Kind::Voters, "this server votes until you run `konsulctl cluster demote`"),
     ),
-    ("acl.enabled acl_datacenter", Handled("as the mode of access control")),
+    ("acl.enabled acl_datacenter", MigratedOtherwise("as the mode of access control")),
     (
         "acl.default_policy acl_default_policy",
         LostIf(
-            |value, all| value.is("allow") && behavior::has_access_control(all),
+            |value, all| value.equals_str("allow") && behavior::has_access_control(all),
             Kind::Acl,
             "Konsul refuses what no rule allows",
-            &Handled("as the mode of access control"),
+            &MigratedOtherwise("as the mode of access control"),
         ),
     ),
-    ("acl.enable_key_list_policy acl_enable_key_list_policy", Handled("as a setting of access control")),
-    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Handled("as a token")),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", MigratedOtherwise("as a setting of access control")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", MigratedOtherwise("as a token")),
     ("autopilot", Unneeded("`konsulctl autopilot` has settings of its own")),
     (
         "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
@@ -190,10 +190,10 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "ui_dir ui_config.dir ui_content_path ui_config.content_path",
         LostIf(
-            |value, all| behavior::has_ui(all) && !is_off(value) && !value.is("/ui/"),
+            |value, all| behavior::has_ui(all) && !is_off(value) && !value.equals_str("/ui/"),
             Kind::Ui,
             "Konsul serves its own web page, at /ui/",
-            NO_EFFECT,
+            NO_EFFECT_RULE,
         ),
     ),
     (
@@ -216,20 +216,20 @@ const SETTINGS: &[(&str, Rule)] = &[
          ports.expose_max_port default_intention_policy xds locality ui_config.metrics_provider \
          ui_config.metrics_provider_files ui_config.metrics_provider_options_json ui_config.metrics_proxy \
          ui_config.dashboard_url_templates",
-        ForFeature(Kind::Mesh, "it only serves the proxies and intentions of a service mesh"),
+        LostIfFeatureUsed(Kind::Mesh, "it only serves the proxies and intentions of a service mesh"),
     ),
     (
         "retry_join_wan start_join_wan advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
          translate_wan_addrs primary_gateways peering",
-        ForFeature(Kind::Datacenters, "it only serves other datacenters"),
+        LostIfFeatureUsed(Kind::Datacenters, "it only serves other datacenters"),
     ),
     (
         "segment segments partition",
         LostIf(
-            |value, _| !is_off(value) && !value.is("default"),
+            |value, _| !is_off(value) && !value.equals_str("default"),
             Kind::Partitions,
             "Konsul has no segments and no partitions",
-            NO_EFFECT,
+            NO_EFFECT_RULE,
         ),
     ),
     (
@@ -286,7 +286,9 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "reconnect_timeout",
         LostIf(
-            |value, _| duration(value).is_some_and(|time| !time.is_zero() && time < RECONNECT_TIMEOUT),
+            |value, _| {
+                parse_duration_value(value).is_some_and(|time| !time.is_zero() && time < CONSUL_RECONNECT_TIMEOUT)
+            },
             Kind::FailedHosts,
             "a failed host stays until `konsulctl cluster remove`",
             &Unneeded("it removes failed hosts no sooner than Consul's default"),
@@ -296,7 +298,7 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "disable_remote_exec",
         LostIf(
-            |value, _| value.is("false"),
+            |value, _| value.equals_str("false"),
             Kind::Exec,
             "`consul exec` reaches no host",
             &Unneeded("Konsul has no `consul exec`"),
@@ -305,10 +307,10 @@ const SETTINGS: &[(&str, Rule)] = &[
     (
         "limits.request_limits",
         LostIf(
-            |value, _| value.objects().into_iter().any(|limits| scalar(limits, "mode") == Some("enforcing")),
+            |value, _| value.objects().into_iter().any(|limits| field_text(limits, "mode") == Some("enforcing")),
             Kind::Restrictions,
             "Konsul has only http.rate_per_client",
-            NO_EFFECT,
+            NO_EFFECT_RULE,
         ),
     ),
     ("auto_reload_config", Lost(Kind::AutoReload, "a changed file needs `systemctl reload konsul`")),
@@ -321,25 +323,25 @@ const SETTINGS: &[(&str, Rule)] = &[
 
 /// Returns the settings whose values are copied, each with its key of konsul.toml.
 pub(crate) fn copied_settings() -> impl Iterator<Item = (&'static str, &'static str, ValueType)> {
-    SETTINGS.iter().filter_map(|(name, rule)| {
+    SETTING_RULES.iter().filter_map(|(name, rule)| {
         let (Copied(key, form) | LostIf(.., &Copied(key, form))) = *rule else { return None };
         Some((*name, key, form))
     })
 }
 
 /// Returns the findings on the configuration of an agent.
-pub(crate) fn forecast(documents: &[Document]) -> Vec<Finding> {
+pub(crate) fn config_findings(documents: &[ConfigSource]) -> Vec<Finding> {
     let mut found = Vec::new();
-    for Document { origin, settings } in documents {
+    for ConfigSource { origin, settings } in documents {
         match settings {
             Ok(settings) => {
                 let own = settings.iter().flat_map(|(name, value)| setting_findings(name, value, documents));
-                found.extend(own.map(|it| Finding { what: format!("{} in {origin}", it.what), ..it }));
+                found.extend(own.map(|it| Finding { subject: format!("{} in {origin}", it.subject), ..it }));
             }
             Err(error) => {
                 found.push(
-                    Verdict::Unreadable
-                        .finding(format!("the settings of {origin}"), format!("they are unknown: {error}")),
+                    MigrationImpact::UnreadableConfig
+                        .into_finding(format!("the settings of {origin}"), format!("they are unknown: {error}")),
                 );
             }
         }
@@ -350,94 +352,107 @@ pub(crate) fn forecast(documents: &[Document]) -> Vec<Finding> {
     found
 }
 
-fn setting_findings(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn setting_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
     let name = &name.to_lowercase();
-    match SETTINGS.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
+    match SETTING_RULES.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
         Some((_, rule)) => apply_rule(*rule, name, value, all),
         None if name.starts_with("dns_config.service_ttl.") => {
-            let rule = LostIf(is_own_ttl, Kind::DnsRecords, "Konsul has one TTL for all services", NO_EFFECT);
+            let rule = LostIf(
+                differs_from_wildcard_ttl,
+                Kind::DnsRecords,
+                "Konsul has one TTL for all services",
+                NO_EFFECT_RULE,
+            );
             apply_rule(rule, name, value, all)
         }
         None => field_findings(name, value, all),
     }
 }
 
-fn apply_rule(rule: Rule, name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
     // Consul merges lists and blocks.
-    let is_overridden =
-        || value.as_str().is_some() && values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value));
+    let is_overridden = || {
+        value.as_str().is_some()
+            && setting_values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value))
+    };
     vec![match rule {
-        Blocks(_) if value.objects().is_empty() && is_off(value) => Verdict::NotNeeded.finding(name, "it is empty"),
-        Blocks(_) if value.objects().is_empty() => {
-            Verdict::StaysBehind(Kind::UnknownSettings).finding(name, "it is not a block")
+        CheckedPerBlock(_) if value.objects().is_empty() && is_off(value) => {
+            MigrationImpact::NotNeeded.into_finding(name, "it is empty")
         }
-        Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
-        Derived(key) | Copied(key, _) => Verdict::ComesAlong.finding(name, format!("as {key}")),
-        Handled(how) => Verdict::ComesAlong.finding(name, how),
-        Unneeded(why) => Verdict::NotNeeded.finding(name, why),
+        CheckedPerBlock(_) if value.objects().is_empty() => {
+            MigrationImpact::Lost(Kind::UnknownSettings).into_finding(name, "it is not a block")
+        }
+        CheckedPerBlock(judge) => return value.objects().into_iter().flat_map(judge).collect(),
+        Derived(key) | Copied(key, _) => MigrationImpact::Copied.into_finding(name, format!("as {key}")),
+        MigratedOtherwise(how) => MigrationImpact::Copied.into_finding(name, how),
+        Unneeded(why) => MigrationImpact::NotNeeded.into_finding(name, why),
         LostIf(applies, .., otherwise) if !applies(value, all) => return apply_rule(*otherwise, name, value, all),
-        Lost(..) | ForFeature(..) if is_off(value) => Verdict::NotNeeded.finding(name, "it is switched off"),
-        Lost(..) | LostIf(..) if is_overridden() => Verdict::NotNeeded.finding(name, "a later value overrides it"),
-        Lost(kind, effect) | LostIf(_, kind, effect, _) => Verdict::StaysBehind(kind).finding(name, effect),
-        ForFeature(kind, purpose) => Verdict::OnlyForFeature(kind).finding(name, purpose),
+        Lost(..) | LostIfFeatureUsed(..) if is_off(value) => {
+            MigrationImpact::NotNeeded.into_finding(name, "it is switched off")
+        }
+        Lost(..) | LostIf(..) if is_overridden() => {
+            MigrationImpact::NotNeeded.into_finding(name, "a later value overrides it")
+        }
+        Lost(kind, effect) | LostIf(_, kind, effect, _) => MigrationImpact::Lost(kind).into_finding(name, effect),
+        LostIfFeatureUsed(kind, purpose) => MigrationImpact::LostIfFeatureUsed(kind).into_finding(name, purpose),
     }]
 }
 
 /// Judges a setting that has no row: by its fields if it is a block with known ones, and otherwise as unknown.
-fn field_findings(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+fn field_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
     let below = format!("{name}.");
-    let is_block = SETTINGS.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
+    let is_block = SETTING_RULES.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
     let fields: Vec<_> = value.objects().into_iter().flatten().collect();
     if !is_block || (fields.is_empty() && !is_off(value)) {
-        vec![Verdict::StaysBehind(Kind::UnknownSettings).finding(name, "Konsul does not know this setting")]
+        vec![MigrationImpact::Lost(Kind::UnknownSettings).into_finding(name, "Konsul does not know this setting")]
     } else if fields.is_empty() {
-        vec![Verdict::NotNeeded.finding(name, "it is empty")]
+        vec![MigrationImpact::NotNeeded.into_finding(name, "it is empty")]
     } else {
         fields.into_iter().flat_map(|(field, value)| setting_findings(&format!("{below}{field}"), value, all)).collect()
     }
 }
 
-fn duration(value: &Value) -> Option<Duration> {
+fn parse_duration_value(value: &Value) -> Option<Duration> {
     value.as_str().and_then(parse_go)
 }
 
-fn is_socket(value: &Value, _: &[Document]) -> bool {
+fn is_unix_socket(value: &Value, _: &[ConfigSource]) -> bool {
     value.as_str().is_some_and(|address| address.contains("unix://"))
 }
 
-fn is_token(value: &Value, all: &[Document]) -> bool {
+fn is_token_in_effect(value: &Value, all: &[ConfigSource]) -> bool {
     !is_off(value) && behavior::has_access_control(all)
 }
 
-fn is_own_ttl(value: &Value, all: &[Document]) -> bool {
-    let common = values(all, "dns_config.service_ttl.*").pop().and_then(|(ttl, _)| duration(ttl));
-    duration(value).unwrap_or_default() != common.unwrap_or_default()
+fn differs_from_wildcard_ttl(value: &Value, all: &[ConfigSource]) -> bool {
+    let common = setting_values(all, "dns_config.service_ttl.*").pop().and_then(|(ttl, _)| parse_duration_value(ttl));
+    parse_duration_value(value).unwrap_or_default() != common.unwrap_or_default()
 }
 
 fn is_off(value: &Value) -> bool {
     match value {
-        Value::Text(text) | Value::Word(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
+        Value::Text(text) | Value::Unquoted(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
         Value::List(values) => values.iter().all(is_off),
-        Value::Object(fields) => fields.is_empty() || scalar(fields, "enabled") == Some("false"),
+        Value::Object(fields) => fields.is_empty() || field_text(fields, "enabled") == Some("false"),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::consul::{configuration::parsed, finding::losses};
+    use crate::migration::consul::{configuration::parse_config_texts, finding::collect_losses};
     use std::collections::BTreeSet;
 
     /// Returns the settings with a sign for their verdicts: `+` comes along, `.` is not needed, `-` stays behind, `?` depends on the cluster.
-    fn verdicts(text: &str) -> String {
-        let signed = |Finding { what, verdict, .. }| match verdict {
-            Verdict::ComesAlong => format!("+{what}"),
-            Verdict::NotNeeded => format!(".{what}"),
-            Verdict::StaysBehind(_) => format!("-{what}"),
-            Verdict::OnlyForFeature(_) => format!("?{what}"),
+    fn impact_summary(text: &str) -> String {
+        let signed = |Finding { subject, impact, .. }| match impact {
+            MigrationImpact::Copied => format!("+{subject}"),
+            MigrationImpact::NotNeeded => format!(".{subject}"),
+            MigrationImpact::Lost(_) => format!("-{subject}"),
+            MigrationImpact::LostIfFeatureUsed(_) => format!("?{subject}"),
             other => panic!("{other:?}"),
         };
-        let all = parsed(&[text]);
+        let all = parse_config_texts(&[text]);
         let settings = all[0].settings.as_ref().unwrap().iter();
         settings
             .flat_map(|(name, value)| setting_findings(name, value, &all))
@@ -448,7 +463,8 @@ mod tests {
 
     #[test]
     fn a_setting_is_a_loss_only_if_it_has_an_effect() {
-        let kinds = |files: &[&str]| losses(&forecast(&parsed(files))).kinds().collect::<Vec<_>>();
+        let kinds =
+            |files: &[&str]| collect_losses(&config_findings(&parse_config_texts(files))).kinds().collect::<Vec<_>>();
         for (harmless, addition, kind) in [
             (r#"addresses { grpc = "::1" } ports { grpc = 8502 }"#, r#"service { kind = "mesh-gateway" }"#, Kind::Mesh),
             (r#"acl { default_policy = "allow" }"#, "acl { enabled = true }", Kind::Acl),
@@ -520,7 +536,7 @@ mod tests {
                 "+watch of key a, -watch of event",
             ),
         ] {
-            assert_eq!(verdicts(text), expected, "{text}");
+            assert_eq!(impact_summary(text), expected, "{text}");
         }
     }
 
@@ -528,7 +544,7 @@ mod tests {
     fn each_setting_has_one_row_and_each_key_exists() {
         let known = include_str!("../../../../daemon/src/config/keys.rs");
         let mut seen = BTreeSet::new();
-        for (names, rule) in SETTINGS {
+        for (names, rule) in SETTING_RULES {
             names.split(' ').for_each(|name| assert!(!name.is_empty() && seen.insert(name), "{name}"));
             if let Derived(keys) | Copied(keys, _) | LostIf(.., Derived(keys) | Copied(keys, _)) = rule {
                 keys.split(" and ").for_each(|key| assert!(known.contains(&format!("(\"{key}\"")), "{key}"));

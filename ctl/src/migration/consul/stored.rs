@@ -5,7 +5,7 @@
 use crate::{
     duration::now_ms,
     file,
-    json::{text, unknown_in_row, without_empty},
+    json::{str_field, unknown_row_fields, without_empty_fields},
 };
 use anyhow::Context as _;
 use konsul_api::{duration, migration::CheckState};
@@ -21,9 +21,9 @@ pub(crate) const SERVICE_FIELDS: [&str; 8] =
 /// Konsul refuses a service with one of these, which names the loss.
 pub(crate) const UNSUPPORTED_FIELDS: [&str; 3] = ["Kind", "Ports", "SocketPath"];
 /// Fields of a job that the check itself has, too, or that concern only the service mesh and containers.
-const IGNORED_JOB_FIELDS: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
+const IGNORED_DEFINITION_FIELDS: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
 /// The other fields of a job, as Consul's configuration names them. The stored names differ only in case and underscores.
-const JOB_FIELDS: &str = "args http header method body disable_redirects tcp tcp_use_tls udp grpc grpc_use_tls h2ping \
+const CHECK_DEFINITION_FIELDS: &str = "args http header method body disable_redirects tcp tcp_use_tls udp grpc grpc_use_tls h2ping \
                       h2ping_use_tls tls_server_name tls_skip_verify alias_node alias_service os_service interval \
                       timeout ttl success_before_passing failures_before_warning failures_before_critical \
                       deregister_critical_service_after output_max_size";
@@ -65,14 +65,14 @@ pub(crate) struct TtlReport {
 pub(crate) struct AgentData {
     pub(crate) services: BTreeMap<String, StoredService>,
     pub(crate) checks: BTreeMap<String, StoredCheck>,
-    pub(crate) reports: BTreeMap<String, TtlReport>,
+    pub(crate) ttl_reports: BTreeMap<String, TtlReport>,
 }
 
 impl AgentData {
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let mut all = Self::default();
         for (_, row) in read_files::<StoredService>(&data_dir.join("services"))? {
-            all.services.insert(text(&row.service, "ID").to_owned(), row);
+            all.services.insert(str_field(&row.service, "ID").to_owned(), row);
         }
         let checks = data_dir.join("checks");
         for (_, row) in
@@ -84,7 +84,7 @@ impl AgentData {
             if report.expires.is_some_and(|end| end < now_ms() / 1000) {
                 report.check = CheckState { status: "critical".into(), output: "TTL expired".into(), ..report.check };
             }
-            all.reports.insert(report.check.id.clone(), report);
+            all.ttl_reports.insert(report.check.id.clone(), report);
         }
         Ok(all)
     }
@@ -92,13 +92,18 @@ impl AgentData {
 
 impl StoredService {
     pub(crate) fn unknown_fields(&self) -> Vec<String> {
-        unknown_in_row(&self.service, &format!("Service {}", SERVICE_FIELDS.join(" ")))
+        unknown_row_fields(&self.service, &format!("Service {}", SERVICE_FIELDS.join(" ")))
     }
 }
 
 impl StoredCheck {
     pub(crate) fn unknown_fields(&self) -> Vec<String> {
-        self.job.iter().flat_map(job_fields).map(|(name, _)| name).filter(|name| setting_name(name).is_none()).collect()
+        self.job
+            .iter()
+            .flat_map(check_definition_fields)
+            .map(|(name, _)| name)
+            .filter(|name| setting_name(name).is_none())
+            .collect()
     }
 
     /// Returns the check in the form of Consul's configuration; `None`: that would lose a field.
@@ -106,7 +111,7 @@ impl StoredCheck {
         let CheckState { id, name, notes, service_id, .. } = &self.check;
         let mut definition = json!({ "id": id, "name": name, "notes": notes, "service_id": service_id,
             "token": self.token, "status": status });
-        for (name, value) in job_fields(self.job.as_ref()?) {
+        for (name, value) in check_definition_fields(self.job.as_ref()?) {
             definition[setting_name(&name)?] = value;
         }
         Some(definition)
@@ -115,18 +120,18 @@ impl StoredCheck {
 
 impl TtlReport {
     /// Returns the body of a request that repeats it.
-    pub(crate) fn body(&self) -> Value {
+    pub(crate) fn request_body(&self) -> Value {
         json!({ "Status": self.check.status, "Output": self.check.output })
     }
 }
 
 fn setting_name(field: &str) -> Option<&'static str> {
     let field = if field == "ScriptArgs" { "args" } else { field };
-    JOB_FIELDS.split(' ').find(|name| name.replace('_', "").eq_ignore_ascii_case(field))
+    CHECK_DEFINITION_FIELDS.split(' ').find(|name| name.replace('_', "").eq_ignore_ascii_case(field))
 }
 
 /// Returns the job of a check in one form for both systems. It omits defaults, whose fields the receiving version may not know.
-pub(crate) fn job_fields(job: &Value) -> BTreeMap<String, Value> {
+pub(crate) fn check_definition_fields(job: &Value) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     for (name, value) in job.as_object().into_iter().flatten() {
         let nanos = value.as_u64().filter(|nanos| *nanos > 0 && DURATION_FIELDS.contains(&name.as_str()));
@@ -135,10 +140,12 @@ pub(crate) fn job_fields(job: &Value) -> BTreeMap<String, Value> {
         let is_omitted = match name.as_str() {
             "Method" if value == "GET" => true,
             "OutputMaxSize" if value == 4096 => true,
-            "Timeout" if value == if without_empty(&job["ScriptArgs"]).is_some() { "30s" } else { "10s" } => true,
-            "H2PingUseTLS" => text(job, "H2PING").is_empty(),
+            "Timeout" if value == if without_empty_fields(&job["ScriptArgs"]).is_some() { "30s" } else { "10s" } => {
+                true
+            }
+            "H2PingUseTLS" => str_field(job, "H2PING").is_empty(),
             "FailuresBeforeWarning" if value == job["FailuresBeforeCritical"] => true,
-            name => IGNORED_JOB_FIELDS.contains(&name) || without_empty(&value).is_none(),
+            name => IGNORED_DEFINITION_FIELDS.contains(&name) || without_empty_fields(&value).is_none(),
         };
         fields.extend((!is_omitted).then(|| (name.clone(), value)));
     }

@@ -2,32 +2,32 @@
 
 use crate::{
     client::Client,
-    import::acl::DnsTokens,
-    json::text,
-    migration::record::{Reports, proof_of_token},
+    import::acl::DnsTokenByHost,
+    json::str_field,
+    migration::record::{ReportsByHost, proof_of_token},
     path::Path,
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) async fn dns_tokens(reports: &Reports, consul: &Client) -> anyhow::Result<DnsTokens> {
+pub(crate) async fn dns_tokens(reports: &ReportsByHost, consul: &Client) -> anyhow::Result<DnsTokenByHost> {
     let mut secrets = BTreeMap::new();
     let named: BTreeSet<&str> = reports.values().filter_map(|report| report.dns_token.as_deref()).collect();
     // Consul fails for a malformed accessor, with which one host could stop the copy.
     let existing: Vec<Value> = if named.is_empty() { Vec::new() } else { consul.get("/v1/acl/tokens").await? };
-    for accessor in existing.iter().map(|token| text(token, "AccessorID")).filter(|it| named.contains(it)) {
-        match consul.get::<Value>(Path::below("/v1/acl/token/", accessor)).await {
+    for accessor in existing.iter().map(|token| str_field(token, "AccessorID")).filter(|it| named.contains(it)) {
+        match consul.get::<Value>(Path::of_object("/v1/acl/token/", accessor)).await {
             // The token was deleted meanwhile.
             Err(error) if matches!(error.status(), Some(403 | 404)) => {}
-            token => drop(secrets.insert(accessor, text(&token?, "SecretID").to_owned())),
+            token => drop(secrets.insert(accessor, str_field(&token?, "SecretID").to_owned())),
         }
     }
     Ok(verified_tokens(reports, &secrets))
 }
 
 /// A host without a proof counts as one without a token. If its DNS then differs, the comparison reports that.
-fn verified_tokens(reports: &Reports, secrets: &BTreeMap<&str, String>) -> DnsTokens {
-    let mut tokens = DnsTokens::new();
+fn verified_tokens(reports: &ReportsByHost, secrets: &BTreeMap<&str, String>) -> DnsTokenByHost {
+    let mut tokens = DnsTokenByHost::new();
     for (host, report) in reports {
         let secret = report.dns_token.as_deref().and_then(|accessor| secrets.get(accessor));
         let is_proven = secret.is_some_and(|secret| report.dns_token_proof == Some(proof_of_token(host, secret)));
@@ -39,7 +39,7 @@ fn verified_tokens(reports: &Reports, secrets: &BTreeMap<&str, String>) -> DnsTo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::record::Report;
+    use crate::migration::record::HostReport;
 
     #[test]
     fn a_host_can_only_name_a_token_whose_secret_it_has() {
@@ -50,7 +50,8 @@ mod tests {
             (Some(proof_of_token("n2", "secret")), None),
             (None, None),
         ] {
-            let report = Report { dns_token: Some("accessor".to_owned()), dns_token_proof, ..Report::default() };
+            let report =
+                HostReport { dns_token: Some("accessor".to_owned()), dns_token_proof, ..HostReport::default() };
             assert_eq!(verified_tokens(&[("n1".to_owned(), report)].into(), &secrets)["n1"].as_deref(), expected);
         }
     }

@@ -4,9 +4,9 @@ use crate::{
     checksum::Checksum,
     client::{ApiRequest, Client, ClientError},
     duration,
-    import::transfer::Item,
-    migration::consul::objects::refused_key,
-    output::shortened,
+    import::transfer::PlanItem,
+    migration::consul::objects::unsupported_key_item,
+    output::shorten_for_cell,
     path::Path,
 };
 use anyhow::{Context as _, anyhow, ensure};
@@ -32,7 +32,7 @@ use tokio::{
 
 /// A request with all keys may take this long. The limit of the attempt is lower.
 const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
-const CONCURRENCY: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// Consul's limits for a transaction. Values grow by a third in JSON.
 const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 256 << 10;
@@ -40,18 +40,18 @@ const TXN_BYTES_MAX: usize = 256 << 10;
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(61);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The shortest TTL of a session in Consul, which ends it after twice this time.
-const TTL_MIN: &str = "10s";
+const CONSUL_SESSION_TTL_MIN: &str = "10s";
 
-async fn entries(system: &Client) -> anyhow::Result<Vec<KvEntry>> {
+async fn read_all_entries(system: &Client) -> anyhow::Result<Vec<KvEntry>> {
     let request = ApiRequest::get("/v1/kv/?recurse").extend_timeout(BULK_TIMEOUT);
-    let response = system.send_accepting(&request, StatusCode::NOT_FOUND).await?.require_unfiltered()?;
+    let response = system.send_allowing_status(&request, StatusCode::NOT_FOUND).await?.require_unfiltered()?;
     let is_empty = response.status == StatusCode::NOT_FOUND;
     let bytes = response.bytes().await?;
     // On another thread, so that heartbeats continue.
     spawn_blocking(move || if is_empty { Ok(Vec::new()) } else { Ok(serde_json::from_slice(&bytes)?) }).await?
 }
 
-async fn sessions(system: &Client) -> anyhow::Result<BTreeMap<String, Session>> {
+async fn read_sessions(system: &Client) -> anyhow::Result<BTreeMap<String, Session>> {
     let mut sessions = BTreeMap::new();
     for mut session in system.list::<Value>("/v1/session/list").await? {
         // Go writes an empty list as null.
@@ -66,27 +66,27 @@ async fn run_concurrently<T>(
     items: impl IntoIterator<Item = T>,
     work: impl AsyncFn(T) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    stream::iter(items).map(|item| work(item)).buffer_unordered(CONCURRENCY).try_collect().await
+    stream::iter(items).map(|item| work(item)).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await
 }
 
-fn op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
+fn txn_op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
     let (key, value) = (entry.key.clone(), entry.value.clone());
     TxnOp { kv: KvOp { verb: verb.to_owned(), key, value, flags: entry.flags, index: 0, session: session.to_owned() } }
 }
 
 /// Returns whether the transaction was applied. Unlike a path, it can name every key.
-async fn txn(ops: &[TxnOp], system: &Client) -> anyhow::Result<bool> {
-    let response = system.send_accepting(&ApiRequest::put("/v1/txn").json(&ops)?, StatusCode::CONFLICT).await?;
+async fn try_apply_txn(ops: &[TxnOp], system: &Client) -> anyhow::Result<bool> {
+    let response = system.send_allowing_status(&ApiRequest::put("/v1/txn").json(&ops)?, StatusCode::CONFLICT).await?;
     let is_applied = response.status.is_success();
     response.bytes().await?;
     Ok(is_applied)
 }
 
 /// Locks a key. A session of an earlier attempt may have expired, and left a lock delay.
-async fn lock(entry: &KvEntry, session: &str, system: &Client) -> anyhow::Result<()> {
+async fn lock_key(entry: &KvEntry, session: &str, system: &Client) -> anyhow::Result<()> {
     let end = Instant::now() + LOCK_DELAY_MAX;
-    while !txn(&[op("lock", entry, session)], system).await? {
-        ensure!(Instant::now() < end, "the lock on {} cannot be acquired", shortened(&entry.key));
+    while !try_apply_txn(&[txn_op("lock", entry, session)], system).await? {
+        ensure!(Instant::now() < end, "the lock on {} cannot be acquired", shorten_for_cell(&entry.key));
         sleep(RETRY_DELAY).await;
     }
     Ok(())
@@ -94,15 +94,16 @@ async fn lock(entry: &KvEntry, session: &str, system: &Client) -> anyhow::Result
 
 /// Ends the sessions that are not kept. It releases their locks first, which avoids the lock delay.
 async fn end_sessions(is_kept: impl Fn(&str) -> bool, system: &Client) -> anyhow::Result<()> {
-    let ending: BTreeSet<String> = sessions(system).await?.into_keys().filter(|id| !is_kept(id)).collect();
+    let ending: BTreeSet<String> = read_sessions(system).await?.into_keys().filter(|id| !is_kept(id)).collect();
     if ending.is_empty() {
         return Ok(());
     }
-    let entries = entries(system).await?;
+    let entries = read_all_entries(system).await?;
     let held = entries.iter().filter_map(|entry| Some((entry, ending.get(entry.session.as_ref()?)?)));
-    run_concurrently(held, async |(entry, id)| txn(&[op("unlock", entry, id)], system).await.map(drop)).await?;
+    run_concurrently(held, async |(entry, id)| try_apply_txn(&[txn_op("unlock", entry, id)], system).await.map(drop))
+        .await?;
     run_concurrently(&ending, async |id| {
-        system.json::<bool>(&ApiRequest::put(format!("/v1/session/destroy/{id}"))).await?;
+        system.send_for_json::<bool>(&ApiRequest::put(format!("/v1/session/destroy/{id}"))).await?;
         Ok(())
     })
     .await
@@ -114,27 +115,31 @@ pub(super) async fn clear_sessions(konsul: &Client) -> anyhow::Result<()> {
 }
 
 async fn replace_keys(lines: Vec<u8>, count: usize, beyond: u64, konsul: &Client) -> anyhow::Result<()> {
-    let path = Path::new("/v1/internal/migration/keys").with("count", &count).with("beyond", &beyond);
+    let path = Path::new("/v1/internal/migration/keys").with_param("count", &count).with_param("beyond", &beyond);
     konsul
-        .json::<u64>(&ApiRequest::put(path).bytes(lines).extend_timeout(BULK_TIMEOUT))
+        .send_for_json::<u64>(&ApiRequest::put(path).bytes(lines).extend_timeout(BULK_TIMEOUT))
         .await
         .context("copy the keys")?;
     Ok(())
 }
 
 /// Continues the log of a new cluster beyond this index. Everything that it stores later has a higher one than in Consul.
-pub(crate) async fn reserve_indexes(beyond: u64, konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn raise_index_of_konsul(beyond: u64, konsul: &Client) -> anyhow::Result<()> {
     replace_keys(Vec::new(), 0, beyond, konsul).await
 }
 
 /// Replaces the keys and sessions of Konsul by those of Consul, whose log ends before the index `beyond`. Returns what stays behind.
 pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64) -> anyhow::Result<Vec<String>> {
     clear_sessions(konsul).await?;
-    let mut entries = entries(consul).await?;
-    let sessions = sessions(consul).await?;
-    let losses = entries.iter().filter_map(|entry| refused_key(&entry.key)).filter_map(Item::loss).collect();
+    let mut entries = read_all_entries(consul).await?;
+    let sessions = read_sessions(consul).await?;
+    let losses = entries
+        .iter()
+        .filter_map(|entry| unsupported_key_item(&entry.key))
+        .filter_map(PlanItem::not_copied_message)
+        .collect();
     let encoded = spawn_blocking(move || {
-        entries.retain(|entry| refused_key(&entry.key).is_none());
+        entries.retain(|entry| unsupported_key_item(&entry.key).is_none());
         let mut lines = Vec::new();
         for entry in &entries {
             serde_json::to_writer(&mut lines, entry)?;
@@ -154,23 +159,23 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
         // Not a loss that could be accepted: without its session, a lock would get a second holder.
         // The id would let a reader of the message end the session.
         let text = |error: &ClientError| error.to_string().replace(&session.id, "…");
-        let created = konsul.json::<SessionCreated>(&request).await;
+        let created = konsul.send_for_json::<SessionCreated>(&request).await;
         created.map(drop).map_err(|error| anyhow!("copy the session {:?} on {}: {}", session.name, session.node, text(&error)))
     })
     .await?;
     // While Consul runs, a session may have ended since the keys were read.
     let held = held.iter().filter_map(|entry| Some((entry, sessions.get(entry.session.as_ref()?)?)));
-    run_concurrently(held, async |(entry, session)| lock(entry, &session.id, konsul).await).await?;
+    run_concurrently(held, async |(entry, session)| lock_key(entry, &session.id, konsul).await).await?;
     Ok(losses)
 }
 
 /// Ends the sessions of Consul that Konsul lacks, and renews the others, which their clients cannot do yet.
 pub(super) async fn sync_sessions(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
-    let alive = sessions(konsul).await?;
+    let alive = read_sessions(konsul).await?;
     end_sessions(|id| alive.contains_key(id), consul).await?;
-    run_concurrently(sessions(consul).await?.into_keys(), async |id| {
+    run_concurrently(read_sessions(consul).await?.into_keys(), async |id| {
         let renewal = ApiRequest::put(format!("/v1/session/renew/{id}"));
-        consul.send_accepting(&renewal, StatusCode::NOT_FOUND).await?.bytes().await?;
+        consul.send_allowing_status(&renewal, StatusCode::NOT_FOUND).await?.bytes().await?;
         Ok(())
     })
     .await
@@ -179,27 +184,27 @@ pub(super) async fn sync_sessions(konsul: &Client, consul: &Client) -> anyhow::R
 /// Makes the keys of Consul equal to those of Konsul. It compares all, because Consul may have committed a write after it was copied.
 /// Returns the keys that are locked in Konsul, and what stays behind.
 pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::Result<(Vec<KvEntry>, Vec<String>)> {
-    let existing = entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
+    let existing = read_all_entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
     let mut existing: BTreeMap<String, KvEntry> = existing.collect();
     let (mut held, mut losses, mut ops) = (Vec::new(), Vec::new(), Vec::new());
-    for entry in entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS_KEY) {
+    for entry in read_all_entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS_KEY) {
         if !entry.key_bytes.is_empty() {
-            losses.push(format!("key {}: its name is not UTF-8", shortened(&entry.key)));
+            losses.push(format!("key {}: its name is not UTF-8", shorten_for_cell(&entry.key)));
             continue;
         }
         let before = existing.remove(&entry.key);
         let holder =
             before.as_ref().and_then(|it| it.session.as_deref()).filter(|id| entry.session.as_deref() != Some(id));
         if let Some(holder) = holder {
-            txn(&[op("unlock", &entry, holder)], consul).await?;
+            try_apply_txn(&[txn_op("unlock", &entry, holder)], consul).await?;
         }
         if before.is_none_or(|before| before.value != entry.value || before.flags != entry.flags) {
-            ops.push(op("set", &entry, ""));
+            ops.push(txn_op("set", &entry, ""));
         }
         held.extend(Some(entry).filter(|entry| entry.session.is_some()));
     }
-    let gone = existing.into_values().filter(|entry| refused_key(&entry.key).is_none());
-    ops.extend(gone.map(|entry| op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
+    let gone = existing.into_values().filter(|entry| unsupported_key_item(&entry.key).is_none());
+    ops.extend(gone.map(|entry| txn_op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
     let (mut count, mut bytes) = (0, 0);
     let size = |op: &TxnOp| op.kv.key.len() + op.kv.value.len();
     let batches = ops.chunk_by(|last, next| {
@@ -210,18 +215,22 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
         }
         fits
     });
-    run_concurrently(batches, async |batch| write(batch, consul).await).await?;
+    run_concurrently(batches, async |batch| write_batch(batch, consul).await).await?;
     Ok((held, losses))
 }
 
-async fn write(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
+async fn write_batch(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
     let is_written = match batch {
         [TxnOp { kv }] if kv.value.len() > TXN_BYTES_MAX => {
-            consul.json(&ApiRequest::put(Path::kv(&kv.key).with("flags", &kv.flags)).bytes(kv.value.clone())).await?
+            consul
+                .send_for_json(
+                    &ApiRequest::put(Path::kv(&kv.key).with_param("flags", &kv.flags)).bytes(kv.value.clone()),
+                )
+                .await?
         }
-        _ => txn(batch, consul).await?,
+        _ => try_apply_txn(batch, consul).await?,
     };
-    ensure!(is_written, "Consul refuses a change of {} or of the keys after it", shortened(&batch[0].kv.key));
+    ensure!(is_written, "Consul refuses a change of {} or of the keys after it", shorten_for_cell(&batch[0].kv.key));
     Ok(())
 }
 
@@ -235,11 +244,11 @@ pub(super) async fn locks_without_ttl(
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Vec<String>> {
-    let (own, known) = (sessions(konsul).await?, sessions(consul).await?);
+    let (own, known) = (read_sessions(konsul).await?, read_sessions(consul).await?);
     let is_unguarded = |id: &String| !known.contains_key(id) && own.get(id).is_some_and(|session| !has_ttl(session));
     let why = "its session ends, and has no TTL; stop its holder first, which may not notice that";
     let held = held.iter().filter(|entry| entry.session.as_ref().is_some_and(is_unguarded));
-    Ok(held.map(|entry| format!("the lock on {}: {why}", shortened(&entry.key))).collect())
+    Ok(held.map(|entry| format!("the lock on {}: {why}", shorten_for_cell(&entry.key))).collect())
 }
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.
@@ -249,7 +258,7 @@ pub(super) async fn sessions_with_checks(system: &Client) -> anyhow::Result<Vec<
         session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
     };
     let why = "it depends on a check, and may end when Consul restarts";
-    let bound = sessions(system).await?.into_values().filter(is_bound);
+    let bound = read_sessions(system).await?.into_values().filter(is_bound);
     Ok(bound.map(|session| format!("session {:?} on {}: {why}", session.name, session.node)).collect())
 }
 
@@ -257,18 +266,18 @@ pub(super) async fn sessions_with_checks(system: &Client) -> anyhow::Result<Vec<
 /// The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay, because Consul
 /// also ends the sessions of a host that it removes.
 pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
-    let known = sessions(consul).await?;
-    run_concurrently(sessions(konsul).await?.into_values(), async |session| {
+    let known = read_sessions(consul).await?;
+    run_concurrently(read_sessions(konsul).await?.into_values(), async |session| {
         let keys: Vec<&KvEntry> = held.iter().filter(|entry| entry.session.as_ref() == Some(&session.id)).collect();
         let id = if keys.is_empty() || known.contains_key(&session.id) {
             session.id
         } else {
             let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "Node": session.node,
                 "LockDelay": format!("{}ns", session.lock_delay), "Behavior": session.behavior, "Checks": [],
-                "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN } });
-            consul.json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
+                "TTL": if has_ttl(&session) { &session.ttl } else { CONSUL_SESSION_TTL_MIN } });
+            consul.send_for_json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
         };
-        run_concurrently(keys, async |entry| lock(entry, &id, consul).await).await
+        run_concurrently(keys, async |entry| lock_key(entry, &id, consul).await).await
     })
     .await
 }
@@ -277,12 +286,13 @@ pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
 /// when it restores a snapshot with such an index, so it gets its own state back in this form.
 pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow::Result<()> {
     let archive = consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
-    let archive = spawn_blocking(move || with_index(&archive, index)).await?.context("read Consul's snapshot")?;
+    let archive =
+        spawn_blocking(move || snapshot_with_index(&archive, index)).await?.context("read Consul's snapshot")?;
     consul.send_ok(&ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
     Ok(())
 }
 
-fn with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
+fn snapshot_with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
     let mut changed = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     let mut sums = String::new();
     for entry in tar::Archive::new(GzDecoder::new(archive)).entries()? {

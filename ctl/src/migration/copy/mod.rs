@@ -8,8 +8,8 @@ mod to_konsul;
 mod token;
 
 pub(super) use dns_tokens::dns_tokens;
-pub(super) use keys::reserve_indexes;
-pub(super) use scope::Scope;
-pub(super) use to_consul::ToConsul;
-pub(super) use to_konsul::ToKonsul;
+pub(super) use keys::raise_index_of_konsul;
+pub(super) use scope::CopyScope;
+pub(super) use to_consul::CopierToConsul;
+pub(super) use to_konsul::CopierToKonsul;
 pub(crate) use token::prepare_replacement as offer_token;

@@ -3,8 +3,8 @@
 use crate::{
     client::Client,
     context::Context,
-    json::text,
-    migration::{host::Installation, record::State, seam::Target},
+    json::str_field,
+    migration::{host::Installation, record::MigrationState, seam::PortTarget},
 };
 use anyhow::ensure;
 use hyper::header::HeaderValue;
@@ -12,28 +12,32 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The status of a member of Consul that runs.
-const ALIVE: u64 = 1;
+const MEMBER_STATUS_ALIVE: u64 = 1;
 
-pub(crate) struct Scope<'c> {
-    pub(crate) state: State,
+pub(crate) struct CopyScope<'c> {
+    pub(crate) state: MigrationState,
     /// The hosts that take part.
-    pub(crate) hosts: BTreeSet<String>,
-    pub(crate) host: &'c Installation,
+    pub(crate) participants: BTreeSet<String>,
+    pub(crate) installation: &'c Installation,
     pub(crate) konsul: &'c Context,
     /// The management token of both systems.
-    pub(crate) token: HeaderValue,
+    pub(crate) management_token: HeaderValue,
 }
 
-impl Scope<'_> {
-    pub(super) fn consul(&self, target: Target) -> Client {
-        self.host.consul(target, self.token.clone())
+impl CopyScope<'_> {
+    pub(super) fn consul_client(&self, target: PortTarget) -> Client {
+        self.installation.consul_client(target, self.management_token.clone())
     }
 
     /// Fails if an agent of Consul runs on a host that does not take part. If Consul `accepts_writes`, the operator cannot allow that.
-    pub(super) async fn refuse_unprepared(&self, consul: &Client, accepts_writes: bool) -> anyhow::Result<()> {
+    pub(super) async fn refuse_unprepared_hosts(&self, consul: &Client, accepts_writes: bool) -> anyhow::Result<()> {
         let members: Vec<Value> = consul.get("/v1/agent/members").await?;
-        for name in members.iter().filter(|member| member["Status"] == ALIVE).map(|member| text(member, "Name")) {
-            let is_known = self.hosts.contains(name) || (!accepts_writes && self.state.without.contains(name));
+        for name in members
+            .iter()
+            .filter(|member| member["Status"] == MEMBER_STATUS_ALIVE)
+            .map(|member| str_field(member, "Name"))
+        {
+            let is_known = self.participants.contains(name) || (!accepts_writes && self.state.without.contains(name));
             ensure!(
                 is_known,
                 "Consul runs on {name}, which is not prepared; prepare it before a switch, or stop Consul there"

@@ -1,6 +1,6 @@
 //! Copies the cluster of Konsul back to Consul, which runs on its side ports.
 
-use super::{keys, scope::Scope, token};
+use super::{keys, scope::CopyScope, token};
 use crate::{
     checksum::Checksum,
     client::{ApiRequest, Client},
@@ -10,12 +10,12 @@ use crate::{
         discovery::mirror::{self, Mirror, TargetSystem},
         transfer::may_hide_entries,
     },
-    json::text,
+    json::str_field,
     migration::{
         consul::raft::RaftStatus,
         loss::{LossKind, Losses},
-        record::{Record, Reports},
-        seam::{ClusterCopy, Target},
+        record::{ReportsByHost, StoredState},
+        seam::{ClusterCopy, PortTarget},
     },
 };
 use anyhow::ensure;
@@ -30,10 +30,10 @@ use std::{io::Write as _, time::Duration};
 /// Consul may still be electing, or have lost a client for a moment.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Konsul writes fewer entries until the attempt is over.
-const INDEX_MARGIN: u64 = 1_000_000;
+const RAFT_INDEX_HEADROOM: u64 = 1_000_000;
 
-pub(crate) struct ToConsul<'c> {
-    scope: Scope<'c>,
+pub(crate) struct CopierToConsul<'c> {
+    scope: CopyScope<'c>,
     consul: Context,
     /// The token of `back --token-file`.
     operator_token: Option<HeaderValue>,
@@ -43,13 +43,13 @@ pub(crate) struct ToConsul<'c> {
     locked_keys: Vec<KvEntry>,
 }
 
-impl<'c> ToConsul<'c> {
-    pub(crate) fn new(scope: Scope<'c>) -> anyhow::Result<Self> {
+impl<'c> CopierToConsul<'c> {
+    pub(crate) fn new(scope: CopyScope<'c>) -> anyhow::Result<Self> {
         Ok(Self {
-            consul: Context::new(scope.consul(Target::ConsulAside), scope.konsul.output),
+            consul: Context::new(scope.consul_client(PortTarget::ConsulSidePort), scope.konsul.output),
             operator_token: token::take_operator_token()?,
             acl: AclMirror::default(),
-            catalog: Mirror::new(TargetSystem::Consul, &scope.hosts),
+            catalog: Mirror::new(TargetSystem::Consul, &scope.participants),
             locked_keys: Vec::new(),
             scope,
         })
@@ -72,40 +72,43 @@ impl<'c> ToConsul<'c> {
     }
 }
 
-impl ClusterCopy for ToConsul<'_> {
-    async fn check(&mut self, _reports: &Reports) -> anyhow::Result<Losses> {
+impl ClusterCopy for CopierToConsul<'_> {
+    async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
         let scope = &self.scope;
         let konsul = &scope.konsul.client;
         let consul = &self.consul.client;
-        let anonymous = scope.host.consul(Target::ConsulAside, HeaderValue::from_static("anonymous"));
+        let anonymous =
+            scope.installation.consul_client(PortTarget::ConsulSidePort, HeaderValue::from_static("anonymous"));
         anonymous
             .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT)
             .await?;
         if scope.state.accessor.is_some() {
-            token::ensure_in_consul(&scope.token, self.operator_token.take(), &scope.state, consul).await?;
+            token::ensure_in_consul(&scope.management_token, self.operator_token.take(), &scope.state, consul).await?;
         }
         ensure!(!may_hide_entries(consul).await?, "the token is no management token of Consul; use --token-file");
-        scope.refuse_unprepared(consul, true).await?;
+        scope.refuse_unprepared_hosts(consul, true).await?;
         keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::with_kind(LossKind::Sessions, keys::sessions_with_checks(konsul).await?);
         if scope.state.accessor.is_some() {
-            Box::pin(create_tokens(scope, consul)).await?;
+            Box::pin(create_host_tokens(scope, consul)).await?;
         } else if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::Off {
             losses.add(
                 LossKind::Acl,
                 ["access control: it is off in Consul, so every client may do everything".to_owned()],
             );
         }
-        let index = Record::read(konsul).await?.index;
-        if RaftStatus::read(consul).await?.last_index < index + INDEX_MARGIN / 2 {
-            keys::raise_index_of_consul(index + INDEX_MARGIN, consul).await?;
+        let index = StoredState::read(konsul).await?.index;
+        if RaftStatus::read(consul).await?.last_index < index + RAFT_INDEX_HEADROOM / 2 {
+            keys::raise_index_of_consul(index + RAFT_INDEX_HEADROOM, consul).await?;
         }
         Ok(losses)
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.catalog =
-            Mirror::new(TargetSystem::Consul, &(&self.scope.hosts | &mirror::members(&self.consul.client).await?));
+        self.catalog = Mirror::new(
+            TargetSystem::Consul,
+            &(&self.scope.participants | &mirror::read_member_names(&self.consul.client).await?),
+        );
         self.run_pass().await
     }
 
@@ -113,20 +116,20 @@ impl ClusterCopy for ToConsul<'_> {
         self.run_pass().await
     }
 
-    async fn conclude(&mut self) -> anyhow::Result<()> {
-        self.scope.refuse_unprepared(&self.consul.client, true).await?;
+    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
+        self.scope.refuse_unprepared_hosts(&self.consul.client, true).await?;
         keys::lock_in_consul(&self.locked_keys, &self.scope.konsul.client, &self.consul.client).await
     }
 }
 
 /// Gives each host a token for its own services, which its agent of Consul keeps using for them. The copy takes it to Consul.
-async fn create_tokens(scope: &Scope<'_>, consul: &Client) -> anyhow::Result<()> {
+async fn create_host_tokens(scope: &CopyScope<'_>, consul: &Client) -> anyhow::Result<()> {
     let konsul = &scope.konsul.client;
-    let in_consul = mirror::service_names(&scope.hosts, consul).await?;
-    let in_konsul = mirror::service_names(&scope.hosts, konsul).await?;
+    let in_consul = mirror::service_names_by_host(&scope.participants, consul).await?;
+    let in_konsul = mirror::service_names_by_host(&scope.participants, konsul).await?;
     let policies: Vec<Value> = konsul.get("/v1/acl/policies").await?;
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
-    for name in &scope.hosts {
+    for name in &scope.participants {
         // Not every name of a host is valid in that of a policy.
         let mut checksum = Checksum::default();
         checksum.write_all(name.as_bytes())?;
@@ -137,11 +140,12 @@ async fn create_tokens(scope: &Scope<'_>, consul: &Client) -> anyhow::Result<()>
         let about = rollback_token_description(name);
         let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
         let known = policies.iter().find(|known| known["Name"] == policy["Name"]);
-        let path = known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", text(it, "ID")));
-        konsul.json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
+        let path =
+            known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", str_field(it, "ID")));
+        konsul.send_for_json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
         if !tokens.iter().any(|token| token["Description"] == *about) {
             let token = json!({ "Description": about, "Policies": [{ "Name": policy_name }] });
-            konsul.json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await?;
+            konsul.send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await?;
         }
     }
     Ok(())

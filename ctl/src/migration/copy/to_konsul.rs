@@ -1,10 +1,10 @@
 //! Copies the cluster of Consul to Konsul.
 
-use super::{dns_tokens::dns_tokens, keys, scope::Scope};
+use super::{dns_tokens::dns_tokens, keys, scope::CopyScope};
 use crate::{
     client::{ApiRequest, Client},
     import::{
-        acl::{DnsTokens, Mirror as AclMirror},
+        acl::{DnsTokenByHost, Mirror as AclMirror},
         discovery::mirror::{self, Mirror, TargetSystem},
         transfer::may_hide_entries,
     },
@@ -14,8 +14,8 @@ use crate::{
             raft::{self, RaftStatus},
         },
         loss::{LossKind, Losses},
-        record::{self, Reports},
-        seam::{ClusterCopy, Target},
+        record::{self, ReportsByHost},
+        seam::{ClusterCopy, PortTarget},
     },
 };
 use anyhow::ensure;
@@ -29,31 +29,31 @@ use tokio::time::{Instant, sleep};
 /// The time for new servers of Konsul to get their votes.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a difference may be due to a check that one system has not run yet.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Consul writes fewer entries between the two copies. So Konsul's log need not jump while clients wait.
-const INDEX_MARGIN: u64 = 1_000_000;
+const RAFT_INDEX_HEADROOM: u64 = 1_000_000;
 
-pub(crate) struct ToKonsul<'c> {
-    scope: Scope<'c>,
+pub(crate) struct CopierToKonsul<'c> {
+    scope: CopyScope<'c>,
     acl: AclMirror,
-    dns_tokens: DnsTokens,
+    dns_tokens: DnsTokenByHost,
     catalog: Mirror,
 }
 
-impl<'c> ToKonsul<'c> {
-    pub(crate) async fn new(scope: Scope<'c>) -> anyhow::Result<Self> {
+impl<'c> CopierToKonsul<'c> {
+    pub(crate) async fn new(scope: CopyScope<'c>) -> anyhow::Result<Self> {
         let catalog = Mirror::new(TargetSystem::Konsul, &record::joined_hosts(&scope.konsul.client).await?);
-        Ok(Self { scope, acl: AclMirror::default(), dns_tokens: DnsTokens::new(), catalog })
+        Ok(Self { scope, acl: AclMirror::default(), dns_tokens: DnsTokenByHost::new(), catalog })
     }
 
     /// Returns a client that reads all that the frozen Consul has acknowledged.
     fn frozen_consul(&self) -> Client {
         let scope = &self.scope;
         if scope.state.has_one_server {
-            scope.consul(Target::ConsulAside)
+            scope.consul_client(PortTarget::ConsulSidePort)
         } else {
-            scope.consul(Target::PortOwner).stale()
+            scope.consul_client(PortTarget::PortOwner).with_stale_reads()
         }
     }
 
@@ -65,32 +65,32 @@ impl<'c> ToKonsul<'c> {
             losses.add(LossKind::Acl, Box::pin(self.acl.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
         }
         losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(consul, &konsul.client)).await?);
-        losses.add(LossKind::Catalog, mirror::copy_tags(&self.scope.hosts, consul, &konsul.client).await?);
+        losses.add(LossKind::Catalog, mirror::copy_tags(&self.scope.participants, consul, &konsul.client).await?);
         losses.add(LossKind::Keys, Box::pin(keys::copy_to_konsul(consul, &konsul.client, beyond)).await?);
         Ok(losses)
     }
 }
 
-impl ClusterCopy for ToKonsul<'_> {
-    async fn check(&mut self, reports: &Reports) -> anyhow::Result<Losses> {
-        self.dns_tokens = dns_tokens(reports, &self.scope.consul(Target::PortOwner)).await?;
-        let consul = &self.scope.consul(Target::PortOwner);
+impl ClusterCopy for CopierToKonsul<'_> {
+    async fn check_preconditions(&mut self, reports: &ReportsByHost) -> anyhow::Result<Losses> {
+        self.dns_tokens = dns_tokens(reports, &self.scope.consul_client(PortTarget::PortOwner)).await?;
+        let consul = &self.scope.consul_client(PortTarget::PortOwner);
         let konsul = &self.scope.konsul.client;
         ensure!(
             !may_hide_entries(consul).await?,
             "the stored token may not read everything in Consul; run `sudo konsulctl migrate prepare --token-file FILE` with \
              a management token"
         );
-        let mut losses = finding::losses(&objects::unsupported_objects(consul).await?);
+        let mut losses = finding::collect_losses(&objects::unsupported_objects(consul).await?);
         if self.scope.state.has_one_server {
             losses.add(LossKind::Sessions, keys::sessions_with_checks(consul).await?);
         }
         wait_for_voters(consul, konsul).await?;
-        let end = Instant::now() + CONVERGENCE_TIMEOUT;
-        let mut lasting = mirror::differences(&self.scope.hosts, consul, konsul).await?;
+        let end = Instant::now() + CHECK_CONVERGENCE_TIMEOUT;
+        let mut lasting = mirror::catalog_differences(&self.scope.participants, consul, konsul).await?;
         while !lasting.is_empty() && Instant::now() < end {
             sleep(POLL_INTERVAL).await;
-            let now = mirror::differences(&self.scope.hosts, consul, konsul).await?;
+            let now = mirror::catalog_differences(&self.scope.participants, consul, konsul).await?;
             lasting.retain(|difference| now.contains(difference));
         }
         losses.add(LossKind::Catalog, lasting);
@@ -98,7 +98,7 @@ impl ClusterCopy for ToKonsul<'_> {
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        let losses = self.run_pass(&self.scope.consul(Target::PortOwner), INDEX_MARGIN).await?;
+        let losses = self.run_pass(&self.scope.consul_client(PortTarget::PortOwner), RAFT_INDEX_HEADROOM).await?;
         keys::clear_sessions(&self.scope.konsul.client).await?;
         if self.scope.state.accessor.is_none() {
             allow_anonymous_admin(&self.scope.konsul.client).await?;
@@ -110,8 +110,8 @@ impl ClusterCopy for ToKonsul<'_> {
         self.run_pass(&self.frozen_consul(), 0).await
     }
 
-    async fn conclude(&mut self) -> anyhow::Result<()> {
-        self.scope.refuse_unprepared(&self.frozen_consul(), self.scope.state.has_one_server).await
+    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
+        self.scope.refuse_unprepared_hosts(&self.frozen_consul(), self.scope.state.has_one_server).await
     }
 }
 
@@ -119,14 +119,15 @@ impl ClusterCopy for ToKonsul<'_> {
 async fn allow_anonymous_admin(konsul: &Client) -> anyhow::Result<()> {
     if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode == Mode::Off {
         let wanted = ModeRequest { mode: Mode::Off, administration: Some(AdminAccess::Everyone), key_list: None };
-        konsul.json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
+        konsul.send_for_json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }
     Ok(())
 }
 
 /// Waits until Konsul survives as many failures as Consul.
 async fn wait_for_voters(consul: &Client, konsul: &Client) -> anyhow::Result<()> {
-    let tolerated = raft::servers(consul).await?.iter().filter(|server| server.voter).count().saturating_sub(1) / 2;
+    let tolerated =
+        raft::read_servers(consul).await?.iter().filter(|server| server.voter).count().saturating_sub(1) / 2;
     let end = Instant::now() + PROMOTION_TIMEOUT;
     while usize::try_from(konsul.get::<ClusterStatus>("/v1/cluster/status").await?.failure_tolerance)? < tolerated {
         ensure!(

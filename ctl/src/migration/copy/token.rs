@@ -5,11 +5,11 @@
 
 use crate::{
     client::{ApiRequest, Client},
-    import::transfer::MANAGEMENT_POLICY,
-    json::text,
+    import::transfer::MANAGEMENT_POLICY_ID,
+    json::str_field,
     migration::{
-        host::system::{self, Readers},
-        record::{State, TOKEN_DESCRIPTION},
+        host::system::{self, ReadableBy},
+        record::{MigrationState, TOKEN_DESCRIPTION},
     },
 };
 use anyhow::{Context as _, bail};
@@ -25,29 +25,29 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 fn management_token_body() -> Value {
-    json!({ "Description": TOKEN_DESCRIPTION, "Policies": [{ "ID": MANAGEMENT_POLICY }] })
+    json!({ "Description": TOKEN_DESCRIPTION, "Policies": [{ "ID": MANAGEMENT_POLICY_ID }] })
 }
 
 /// Creates the new token in Konsul, unless an earlier command has, and stores the operator's token for the next attempt.
 pub(crate) async fn prepare_replacement(
     secret: &HeaderValue,
-    state: &mut State,
+    state: &mut MigrationState,
     konsul: &Client,
 ) -> anyhow::Result<()> {
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
     let token = match tokens.into_iter().find(|token| token["Description"] == TOKEN_DESCRIPTION) {
         Some(token) => token,
-        None => konsul.json(&ApiRequest::put("/v1/acl/token").json(&management_token_body())?).await?,
+        None => konsul.send_for_json(&ApiRequest::put("/v1/acl/token").json(&management_token_body())?).await?,
     };
-    state.accessor = Some(text(&token, "AccessorID").to_owned());
-    system::save(&system::state_path(OPERATOR_TOKEN_FILE), secret, Readers::Root)
+    state.accessor = Some(str_field(&token, "AccessorID").to_owned());
+    system::write_file_durably(&system::state_path(OPERATOR_TOKEN_FILE), secret, ReadableBy::Root)
 }
 
 /// Returns the operator's token, if there is one, and removes its file.
 pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
     let path = system::state_path(OPERATOR_TOKEN_FILE);
     let secret = path.exists().then(|| fs::read(&path)).transpose().context("read the token of Consul")?;
-    system::remove(&path)?;
+    system::remove_file_durably(&path)?;
     Ok(secret.map(HeaderValue::try_from).transpose()?)
 }
 
@@ -55,11 +55,11 @@ pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
 pub(super) async fn ensure_in_consul(
     secret: &HeaderValue,
     offered: Option<HeaderValue>,
-    state: &State,
+    state: &MigrationState,
     consul: &Client,
 ) -> anyhow::Result<()> {
     match consul.get::<Value>("/v1/acl/token/self").await {
-        Err(error) if error.status() == Some(403) => create(secret, offered, state, consul).await?,
+        Err(error) if error.status() == Some(403) => create_in_consul(secret, offered, state, consul).await?,
         known => drop(known?),
     }
     // The leader has answered so far. This request is judged by the server of this host.
@@ -72,10 +72,10 @@ pub(super) async fn ensure_in_consul(
     }
 }
 
-async fn create(
+async fn create_in_consul(
     secret: &HeaderValue,
     offered: Option<HeaderValue>,
-    state: &State,
+    state: &MigrationState,
     consul: &Client,
 ) -> anyhow::Result<()> {
     let advice = "name a management token that Consul had at the switch with --token-file";
@@ -85,7 +85,7 @@ async fn create(
     match consul
         .recreate()
         .with_token(Some(offered))
-        .json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?)
+        .send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?)
         .await
     {
         Err(error) if error.status() == Some(403) => bail!("Consul refuses the token of --token-file; {advice}"),

@@ -2,20 +2,20 @@
 
 use super::{
     installation::Installation,
-    ports::{Port, Protocol},
-    system::{self, Readers},
+    ports::{ClientPort, Protocol},
+    system::{self, ReadableBy},
 };
 use crate::{
     client::Client,
     migration::{
-        compare::{self, DnsScope, Endpoint, Listener, Scope},
+        compare::{self, ComparisonScope, DnsScope, Endpoint, ListenerPair},
         consul::{
             configuration,
             process::{self, Process},
         },
         loss::Losses,
-        record::{Record, State},
-        seam::Target,
+        record::{MigrationState, StoredState},
+        seam::PortTarget,
     },
 };
 use anyhow::{anyhow, bail, ensure};
@@ -27,48 +27,51 @@ use tokio::time::sleep;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A secret that the daemon accepts for as long as this value exists.
-struct Secret {
+struct StandbyBypassSecret {
     path: PathBuf,
     value: String,
 }
 
-impl Secret {
+impl StandbyBypassSecret {
     fn create(name: &str) -> anyhow::Result<Self> {
         let mut random = [0; 16];
         SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the operating system gives no random numbers"))?;
         let secret = Self { path: system::state_path(name), value: konsul_api::text::hex(&random) };
-        system::save(&secret.path, &secret.value, Readers::Konsul)?;
+        system::write_file_durably(&secret.path, &secret.value, ReadableBy::Konsul)?;
         Ok(secret)
     }
 }
 
-impl Drop for Secret {
+impl Drop for StandbyBypassSecret {
     fn drop(&mut self) {
         // A file that remains, as after a crash, is only readable for those who can also read Konsul's data.
-        system::remove(&self.path).ok();
+        system::remove_file_durably(&self.path).ok();
     }
 }
 
-pub(super) async fn run(host: &Installation, konsul: &Client, state: &State) -> anyhow::Result<Losses> {
-    let of_http = Secret::create("comparison-http.secret")?;
-    let of_dns = Secret::create("comparison-dns.secret")?;
-    let id = system::run("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
-    let listeners = |is_dns: bool, secret: &Secret| -> anyhow::Result<Vec<Listener>> {
+pub(super) async fn run(host: &Installation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
+    let of_http = StandbyBypassSecret::create("comparison-http.secret")?;
+    let of_dns = StandbyBypassSecret::create("comparison-dns.secret")?;
+    let id = system::run_program("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
+    let listeners = |is_dns: bool, secret: &StandbyBypassSecret| -> anyhow::Result<Vec<ListenerPair>> {
         let ports = host.ports.iter().filter(|port| (port.protocol == Protocol::Dns) == is_dns);
-        ports.map(|port| listener(*port, host.service.unit.clone(), id.trim(), secret)).collect()
+        ports.map(|port| listener_pair(*port, host.service.unit.clone(), id.trim(), secret)).collect()
     };
     let documents = host.service.configuration();
-    let domain =
-        |name| configuration::text(&documents, name).map(|(it, _)| it.trim_matches('.')).filter(|it| !it.is_empty());
-    let token = if host.is_server { state.token(konsul).await? } else { HeaderValue::from_static("") };
-    let dns_token = host.dns_secret().filter(|_| !host.is_server).map(HeaderValue::try_from).transpose()?;
-    let scope = Scope {
+    let domain = |name| {
+        configuration::effective_setting(&documents, name)
+            .map(|(it, _)| it.trim_matches('.'))
+            .filter(|it| !it.is_empty())
+    };
+    let token = if host.is_server { state.read_management_token(konsul).await? } else { HeaderValue::from_static("") };
+    let dns_token = host.dns_token_secret().filter(|_| !host.is_server).map(HeaderValue::try_from).transpose()?;
+    let scope = ComparisonScope {
         name: &host.name,
         is_server: host.is_server,
         is_coordinator: state.coordinator == host.name,
         has_access_control: state.accessor.is_some(),
         copied_index: state.copied_index,
-        http: listeners(false, &of_http)?,
+        http_listeners: listeners(false, &of_http)?,
         dns: DnsScope {
             listeners: listeners(true, &of_dns)?,
             domains: [domain("domain").or(Some("consul")), domain("alt_domain")]
@@ -78,40 +81,51 @@ pub(super) async fn run(host: &Installation, konsul: &Client, state: &State) -> 
                 .collect(),
             has_recursors: ["recursors", "recursor"]
                 .iter()
-                .any(|name| !configuration::values(&documents, name).is_empty()),
-            consul: host.consul(Target::PortOwner, dns_token.clone().unwrap_or_else(|| token.clone())),
+                .any(|name| !configuration::setting_values(&documents, name).is_empty()),
+            consul: host.consul_client(PortTarget::PortOwner, dns_token.clone().unwrap_or_else(|| token.clone())),
             konsul: konsul.recreate().with_token(dns_token),
         },
-        consul: host.consul(Target::PortOwner, token),
+        consul: host.consul_client(PortTarget::PortOwner, token),
         konsul,
     };
     tokio::select! {
         losses = Box::pin(compare::run(&scope)) => losses,
-        () = Box::pin(step_ended(state, konsul)) => bail!("the attempt has ended during the comparison"),
+        () = Box::pin(wait_for_step_end(state, konsul)) => bail!("the attempt has ended during the comparison"),
     }
 }
 
-async fn step_ended(state: &State, konsul: &Client) {
-    let is_later = |now: Record| now.state.attempt != state.attempt || now.state.step != state.step;
-    while !Record::read(konsul).await.is_ok_and(is_later) {
+async fn wait_for_step_end(state: &MigrationState, konsul: &Client) {
+    let is_later = |now: StoredState| now.state.attempt != state.attempt || now.state.step != state.step;
+    while !StoredState::read(konsul).await.is_ok_and(is_later) {
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn listener(port: Port, consul_unit: String, konsul_pid: &str, secret: &Secret) -> anyhow::Result<Listener> {
+fn listener_pair(
+    port: ClientPort,
+    consul_unit: String,
+    konsul_pid: &str,
+    secret: &StandbyBypassSecret,
+) -> anyhow::Result<ListenerPair> {
     let is_encrypted = port.protocol == Protocol::Https;
-    let address = port.address_of(Target::PortOwner);
-    let owns_address = Rc::new(move |address| process::listens(&consul_unit, address).unwrap_or(false));
-    let consul = Endpoint { address, is_encrypted, source: None, secret: None, owns_address };
+    let address = port.address_of(PortTarget::PortOwner);
+    let owns_address = Rc::new(move |address| process::unit_listens_on(&consul_unit, address).unwrap_or(false));
+    let consul = Endpoint { address, is_encrypted, source: None, standby_bypass_secret: None, owns_address };
 
     let source = Some(address.ip()).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
-    let address = port.address_of(Target::KonsulAside);
+    let address = port.address_of(PortTarget::KonsulSidePort);
     // The daemon also has the sockets that systemd has opened for it.
-    let daemon = Process { dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
+    let daemon = Process { proc_dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
     let owns_address = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
     ensure!(owns_address(address), "Konsul does not listen on {address}; `ss -lntup` shows the process that has it");
-    Ok(Listener {
+    Ok(ListenerPair {
         consul,
-        konsul: Endpoint { address, is_encrypted, source, secret: Some(secret.value.clone()), owns_address },
+        konsul: Endpoint {
+            address,
+            is_encrypted,
+            source,
+            standby_bypass_secret: Some(secret.value.clone()),
+            owns_address,
+        },
     })
 }

@@ -3,9 +3,9 @@
 use super::{
     installation::Installation,
     services::registrations::konsul_definitions,
-    setup::CONFIG,
+    setup::KONSUL_CONFIG_PATH,
     substitute,
-    system::{self, Readers, entries, systemctl},
+    system::{self, ReadableBy, list_dir, systemctl},
     units,
 };
 use crate::{client::Client, file, migration::record::Dependencies};
@@ -21,11 +21,11 @@ use std::{
 };
 
 /// A copy has its original path below this directory.
-const COPIES_DIR: &str = "/etc/konsul/from-consul";
+const CONSUL_FILE_COPIES_DIR: &str = "/etc/konsul/from-consul";
 /// A second name for the ids of Consul's user and group, so that handlers keep their files.
 const WATCH_USER: &str = "konsul-watch";
 /// While this file exists, Konsul may still use the original paths.
-const RESTART_MARKER: &str = "paths-changed";
+const RESTART_NEEDED_FILE: &str = "paths-changed";
 const UNIT_DIRECTORIES: [&str; 4] =
     ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 const CRON_DIRECTORIES: [&str; 5] =
@@ -38,7 +38,7 @@ fn is_separator(letter: char) -> bool {
 }
 
 /// Returns the words of a script, a unit or a configuration, without its comments.
-fn words(text: &str) -> Vec<&str> {
+fn words_without_comments(text: &str) -> Vec<&str> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let code = lines.map(|line| line.split_once(" # ").map_or(line, |(code, _)| code));
     code.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect()
@@ -47,16 +47,17 @@ fn words(text: &str) -> Vec<&str> {
 fn calls_consul(text: &str) -> bool {
     let is_call =
         |pair: &[&str]| Path::new(pair[0]).ends_with("consul") && CONSUL_COMMANDS.split(' ').any(|it| it == pair[1]);
-    words(text).windows(2).any(is_call)
+    words_without_comments(text).windows(2).any(is_call)
 }
 
 /// Returns the text with the paths of the copies in place of these paths.
-fn redirect_paths(text: &str, paths: &BTreeSet<&str>) -> String {
-    let prefix = |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { COPIES_DIR } else { "" };
+fn redirect_paths_to_copies(text: &str, paths: &BTreeSet<&str>) -> String {
+    let prefix =
+        |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { CONSUL_FILE_COPIES_DIR } else { "" };
     text.split_inclusive(is_separator).flat_map(|piece| [prefix(piece), piece]).collect()
 }
 
-fn setting<'t>(unit: &'t str, name: &'t str) -> impl Iterator<Item = &'t str> {
+fn unit_setting_values<'t>(unit: &'t str, name: &'t str) -> impl Iterator<Item = &'t str> {
     let pairs = unit.lines().filter_map(|line| line.split_once('='));
     pairs.filter(move |(key, _)| key.trim() == name).flat_map(|(_, value)| value.split_whitespace())
 }
@@ -71,7 +72,7 @@ fn is_executable(path: &Path, about: &Metadata) -> bool {
 }
 
 /// Reads a file as this user, who must not gain a file through a link in Consul's directories.
-fn read_as(user: &User, path: &Path) -> Option<Vec<u8>> {
+fn read_as_user(user: &User, path: &Path) -> Option<Vec<u8>> {
     let ids = [format!("--reuid={}", user.uid), format!("--regid={}", user.gid)];
     let done = Command::new("setpriv").args(ids).args(["--init-groups", "timeout", "10", "cat"]).arg(path).output();
     done.ok().filter(|done| done.status.success()).map(|done| done.stdout)
@@ -87,10 +88,10 @@ struct NewFile {
 
 impl NewFile {
     fn save(&self, path: &Path) -> anyhow::Result<()> {
-        fs::create_dir_all(file::parent(path))?;
+        fs::create_dir_all(file::parent_dir(path))?;
         let mut whole = file::AtomicFile::create(path.to_owned())?;
         whole.write(&self.content)?;
-        let handle = whole.handle()?;
+        let handle = whole.clone_handle()?;
         fchown(&handle, Some(self.uid), Some(self.gid))?;
         handle.set_permissions(Permissions::from_mode(self.mode))?;
         whole.finish()
@@ -98,34 +99,43 @@ impl NewFile {
 }
 
 /// The dependencies of this host, and the changes that end them.
-pub(super) struct Takeover<'h> {
-    host: &'h Installation,
+pub(super) struct DependencyTakeover<'h> {
+    installation: &'h Installation,
     pub(super) dependencies: Dependencies,
-    copies: BTreeMap<PathBuf, NewFile>,
+    copied_files: BTreeMap<PathBuf, NewFile>,
     /// The files that name the copies afterwards.
-    edits: BTreeMap<PathBuf, NewFile>,
+    edited_files: BTreeMap<PathBuf, NewFile>,
     watch_user: Option<User>,
 }
 
-impl<'h> Takeover<'h> {
-    pub(super) async fn plan(host: &'h Installation, konsul: &Client) -> anyhow::Result<Self> {
+impl<'h> DependencyTakeover<'h> {
+    pub(super) async fn plan(installation: &'h Installation, konsul: &Client) -> anyhow::Result<Self> {
         let dependencies = Dependencies::default();
-        let mut plan = Self { host, dependencies, copies: BTreeMap::new(), edits: BTreeMap::new(), watch_user: None };
+        let mut plan = Self {
+            installation,
+            dependencies,
+            copied_files: BTreeMap::new(),
+            edited_files: BTreeMap::new(),
+            watch_user: None,
+        };
         let daemon = User::from_name("konsul")?.context("the user konsul does not exist")?;
         let is_read = |path: &PathBuf| path.extension().is_some_and(|it| it == "json" || it == "hcl" || it == "toml");
-        for path in entries("/etc/konsul/services.d")?.into_iter().filter(is_read).chain([CONFIG.into()]) {
-            plan.add_konsul_file(&path, &daemon)?;
+        for path in list_dir("/etc/konsul/services.d")?.into_iter().filter(is_read).chain([KONSUL_CONFIG_PATH.into()]) {
+            plan.plan_copies_for_file(&path, &daemon)?;
         }
-        for unit in &host.watches {
-            plan.add_watch(unit)?;
+        for unit in &installation.watches {
+            plan.scan_watch_unit(unit)?;
         }
         for row in konsul_definitions(konsul).await?.checks.into_iter().filter(|row| !row.is_in_file) {
-            plan.add_command(&format!("the check {}", row.check.id), &row.job.unwrap_or_default().to_string());
+            plan.scan_command_and_scripts(
+                &format!("the check {}", row.check.id),
+                &row.job.unwrap_or_default().to_string(),
+            );
         }
-        plan.add_units()?;
+        plan.scan_unit_files()?;
         for dir in CRON_DIRECTORIES {
-            for path in entries(dir)?.into_iter().chain(["/etc/crontab".into()]) {
-                plan.add_command(&path.display().to_string(), &read_text(&path).unwrap_or_default());
+            for path in list_dir(dir)?.into_iter().chain(["/etc/crontab".into()]) {
+                plan.scan_command_and_scripts(&path.display().to_string(), &read_text(&path).unwrap_or_default());
             }
         }
         Ok(plan)
@@ -133,18 +143,18 @@ impl<'h> Takeover<'h> {
 
     /// Returns whether the removal of Consul would delete this path.
     fn is_consul_path(&self, path: &Path) -> bool {
-        self.host.service.owns_path(path)
+        self.installation.service.owns_path(path)
             && path.is_absolute()
-            && !path.starts_with(COPIES_DIR)
-            && file::parent(path).exists()
+            && !path.starts_with(CONSUL_FILE_COPIES_DIR)
+            && file::parent_dir(path).exists()
     }
 
     /// Names what this text needs of Consul.
-    fn add_uses(&mut self, what: &str, text: &str) {
+    fn scan_text(&mut self, what: &str, text: &str) {
         if calls_consul(text) {
             self.dependencies.remaining.insert(format!("{what} runs `consul`: keep that binary, or use konsulctl"));
         }
-        for word in words(text) {
+        for word in words_without_comments(text) {
             if self.is_consul_path(Path::new(word)) {
                 self.dependencies.remaining.insert(format!("{what} uses {word}: keep it, or use another path"));
             }
@@ -152,38 +162,38 @@ impl<'h> Takeover<'h> {
     }
 
     /// The same, including the scripts that the text names.
-    fn add_command(&mut self, what: &str, text: &str) {
-        self.add_uses(what, text);
-        for word in words(text).into_iter().filter(|word| word.starts_with('/')) {
+    fn scan_command_and_scripts(&mut self, what: &str, text: &str) {
+        self.scan_text(what, text);
+        for word in words_without_comments(text).into_iter().filter(|word| word.starts_with('/')) {
             let path = Path::new(word);
-            let script = match self.copies.get(path) {
+            let script = match self.copied_files.get(path) {
                 Some(copy) => String::from_utf8(copy.content.clone()).ok(),
                 None => fs::metadata(path).ok().filter(|it| is_executable(path, it)).and_then(|_| read_text(path)),
             };
-            self.add_uses(word, &script.unwrap_or_default());
+            self.scan_text(word, &script.unwrap_or_default());
         }
     }
 
     /// Plans copies of the certificates and executables that a file of Konsul names. Other files may change, so a copy would be wrong.
-    fn add_konsul_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
+    fn plan_copies_for_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
-        let is_config = path == Path::new(CONFIG);
+        let is_config = path == Path::new(KONSUL_CONFIG_PATH);
         // A watch shows a certificate if Consul has only HTTPS.
-        let identity = self.host.identity.as_ref();
+        let identity = self.installation.identity.as_ref();
         let is_identity = |file: &Path| identity.is_some_and(|it| file == it.cert || file == it.key);
         let mut copied = BTreeSet::new();
-        for word in words(&text) {
+        for word in words_without_comments(&text) {
             let source = Path::new(word);
             let is_plain = self.is_consul_path(source) && source.components().all(|it| it != Component::ParentDir);
             let is_wanted = |it: &Metadata| {
                 is_plain && it.is_file() && (is_config || is_identity(source) || is_executable(source, it))
             };
             let Some(about) = fs::metadata(source).ok().filter(is_wanted) else { continue };
-            let Some(content) = read_as(user, source) else { continue };
-            let target = format!("{COPIES_DIR}{word}");
+            let Some(content) = read_as_user(user, source) else { continue };
+            let target = format!("{CONSUL_FILE_COPIES_DIR}{word}");
             let gid = user.gid.as_raw();
             // A file has one group, so a second user of it keeps the original, unless that is public or its own.
-            if let Some(copy) = self.copies.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
+            if let Some(copy) = self.copied_files.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
                 if about.uid() == user.uid.as_raw() {
                     copy.uid = about.uid();
                     copied.insert(word);
@@ -195,32 +205,32 @@ impl<'h> Takeover<'h> {
             }
             self.dependencies.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
             let mode = if is_executable(source, &about) { 0o750 } else { 0o640 };
-            self.copies.insert(target.into(), NewFile { content, uid: 0, gid, mode });
+            self.copied_files.insert(target.into(), NewFile { content, uid: 0, gid, mode });
             copied.insert(word);
         }
-        let edited = redirect_paths(&text, &copied);
-        self.add_command(&path.display().to_string(), &edited);
+        let edited = redirect_paths_to_copies(&text, &copied);
+        self.scan_command_and_scripts(&path.display().to_string(), &edited);
         if edited != text {
             let about = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
             let edit = NewFile { content: edited.into(), uid: about.uid(), gid: about.gid(), mode: about.mode() };
-            self.edits.insert(path.to_owned(), edit);
+            self.edited_files.insert(path.to_owned(), edit);
         }
         Ok(())
     }
 
-    fn add_watch(&mut self, unit: &str) -> anyhow::Result<()> {
+    fn scan_watch_unit(&mut self, unit: &str) -> anyhow::Result<()> {
         let path = PathBuf::from(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"));
         let text = read_text(&path).unwrap_or_default();
-        let Some(uid) = setting(&text, "User").find_map(|id| id.parse::<u32>().ok()) else { return Ok(()) };
+        let Some(uid) = unit_setting_values(&text, "User").find_map(|id| id.parse::<u32>().ok()) else { return Ok(()) };
         let Some(user) = User::from_uid(uid.into())? else {
             self.dependencies
                 .remaining
                 .insert(format!("{unit} runs as the deleted user {uid}: name another in {}", path.display()));
             return Ok(());
         };
-        self.add_konsul_file(&path, &user)?;
+        self.plan_copies_for_file(&path, &user)?;
         let instance = unit.trim_start_matches("konsul-watch@").trim_end_matches(".service");
-        self.add_konsul_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
+        self.plan_copies_for_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
         if !user.uid.is_root() {
             let name = &user.name;
             self.dependencies.taken_over.insert(format!(
@@ -233,25 +243,25 @@ impl<'h> Takeover<'h> {
     }
 
     /// Reads the files, because systemd knows only the units that are loaded.
-    fn add_units(&mut self) -> anyhow::Result<()> {
-        let consul = self.host.service.unit.as_str();
+    fn scan_unit_files(&mut self) -> anyhow::Result<()> {
+        let consul = self.installation.service.unit.as_str();
         for dir in UNIT_DIRECTORIES {
-            for path in entries(dir)? {
+            for path in list_dir(dir)? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 let unit = name.trim_end_matches(".d");
                 if unit == consul || unit.starts_with("konsul") {
                     continue;
                 }
-                let files = if unit != name && path.is_dir() { entries(&path)? } else { vec![path] };
+                let files = if unit != name && path.is_dir() { list_dir(&path)? } else { vec![path] };
                 let text = files.iter().filter_map(|it| read_text(it)).collect::<Vec<_>>().join("\n");
-                let names_consul = |key: &&str| setting(&text, key).any(|other| other == consul);
+                let names_consul = |key: &&str| unit_setting_values(&text, key).any(|other| other == consul);
                 let key = ["Requires", "BindsTo", "Requisite", "Wants", "After"].into_iter().find(names_consul);
                 let line = |key| format!("{key}={consul} of {unit}: that name stays, and waits for Konsul");
                 self.dependencies.taken_over.extend(key.map(line));
                 if key.is_some() || dir.starts_with("/etc") {
-                    self.add_command(unit, &text);
+                    self.scan_command_and_scripts(unit, &text);
                 }
-                if setting(&text, "User").any(|user| user == "consul") {
+                if unit_setting_values(&text, "User").any(|user| user == "consul") {
                     self.dependencies
                         .remaining
                         .insert(format!("{unit} runs as consul: keep that user, or name another"));
@@ -265,36 +275,39 @@ impl<'h> Takeover<'h> {
         if let Some(user) = &self.watch_user {
             add_watch_user(user).await?;
         }
-        let restart_due = system::state_path(RESTART_MARKER);
-        if !self.edits.is_empty() {
-            system::save(&restart_due, "", Readers::Root)?;
+        let restart_due = system::state_path(RESTART_NEEDED_FILE);
+        if !self.edited_files.is_empty() {
+            system::write_file_durably(&restart_due, "", ReadableBy::Root)?;
         }
-        for (path, new) in self.copies.iter().chain(&self.edits) {
+        for (path, new) in self.copied_files.iter().chain(&self.edited_files) {
             new.save(path).with_context(|| format!("write {}", path.display()))?;
         }
-        substitute::make_permanent(self.host).await?;
+        substitute::make_placeholder_permanent(self.installation).await?;
         if restart_due.exists() {
             // Konsul would not start again with a mistake in its configuration.
-            system::run("konsuld", &["--print-config"]).await?;
-            ensure!(units::may_restart_konsul().await, "Konsul has to restart, and the cluster cannot spare it yet");
-            let watches = self.host.watches.iter().map(String::as_str);
+            system::run_program("konsuld", &["--print-config"]).await?;
+            ensure!(
+                units::try_reserve_konsul_restart().await,
+                "Konsul has to restart, and the cluster cannot spare it yet"
+            );
+            let watches = self.installation.watches.iter().map(String::as_str);
             systemctl(&["try-restart", "konsul.service"].into_iter().chain(watches).collect::<Vec<_>>()).await?;
         }
-        system::remove(&restart_due)
+        system::remove_file_durably(&restart_due)
     }
 }
 
 async fn add_watch_user(like: &User) -> anyhow::Result<()> {
     let gid = format!("--gid={}", like.gid);
     if Group::from_name(WATCH_USER)?.is_none() {
-        system::run("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
+        system::run_program("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
     }
     if User::from_name(WATCH_USER)?.is_none() {
         let groups = getgrouplist(&CString::new(like.name.as_str())?, like.gid)?;
         let groups: Vec<String> = groups.iter().filter(|it| **it != like.gid).map(ToString::to_string).collect();
         let ids = [&format!("--uid={}", like.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
         let options = ["--system", "--non-unique", "--no-create-home", "--home-dir=/", "--shell=/usr/sbin/nologin"];
-        system::run("useradd", &[options, ids].concat()).await?;
+        system::run_program("useradd", &[options, ids].concat()).await?;
     }
     Ok(())
 }
@@ -306,9 +319,12 @@ mod tests {
     #[test]
     fn only_whole_paths_are_redirected_and_only_once() {
         let paths = BTreeSet::from(["/c/a"]);
-        let once = redirect_paths(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
-        assert_eq!(once, format!(r#"["{COPIES_DIR}/c/a", "sh \"{COPIES_DIR}/c/a\"; /c/a.old /x/c/a"]"#));
-        assert_eq!(redirect_paths(&once, &paths), once);
+        let once = redirect_paths_to_copies(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
+        assert_eq!(
+            once,
+            format!(r#"["{CONSUL_FILE_COPIES_DIR}/c/a", "sh \"{CONSUL_FILE_COPIES_DIR}/c/a\"; /c/a.old /x/c/a"]"#)
+        );
+        assert_eq!(redirect_paths_to_copies(&once, &paths), once);
     }
 
     #[test]

@@ -1,21 +1,21 @@
 //! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
 
-use super::{config::konsul_toml::DEFAULT_TOKEN, ports::Port, system};
+use super::{config::konsul_toml::DEFAULT_TOKEN_PATH, ports::ClientPort, system};
 use crate::{
     client::Client,
-    exit::unmet,
+    exit::precondition_error,
     file,
     migration::{
         consul::{
-            configuration::{self, Document},
+            configuration::{self, ConfigSource},
             process,
         },
         loss::Losses,
-        record::{PROTOCOL_VERSION, Report, proof_of_token},
-        seam::Target,
+        record::{HostReport, PROTOCOL_VERSION, proof_of_token},
+        seam::PortTarget,
     },
     server::{ADMIN_SOCKET, Server},
-    tls::{self, Identity},
+    tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The service of Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Service {
+pub(super) struct ConsulUnit {
     pub(super) unit: String,
     pub(super) is_enabled: bool,
     pub(super) binary: String,
@@ -46,13 +46,13 @@ pub(super) struct Service {
 pub(crate) struct Installation {
     pub(crate) name: String,
     pub(crate) is_server: bool,
-    pub(super) service: Service,
+    pub(super) service: ConsulUnit,
     /// The addresses for clients that Konsul takes over.
-    pub(super) ports: Vec<Port>,
+    pub(super) ports: Vec<ClientPort>,
     /// The address at which konsulctl reaches Consul.
-    pub(super) api: Port,
+    pub(super) api: ClientPort,
     /// The certificate that konsulctl shows there, if it is asked for one.
-    pub(super) identity: Option<Identity>,
+    pub(super) identity: Option<ClientCertFiles>,
     /// The units that replace Consul's watches.
     pub(super) watches: Vec<String>,
     /// The accessor of the token with which the agent answers DNS queries.
@@ -65,36 +65,38 @@ pub(crate) struct Installation {
 }
 
 /// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
-pub(crate) fn konsul() -> Client {
+pub(crate) fn konsul_admin_client() -> Client {
     Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], REQUEST_TIMEOUT)
 }
 
 /// Returns a client that sends this token, and not that of the environment.
-pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
-    Client::new(vec![port.server(target)], REQUEST_TIMEOUT).with_token(Some(token))
+pub(super) fn client_with_token(port: ClientPort, target: PortTarget, token: HeaderValue) -> Client {
+    Client::new(vec![port.server_for(target)], REQUEST_TIMEOUT).with_token(Some(token))
 }
 
 /// Returns a client that only talks to the agent in this unit. While Consul is down, any user can open its port to collect tokens.
-pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
-    client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.address_of(target)) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{unit} does not listen there")),
-        Err(error) => Err(format!("{error:#}")),
+pub(super) fn client_pinned_to_unit(unit: String, port: ClientPort, target: PortTarget, token: HeaderValue) -> Client {
+    client_with_token(port, target, token).with_port_owner_check(Arc::new(move || {
+        match process::unit_listens_on(&unit, port.address_of(target)) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(format!("{unit} does not listen there")),
+            Err(error) => Err(format!("{error:#}")),
+        }
     }))
 }
 
-impl Service {
+impl ConsulUnit {
     /// Returns whether this path is in a directory that is removed with Consul.
     pub(super) fn owns_path(&self, path: &Path) -> bool {
         path.starts_with(&self.data_dir)
             || configuration::config_dirs(&self.arguments)
                 .iter()
                 .any(|dir| path.starts_with(self.working_dir.join(dir)))
-            || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d")
+            || file::parent_dir(path).iter().any(|name| name == "consul" || name == "consul.d")
     }
 
-    pub(super) fn configuration(&self) -> Vec<Document> {
-        configuration::read_agent(&self.arguments, Path::new("/"), &self.working_dir)
+    pub(super) fn configuration(&self) -> Vec<ConfigSource> {
+        configuration::read_agent_config(&self.arguments, Path::new("/"), &self.working_dir)
     }
 }
 
@@ -112,40 +114,40 @@ impl Installation {
                 Ok(host)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(unmet("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
+                Err(precondition_error("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
             }
-            Err(error) => Err(unmet(format!("read {}: {error}; use sudo", path.display()))),
+            Err(error) => Err(precondition_error(format!("read {}: {error}; use sudo", path.display()))),
         }
     }
 
     /// Returns the secret of the token with which the agent answers DNS queries.
-    pub(super) fn dns_secret(&self) -> Option<String> {
+    pub(super) fn dns_token_secret(&self) -> Option<String> {
         self.dns_token.as_ref()?;
-        match configuration::text(&self.service.configuration(), "acl.tokens.dns") {
+        match configuration::effective_setting(&self.service.configuration(), "acl.tokens.dns") {
             Some((secret, _)) if !secret.is_empty() => Some(secret.to_owned()),
-            Some(_) | None => Some(fs::read_to_string(DEFAULT_TOKEN).ok()?.trim().to_owned()),
+            Some(_) | None => Some(fs::read_to_string(DEFAULT_TOKEN_PATH).ok()?.trim().to_owned()),
         }
     }
 
     /// Returns the part of this host's report that does not depend on the step.
-    pub(crate) fn report(&self) -> Report {
-        Report {
+    pub(crate) fn base_report(&self) -> HostReport {
+        HostReport {
             version: PROTOCOL_VERSION,
             is_server: self.is_server,
             dns_token: self.dns_token.clone(),
-            dns_token_proof: self.dns_secret().map(|secret| proof_of_token(&self.name, &secret)),
-            ..Report::default()
+            dns_token_proof: self.dns_token_secret().map(|secret| proof_of_token(&self.name, &secret)),
+            ..HostReport::default()
         }
     }
 
     /// Returns a client for Consul, which has its own ports or runs aside.
-    pub(crate) fn consul(&self, target: Target, token: HeaderValue) -> Client {
-        guarded_client(self.service.unit.clone(), self.api, target, token)
+    pub(crate) fn consul_client(&self, target: PortTarget, token: HeaderValue) -> Client {
+        client_pinned_to_unit(self.service.unit.clone(), self.api, target, token)
     }
 
     /// Returns whether Consul has started on this host. It knows a leader before its access control works.
-    pub(crate) async fn has_started(&self, target: Target) -> bool {
-        let consul = self.consul(target, HeaderValue::from_static(""));
+    pub(crate) async fn has_consul_started(&self, target: PortTarget) -> bool {
+        let consul = self.consul_client(target, HeaderValue::from_static(""));
         let consul = consul.with_servers(consul.servers().to_vec(), Duration::from_secs(1));
         let has_leader = consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty());
         let knows_tokens = async {
@@ -164,9 +166,13 @@ mod tests {
     async fn another_process_at_the_port_of_consul_gets_no_connection() {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
-        let port = Port { protocol: Protocol::Http, address: other.local_addr().unwrap() };
-        let client =
-            guarded_client("consul.service".to_owned(), port, Target::PortOwner, HeaderValue::from_static("s"));
+        let port = ClientPort { protocol: Protocol::Http, address: other.local_addr().unwrap() };
+        let client = client_pinned_to_unit(
+            "consul.service".to_owned(),
+            port,
+            PortTarget::PortOwner,
+            HeaderValue::from_static("s"),
+        );
         for client in [client.recreate(), client] {
             let error = client.get::<Value>("/v1/status/leader").await.unwrap_err();
             assert!(error.to_string().contains("does not listen there"), "{error}");

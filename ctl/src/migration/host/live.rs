@@ -2,17 +2,17 @@
 
 use super::{
     comparison,
-    dependencies::Takeover,
+    dependencies::DependencyTakeover,
     installation::Installation,
     markers,
-    probe::Probe,
+    probe::DowntimeProbe,
     relay::Relay,
     removal,
     services::{
         initial_status,
-        registrations::Copier,
+        registrations::RegistrationCopier,
         reregistration,
-        service_files::{self, ServiceFiles},
+        service_files::{self, ServiceFileSync},
         write_back,
     },
     setup::Setup,
@@ -23,8 +23,8 @@ use crate::{
     migration::{
         consul::raft::RaftStatus,
         loss::{LossKind, Losses},
-        record::{Dependencies, FinishPhase, State, Step},
-        seam::{Effect, HostEffects, Marker, RelayAction, Target, Task},
+        record::{Dependencies, FinishPhase, MigrationState, Step},
+        seam::{Effect, HostEffects, Marker, PortTarget, RelayAction, Task},
     },
 };
 use anyhow::ensure;
@@ -35,43 +35,46 @@ use std::time::Duration;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct LiveHost<'h> {
-    host: &'h Installation,
+    installation: &'h Installation,
     konsul: &'h Client,
     relay: Relay,
-    copier: Copier,
-    files: ServiceFiles,
-    probe: Option<Probe>,
+    registration_copier: RegistrationCopier,
+    service_file_sync: ServiceFileSync,
+    downtime_probe: Option<DowntimeProbe>,
     /// The configuration of Consul from which the setup was last derived, and whether that differed from the installed one.
     last_setup_check: Option<(String, bool)>,
 }
 
 impl<'h> LiveHost<'h> {
-    pub(crate) fn new(host: &'h Installation, konsul: &'h Client) -> anyhow::Result<Self> {
+    pub(crate) fn new(installation: &'h Installation, konsul: &'h Client) -> anyhow::Result<Self> {
         Ok(Self {
-            host,
+            installation,
             konsul,
             relay: Relay::new()?,
-            copier: Copier::default(),
-            files: ServiceFiles::default(),
-            probe: None,
+            registration_copier: RegistrationCopier::default(),
+            service_file_sync: ServiceFileSync::default(),
+            downtime_probe: None,
             last_setup_check: None,
         })
     }
 
     /// Returns a client with the token that `back` has created for the services of this host.
-    async fn consul(&self, target: Target, state: &State) -> anyhow::Result<Client> {
+    async fn consul_client(&self, target: PortTarget, state: &MigrationState) -> anyhow::Result<Client> {
         let secret = match state.accessor {
             Some(_) => self.konsul.get::<Token>("/v1/internal/migration/token").await?.secret_id,
             None => String::new(),
         };
-        Ok(self.host.consul(target, HeaderValue::from_str(&secret)?))
+        Ok(self.installation.consul_client(target, HeaderValue::from_str(&secret)?))
     }
 
     /// A restarted server of Consul responds while it replays its log. Without a new snapshot, it would show the state before the switch,
     /// and agents would write the tags of that time back.
-    async fn snapshot_consul(&self, state: &State) -> anyhow::Result<()> {
-        if self.host.is_server {
-            let consul = self.host.consul(Target::ConsulAside, state.token(self.konsul).await?).stale();
+    async fn snapshot_consul(&self, state: &MigrationState) -> anyhow::Result<()> {
+        if self.installation.is_server {
+            let consul = self
+                .installation
+                .consul_client(PortTarget::ConsulSidePort, state.read_management_token(self.konsul).await?)
+                .with_stale_reads();
             RaftStatus::wait_until_applied(async || RaftStatus::read(&consul).await).await?;
             // The server has stored it when the response begins.
             consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(SNAPSHOT_TIMEOUT)).await?;
@@ -80,138 +83,145 @@ impl<'h> LiveHost<'h> {
     }
 
     /// Describes Consul's current settings, to notice a change.
-    fn fingerprint(&self) -> String {
-        format!("{:?}", self.host.service.configuration())
+    fn config_fingerprint(&self) -> String {
+        format!("{:?}", self.installation.service.configuration())
     }
 
     /// Returns whether `prepare` would now give another result.
     async fn has_setup_changed(&mut self) -> anyhow::Result<bool> {
-        let fingerprint = self.fingerprint();
+        let fingerprint = self.config_fingerprint();
         let setup = Box::pin(Setup::derive()).await?;
-        ensure!(setup.reaches_servers, "Consul reaches none of its servers");
-        let has_changed = setup.installation != *self.host;
+        ensure!(setup.can_reach_consul_servers, "Consul reaches none of its servers");
+        let has_changed = setup.installation != *self.installation;
         self.last_setup_check = Some((fingerprint, has_changed));
         Ok(has_changed)
     }
 }
 
 impl HostEffects for LiveHost<'_> {
-    fn has(&self, marker: Marker) -> bool {
-        self.host.has_marker(marker)
+    fn has_marker(&self, marker: Marker) -> bool {
+        self.installation.has_marker(marker)
     }
 
-    fn blocked_by(&self) -> anyhow::Result<Option<u64>> {
-        markers::blocked_by()
+    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>> {
+        markers::attempt_blocking_consul()
     }
 
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
         match effect {
-            Effect::Set(marker) => self.host.set_marker(marker)?,
-            Effect::Clear(marker) => self.host.clear_marker(marker)?,
+            Effect::Set(marker) => self.installation.set_marker(marker)?,
+            Effect::Clear(marker) => self.installation.clear_marker(marker)?,
             Effect::BlockConsul { attempt } => markers::block_consul(attempt)?,
             Effect::UnblockConsul => {
                 // Clients may have changed the registrations of Konsul since the last copy.
-                self.copier = Copier::default();
-                self.files = ServiceFiles::default();
+                self.registration_copier = RegistrationCopier::default();
+                self.service_file_sync = ServiceFileSync::default();
                 markers::unblock_consul()?;
             }
-            Effect::Systemd(action) => self.host.systemd(action).await?,
-            Effect::Relay(RelayAction::Open) => self.relay.open(&self.host.ports)?,
+            Effect::Systemd(action) => self.installation.run_unit_action(action).await?,
+            Effect::Relay(RelayAction::BindPorts) => self.relay.bind_ports(&self.installation.ports)?,
             Effect::Relay(RelayAction::Forward(target)) => self.relay.forward_to(target),
             Effect::Relay(RelayAction::Pause) => self.relay.pause(),
-            Effect::Relay(RelayAction::Freeze) => self.relay.freeze(),
-            Effect::Relay(RelayAction::CloseStreams) => self.relay.close_streams().await,
+            Effect::Relay(RelayAction::PauseHttpAndDisconnect) => self.relay.pause_http_and_disconnect(),
+            Effect::Relay(RelayAction::CloseTcpListeners) => self.relay.close_tcp_listeners().await,
             Effect::Relay(RelayAction::Close) => self.relay.close().await,
-            Effect::Relay(RelayAction::Drain) => self.relay.drained().await,
-            Effect::StartProbe => self.probe = Probe::start(&self.host.ports, &self.relay.runtime),
+            Effect::Relay(RelayAction::Drain) => self.relay.wait_until_drained().await,
+            Effect::StartDowntimeProbe => {
+                self.downtime_probe = DowntimeProbe::start(&self.installation.ports, &self.relay.runtime)
+            }
         }
         Ok(())
     }
 
-    async fn run(&mut self, task: Task, state: &State) -> anyhow::Result<Losses> {
-        let Self { host, konsul, .. } = *self;
+    async fn run(&mut self, task: Task, state: &MigrationState) -> anyhow::Result<Losses> {
+        let Self { installation, konsul, .. } = *self;
         let mut losses = Losses::default();
         match task {
-            Task::Compare => losses = Box::pin(comparison::run(host, konsul, state)).await?,
-            Task::CheckSetup => ensure!(
+            Task::CompareResponses => losses = Box::pin(comparison::run(installation, konsul, state)).await?,
+            Task::CheckSetupUnchanged => ensure!(
                 !self.has_setup_changed().await?,
                 "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             ),
-            Task::CheckStartAside(target) => host.check_start_aside(target)?,
-            Task::CopyServiceFiles => self.files.copy(host, konsul).await?,
+            Task::CheckSidePortStart(target) => installation.check_side_port_start(target)?,
+            Task::CopyServiceFiles => self.service_file_sync.copy(installation, konsul).await?,
             Task::CopyRegistrationsToKonsul => {
-                losses.merge(&host.losses);
-                losses.add(LossKind::Catalog, self.files.refusals.clone());
-                losses.add(LossKind::Catalog, self.copier.copy_to_konsul(host, konsul).await?);
+                losses.merge(&installation.losses);
+                losses.add(LossKind::Catalog, self.service_file_sync.rejected_definitions.clone());
+                losses.add(LossKind::Catalog, self.registration_copier.copy_to_konsul(installation, konsul).await?);
             }
             Task::CopyRegistrationsToConsul => {
-                let consul = self.consul(Target::ConsulAside, state).await?;
-                losses.add(LossKind::Catalog, write_back::copy_to_consul(host, konsul, &consul).await?);
+                let consul = self.consul_client(PortTarget::ConsulSidePort, state).await?;
+                losses.add(LossKind::Catalog, write_back::copy_to_consul(installation, konsul, &consul).await?);
             }
-            Task::WriteInitialStatus => {
+            Task::WriteInitialCheckStatus => {
                 let is_aside = state.step.pauses_clients() || state.step == Step::StartingConsul;
-                initial_status::write(host, konsul, is_aside).await?;
+                initial_status::write_temporary_config(installation, konsul, is_aside).await?;
             }
-            Task::ForecastWriteBack => {
-                losses.add(LossKind::Catalog, write_back::forecast(host, konsul).await?);
-                losses.add(LossKind::Catalog, initial_status::forecast(host, konsul).await?);
+            Task::PredictWriteBackLosses => {
+                losses.add(LossKind::Catalog, write_back::predict_losses(installation, konsul).await?);
+                losses.add(LossKind::Catalog, initial_status::predict_lost_statuses(installation, konsul).await?);
             }
-            Task::RemoveInitialStatus => initial_status::remove(host).await?,
-            Task::StartSubstitute => {
-                service_files::adopt_legacy_file(host)?;
-                substitute::start(host).await?;
+            Task::RemoveInitialCheckStatus => initial_status::undo_start_preparation(installation).await?,
+            Task::StartConsulPlaceholder => {
+                service_files::adopt_legacy_file(installation)?;
+                substitute::start_consul_placeholder(installation).await?;
             }
-            Task::StopSubstitute => substitute::stop(host).await?,
-            Task::RemoveMigration => removal::remove_service(host).await?,
+            Task::StopConsulPlaceholder => substitute::stop_consul_placeholder(installation).await?,
+            Task::RemoveMigrationService => removal::remove_migration_service(installation).await?,
             Task::SnapshotConsul => self.snapshot_consul(state).await?,
-            Task::ResendTtlReports => reregistration::resend_ttl_reports(host).await?,
+            Task::ResendTtlReports => reregistration::resend_ttl_reports(installation).await?,
             Task::RestoreTags => {
-                reregistration::restore_tags(host, konsul, &self.consul(Target::PortOwner, state).await?).await?
+                reregistration::restore_tags(
+                    installation,
+                    konsul,
+                    &self.consul_client(PortTarget::PortOwner, state).await?,
+                )
+                .await?
             }
         }
         Ok(losses)
     }
 
-    async fn finish(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies> {
-        let takeover = Takeover::plan(self.host, self.konsul).await?;
+    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies> {
+        let takeover = DependencyTakeover::plan(self.installation, self.konsul).await?;
         if ending == FinishPhase::Decided {
-            if self.host.is_server {
+            if self.installation.is_server {
                 removal::revoke_join_tokens(self.konsul).await?;
-                removal::delete_tokens(self.konsul).await?;
+                removal::delete_rollback_tokens(self.konsul).await?;
             }
             takeover.apply().await?;
         }
         Ok(takeover.dependencies)
     }
 
-    async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
-        let has_started = self.host.has_started(target).await;
+    async fn has_consul_started(&mut self, target: PortTarget) -> anyhow::Result<bool> {
+        let has_started = self.installation.has_consul_started(target).await;
         if has_started {
-            initial_status::complete_start(self.host, target).await?;
+            initial_status::clean_up_after_start(self.installation, target).await?;
         } else {
-            initial_status::fall_back_if_late(self.host).await?;
+            initial_status::fall_back_to_plain_start(self.installation).await?;
         }
         Ok(has_started)
     }
 
-    async fn may_restart_konsul(&mut self) -> bool {
-        units::may_restart_konsul().await
+    async fn try_reserve_konsul_restart(&mut self) -> bool {
+        units::try_reserve_konsul_restart().await
     }
 
-    async fn is_queue_empty(&mut self) -> bool {
+    async fn are_registrations_synced(&mut self) -> bool {
         // Konsul may be restarting.
         let Ok(response) = self.konsul.send(&ApiRequest::get("/health/ready")).await else { return false };
         response.json::<Health>().await.is_ok_and(|health| health.queued_changes.is_none())
     }
 
-    async fn is_outdated(&mut self) -> anyhow::Result<bool> {
+    async fn is_setup_outdated(&mut self) -> anyhow::Result<bool> {
         match &self.last_setup_check {
-            Some((fingerprint, has_changed)) if *fingerprint == self.fingerprint() => Ok(*has_changed),
+            Some((fingerprint, has_changed)) if *fingerprint == self.config_fingerprint() => Ok(*has_changed),
             Some(_) | None => self.has_setup_changed().await,
         }
     }
 
-    async fn end_probe(&mut self) -> Option<Duration> {
-        self.probe.take()?.end().await
+    async fn end_downtime_probe(&mut self) -> Option<Duration> {
+        self.downtime_probe.take()?.finish_measurement().await
     }
 }

@@ -1,6 +1,6 @@
 //! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
 
-use crate::{migration::seam::Target, server::Server};
+use crate::{migration::seam::PortTarget, server::Server};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -37,38 +37,38 @@ impl Protocol {
     }
 
     /// Returns the port that Consul opens unless it is configured otherwise.
-    pub(super) fn default_port(self) -> Option<u16> {
+    pub(super) fn port_open_by_default(self) -> Option<u16> {
         (self != Self::Https).then(|| self.standard_port())
     }
 
-    pub(super) fn konsul_aside(self) -> SocketAddr {
+    pub(super) fn konsul_side_address(self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, 10_000 + self.standard_port()).into()
     }
 
-    pub(super) fn consul_aside(self) -> u16 {
+    pub(super) fn consul_side_port(self) -> u16 {
         20_000 + self.standard_port()
     }
 }
 
 /// An address for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Port {
+pub(crate) struct ClientPort {
     pub(super) protocol: Protocol,
     pub(super) address: SocketAddr,
 }
 
-impl Port {
+impl ClientPort {
     /// Returns the address to connect to.
-    pub(super) fn address_of(self, target: Target) -> SocketAddr {
+    pub(super) fn address_of(self, target: PortTarget) -> SocketAddr {
         let ip = if self.address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { self.address.ip() };
         match target {
-            Target::KonsulAside => self.protocol.konsul_aside(),
-            Target::ConsulAside => SocketAddr::new(ip, self.protocol.consul_aside()),
-            Target::PortOwner => SocketAddr::new(ip, self.address.port()),
+            PortTarget::KonsulSidePort => self.protocol.konsul_side_address(),
+            PortTarget::ConsulSidePort => SocketAddr::new(ip, self.protocol.consul_side_port()),
+            PortTarget::PortOwner => SocketAddr::new(ip, self.address.port()),
         }
     }
 
-    pub(super) fn server(self, target: Target) -> Server {
+    pub(super) fn server_for(self, target: PortTarget) -> Server {
         let address = self.address_of(target);
         Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: self.protocol == Protocol::Https }
     }

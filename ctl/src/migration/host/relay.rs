@@ -3,8 +3,8 @@
 //! So the system that receives the requests can change at once, without a restart. The relay has a thread of its own, because DNS must
 //! not wait for a copy.
 
-use super::ports::{Port, Protocol};
-use crate::migration::seam::Target;
+use super::ports::{ClientPort, Protocol};
+use crate::migration::seam::PortTarget;
 use anyhow::Context as _;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use std::{
@@ -22,29 +22,29 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const BACKLOG: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 /// The time that a system may need to open its port after a start.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const TARGET_START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Resolvers do not wait longer.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Queries over UDP that wait at one port. Further ones stay in the kernel's buffer.
-const QUERIES_MAX: usize = 4096;
+const PENDING_UDP_QUERIES_MAX: usize = 4096;
 
 /// The receivers of requests; `None`: they wait.
 #[derive(Debug, Clone, Copy, Default)]
 struct Routes {
-    http: Option<Target>,
-    dns: Option<Target>,
+    http: Option<PortTarget>,
+    dns: Option<PortTarget>,
     /// Counts how often all connections were ended.
-    disconnects: u64,
+    disconnect_generation: u64,
 }
 
 pub(super) struct Relay {
     pub(super) runtime: Handle,
     routes: watch::Sender<Routes>,
-    streams: JoinSet<()>,
-    datagrams: JoinSet<()>,
+    tcp_tasks: JoinSet<()>,
+    udp_tasks: JoinSet<()>,
     /// The sockets for UDP, which stay open until their last query is answered.
     sockets: Vec<Weak<UdpSocket>>,
 }
@@ -55,13 +55,13 @@ impl Relay {
         // It owns the connections, which may last as long as this process.
         let runtime = Box::leak(Box::new(runtime)).handle().clone();
         let routes = watch::Sender::default();
-        Ok(Self { runtime, routes, streams: JoinSet::new(), datagrams: JoinSet::new(), sockets: Vec::new() })
+        Ok(Self { runtime, routes, tcp_tasks: JoinSet::new(), udp_tasks: JoinSet::new(), sockets: Vec::new() })
     }
 
     /// Passes waiting and new requests on.
-    pub(super) fn forward_to(&self, http: Target) {
+    pub(super) fn forward_to(&self, http: PortTarget) {
         // Konsul's checks keep running, so it answers DNS queries for as long as the relay has the ports.
-        let dns = if http == Target::PortOwner { Target::PortOwner } else { Target::KonsulAside };
+        let dns = if http == PortTarget::PortOwner { PortTarget::PortOwner } else { PortTarget::KonsulSidePort };
         self.routes.send_modify(|routes| (routes.http, routes.dns) = (Some(http), Some(dns)));
     }
 
@@ -71,42 +71,46 @@ impl Relay {
     }
 
     /// Lets new HTTP requests wait, and ends all connections that were passed on. From now on, no client gets a response.
-    pub(super) fn freeze(&self) {
+    pub(super) fn pause_http_and_disconnect(&self) {
         self.routes.send_modify(|routes| {
-            *routes = Routes { http: None, dns: Some(Target::KonsulAside), disconnects: routes.disconnects + 1 }
+            *routes = Routes {
+                http: None,
+                dns: Some(PortTarget::KonsulSidePort),
+                disconnect_generation: routes.disconnect_generation + 1,
+            }
         });
     }
 
     /// Takes the ports, unless it has them.
-    pub(super) fn open(&mut self, ports: &[Port]) -> anyhow::Result<()> {
-        if !self.streams.is_empty() {
+    pub(super) fn bind_ports(&mut self, ports: &[ClientPort]) -> anyhow::Result<()> {
+        if !self.tcp_tasks.is_empty() {
             return Ok(());
         }
         let _inside = self.runtime.enter();
-        let bind = |port: &Port| bind(*port).with_context(|| format!("listen on {}", port.address));
+        let bind = |port: &ClientPort| bind(*port).with_context(|| format!("listen on {}", port.address));
         for (port, listener, socket) in ports.iter().map(bind).collect::<anyhow::Result<Vec<_>>>()? {
-            self.streams.spawn(accept(listener, port, self.routes.subscribe()));
+            self.tcp_tasks.spawn(accept_connections(listener, port, self.routes.subscribe()));
             if let Some(socket) = socket.map(Arc::new) {
                 self.sockets.push(Arc::downgrade(&socket));
-                self.datagrams.spawn(receive(socket, port, self.routes.subscribe()));
+                self.udp_tasks.spawn(receive_udp_queries(socket, port, self.routes.subscribe()));
             }
         }
         Ok(())
     }
 
     /// Frees the TCP ports. systemd can then open all ports, and receives new datagrams in place of the relay.
-    pub(super) async fn close_streams(&mut self) {
-        self.streams.shutdown().await;
+    pub(super) async fn close_tcp_listeners(&mut self) {
+        self.tcp_tasks.shutdown().await;
     }
 
     /// Stops receiving. Requests that have arrived are still passed on.
     pub(super) async fn close(&mut self) {
-        self.close_streams().await;
-        self.datagrams.shutdown().await;
+        self.close_tcp_listeners().await;
+        self.udp_tasks.shutdown().await;
     }
 
     /// Waits until all queries are answered, after `close`. Consul cannot open a port that another socket has.
-    pub(super) async fn drained(&mut self) {
+    pub(super) async fn wait_until_drained(&mut self) {
         while self.sockets.iter().any(|socket| socket.strong_count() > 0) {
             sleep(RETRY_DELAY).await;
         }
@@ -114,11 +118,11 @@ impl Relay {
     }
 }
 
-fn bind(port: Port) -> io::Result<(Port, TcpListener, Option<UdpSocket>)> {
+fn bind(port: ClientPort) -> io::Result<(ClientPort, TcpListener, Option<UdpSocket>)> {
     let stream = tcp_socket(port.address)?;
     stream.set_reuseaddr(true)?;
     stream.bind(port.address)?;
-    let listener = stream.listen(BACKLOG)?;
+    let listener = stream.listen(LISTEN_BACKLOG)?;
     if port.protocol != Protocol::Dns {
         return Ok((port, listener, None));
     }
@@ -134,18 +138,18 @@ fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Waits until requests for this port are passed on. Returns the address for them, and the number of disconnects.
-async fn route(port: Port, routes: &mut watch::Receiver<Routes>) -> io::Result<(SocketAddr, u64)> {
+async fn wait_for_route(port: ClientPort, routes: &mut watch::Receiver<Routes>) -> io::Result<(SocketAddr, u64)> {
     loop {
         let now = *routes.borrow_and_update();
         if let Some(target) = if port.protocol == Protocol::Dns { now.dns } else { now.http } {
-            return Ok((port.address_of(target), now.disconnects));
+            return Ok((port.address_of(target), now.disconnect_generation));
         }
         routes.changed().await.map_err(io::Error::other)?;
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "a connection outlasts its listener, and ends with its client")]
-async fn accept(listener: TcpListener, port: Port, routes: watch::Receiver<Routes>) {
+async fn accept_connections(listener: TcpListener, port: ClientPort, routes: watch::Receiver<Routes>) {
     loop {
         match listener.accept().await {
             // A failure ends the connection, which its client notices.
@@ -156,15 +160,19 @@ async fn accept(listener: TcpListener, port: Port, routes: watch::Receiver<Route
     }
 }
 
-async fn forward_stream(mut client: TcpStream, port: Port, mut routes: watch::Receiver<Routes>) -> io::Result<()> {
+async fn forward_stream(
+    mut client: TcpStream,
+    port: ClientPort,
+    mut routes: watch::Receiver<Routes>,
+) -> io::Result<()> {
     // Both systems give clients on the loopback address a special treatment, so the others must not seem to be there.
     let source = Some(client.local_addr()?.ip().to_canonical()).filter(|ip| !ip.is_loopback());
     let mut first_failure = None;
     let (mut server, cuts) = loop {
-        let (address, cuts) = route(port, &mut routes).await?;
+        let (address, cuts) = wait_for_route(port, &mut routes).await?;
         match connect(address, source).await {
             Ok(server) => break (server, cuts),
-            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > START_TIMEOUT => {
+            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > TARGET_START_TIMEOUT => {
                 return Err(error);
             }
             Err(_) => sleep(RETRY_DELAY).await,
@@ -175,7 +183,7 @@ async fn forward_stream(mut client: TcpStream, port: Port, mut routes: watch::Re
     tokio::select! {
         // No response may pass after a cut.
         biased;
-        _ = routes.wait_for(|routes| routes.disconnects != cuts) => Ok(()),
+        _ = routes.wait_for(|routes| routes.disconnect_generation != cuts) => Ok(()),
         copied = copy_bidirectional(&mut client, &mut server) => copied.map(drop),
     }
 }
@@ -189,8 +197,8 @@ async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpS
 }
 
 #[expect(clippy::disallowed_methods, reason = "a query outlasts its listener, and ends by its timeout")]
-async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Routes>) {
-    let slots = Arc::new(Semaphore::new(QUERIES_MAX));
+async fn receive_udp_queries(socket: Arc<UdpSocket>, port: ClientPort, routes: watch::Receiver<Routes>) {
+    let slots = Arc::new(Semaphore::new(PENDING_UDP_QUERIES_MAX));
     let mut buffer = vec![0; usize::from(u16::MAX)];
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
@@ -199,7 +207,7 @@ async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Rou
         drop(tokio::spawn(timeout(DNS_TIMEOUT, async move {
             let _slot = slot;
             loop {
-                let (address, _) = route(port, &mut routes).await?;
+                let (address, _) = wait_for_route(port, &mut routes).await?;
                 tokio::select! {
                     Ok(reply) = forward_query(address, &query) => return socket.send_to(&reply, client).await,
                     // The system that was asked may have stopped.

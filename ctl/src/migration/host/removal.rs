@@ -2,15 +2,15 @@
 
 use super::{
     installation::Installation,
-    markers::{blocked_by, is_konsul_aside},
+    markers::{attempt_blocking_consul, is_konsul_on_side_ports},
     services::service_files,
-    setup::CONFIG,
-    system::{self, Readers, entries, systemctl},
+    setup::KONSUL_CONFIG_PATH,
+    system::{self, ReadableBy, list_dir, systemctl},
 };
 use crate::{
     client::{ApiRequest, Client},
     file,
-    json::text,
+    json::str_field,
     migration::{
         record::{self, TOKEN_DESCRIPTION},
         seam::Marker,
@@ -27,11 +27,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(crate) const SERVICE: &str = "konsul-migrate.service";
+pub(crate) const MIGRATION_UNIT: &str = "konsul-migrate.service";
 /// Has an empty file for each join token that `prepare` has created on this server.
 const JOIN_TOKENS_DIR: &str = "join-tokens";
-const ORIGINAL_CONFIG: &str = "/etc/konsul/konsul.toml.before-migrate";
-const DERIVED_CONFIG_HEAD: &[u8] = b"# `konsulctl migrate prepare`";
+const CONFIG_BACKUP_PATH: &str = "/etc/konsul/konsul.toml.before-migrate";
+const DERIVED_CONFIG_HEADER: &[u8] = b"# `konsulctl migrate prepare`";
 /// The files that `prepare` derives from Consul's configuration.
 const DERIVED_FILES: [&str; 5] = [
     "/etc/konsul/default.token",
@@ -40,32 +40,32 @@ const DERIVED_FILES: [&str; 5] = [
     "/etc/konsul/tls/consul-*.pem",
     "/etc/konsul/watch-consul-[0-9]*",
 ];
-const DROP_INS: [&str; 2] =
+const DROP_IN_PATTERNS: [&str; 2] =
     ["/run/systemd/system/*.d/*-konsul-migrate.conf", "/etc/systemd/system/*.d/*-konsul-migrate.conf"];
 
 pub(crate) fn record_join_token(id: &str) -> anyhow::Result<()> {
-    system::save(&system::state_path(JOIN_TOKENS_DIR).join(id), "", Readers::Root)
+    system::write_file_durably(&system::state_path(JOIN_TOKENS_DIR).join(id), "", ReadableBy::Root)
 }
 
 pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
     let own = system::state_path(JOIN_TOKENS_DIR);
     let all: Vec<JoinTokenInfo> = if own.exists() { konsul.get("/v1/cluster/join-token").await? } else { Vec::new() };
     for token in all.iter().filter(|it| it.state == JoinTokenState::Valid && own.join(&it.id).exists()) {
-        konsul.json::<Value>(&ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id))).await?;
+        konsul.send_for_json::<Value>(&ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id))).await?;
     }
     Ok(())
 }
 
 /// Deletes the tokens and policies that `back` has created. Each server does this, so that it does not depend on the command.
-pub(super) async fn delete_tokens(konsul: &Client) -> anyhow::Result<()> {
-    let hosts = record::reports(konsul).await?.into_keys();
+pub(super) async fn delete_rollback_tokens(konsul: &Client) -> anyhow::Result<()> {
+    let hosts = record::read_all_reports(konsul).await?.into_keys();
     let own: Vec<String> =
         hosts.map(|name| rollback_token_description(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
     delete_by_description(&own, konsul).await
 }
 
 pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
-    let hosts = record::reports(konsul).await?.into_keys();
+    let hosts = record::read_all_reports(konsul).await?.into_keys();
     let joined = record::joined_hosts(konsul).await?;
     let own: Vec<String> =
         hosts.filter(|name| !joined.contains(name)).map(|name| rollback_token_description(&name)).collect();
@@ -79,8 +79,8 @@ async fn delete_by_description(own: &[String], konsul: &Client) -> anyhow::Resul
             Err(error) if error.status() == Some(401) => return Ok(()),
             all => all?,
         };
-        for object in all.iter().filter(|object| own.iter().any(|it| it == text(object, "Description"))) {
-            konsul.send_ok(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", text(object, id)))).await?;
+        for object in all.iter().filter(|object| own.iter().any(|it| it == str_field(object, "Description"))) {
+            konsul.send_ok(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", str_field(object, id)))).await?;
         }
     }
     Ok(())
@@ -88,14 +88,14 @@ async fn delete_by_description(own: &[String], konsul: &Client) -> anyhow::Resul
 
 /// Keeps the configuration that `prepare` replaces. A repeated `prepare` leaves the original for `cancel`.
 pub(crate) fn back_up_config(content: &[u8]) -> anyhow::Result<()> {
-    let previous = format!("{CONFIG}.previous");
-    let path = if content.starts_with(DERIVED_CONFIG_HEAD) { &previous } else { ORIGINAL_CONFIG };
-    system::save(Path::new(path), content, Readers::All)
+    let previous = format!("{KONSUL_CONFIG_PATH}.previous");
+    let path = if content.starts_with(DERIVED_CONFIG_HEADER) { &previous } else { CONFIG_BACKUP_PATH };
+    system::write_file_durably(Path::new(path), content, ReadableBy::All)
 }
 
 fn remove_tree(path: &Path) -> anyhow::Result<()> {
     if !path.is_dir() {
-        return system::remove(path);
+        return system::remove_file_durably(path);
     }
     fs::remove_dir_all(path).with_context(|| format!("remove {}", path.display()))
 }
@@ -106,57 +106,58 @@ fn matching_paths(patterns: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Ends this process, too.
-pub(super) async fn remove_service(host: &Installation) -> anyhow::Result<()> {
-    host.clear_marker(Marker::ConsulGuarded)?;
-    system::remove(Path::new(service_files::SOCKET))?;
+pub(super) async fn remove_migration_service(host: &Installation) -> anyhow::Result<()> {
+    host.clear_marker(Marker::ConsulObeysBlock)?;
+    system::remove_file_durably(Path::new(service_files::RELOAD_SOCKET_PATH))?;
     // First, because the service must not start with a part of its files.
-    system::remove(&Installation::path())?;
+    system::remove_file_durably(&Installation::path())?;
     remove_tree(&system::state_path(""))?;
-    systemctl(&["disable", "--now", "--no-block", SERVICE]).await
+    systemctl(&["disable", "--now", "--no-block", MIGRATION_UNIT]).await
 }
 
 /// Returns whether the move has stopped Consul on this host, and not started it again.
 pub(crate) fn is_consul_stopped() -> anyhow::Result<bool> {
-    Ok(blocked_by()?.is_some() || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarting)))
+    Ok(attempt_blocking_consul()?.is_some()
+        || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarting)))
 }
 
 /// Returns what `cancel` deletes, in that order. The drop-ins come late, because they prove that Konsul's data is only a copy.
 pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    if is_konsul_aside() {
-        paths.extend(entries("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
+    if is_konsul_on_side_ports() {
+        paths.extend(list_dir("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
         // Older backups are those of another cluster.
         let created = |path: &Path| fs::symlink_metadata(path).and_then(|it| it.created()).ok();
         let began = created(&system::state_path(""));
-        let backups = entries("/var/lib/konsul-backup")?.into_iter();
+        let backups = list_dir("/var/lib/konsul-backup")?.into_iter();
         paths.extend(backups.filter(|path| began.is_some() && created(path) >= began));
     }
     paths.extend(matching_paths(&DERIVED_FILES)?);
-    paths.extend(matching_paths(&DROP_INS)?);
+    paths.extend(matching_paths(&DROP_IN_PATTERNS)?);
     Ok(paths)
 }
 
 /// Undoes `prepare`. The directory of the move is removed last, so that `cancel` can be repeated until then.
 pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
     let sockets = ["http", "https", "rpc", "dns", "admin"].map(|name| format!("konsul-{name}.socket"));
-    let disable = ["disable", SERVICE, "konsul.service", "konsul-backup.timer", "konsul-verify.timer"];
+    let disable = ["disable", MIGRATION_UNIT, "konsul.service", "konsul-backup.timer", "konsul-verify.timer"];
     systemctl(&disable.into_iter().chain(sockets.iter().map(String::as_str)).collect::<Vec<_>>()).await?;
     // At the next boot, an enabled Konsul would take the ports of Consul.
-    system::sync_units()?;
+    system::fsync_unit_links()?;
     systemctl(&["stop", "konsul.service", "konsul-*"]).await?;
-    system::remove(&Installation::path())?;
-    if fs::read(CONFIG).is_ok_and(|content| content.starts_with(DERIVED_CONFIG_HEAD)) {
-        let original = fs::read(ORIGINAL_CONFIG).ok().filter(|content| !content.starts_with(DERIVED_CONFIG_HEAD));
-        system::save(Path::new(CONFIG), original.unwrap_or_default(), Readers::All)?;
-        system::remove(Path::new(ORIGINAL_CONFIG))?;
+    system::remove_file_durably(&Installation::path())?;
+    if fs::read(KONSUL_CONFIG_PATH).is_ok_and(|content| content.starts_with(DERIVED_CONFIG_HEADER)) {
+        let original = fs::read(CONFIG_BACKUP_PATH).ok().filter(|content| !content.starts_with(DERIVED_CONFIG_HEADER));
+        system::write_file_durably(Path::new(KONSUL_CONFIG_PATH), original.unwrap_or_default(), ReadableBy::All)?;
+        system::remove_file_durably(Path::new(CONFIG_BACKUP_PATH))?;
     }
-    let drop_ins = matching_paths(&DROP_INS)?;
+    let drop_ins = matching_paths(&DROP_IN_PATTERNS)?;
     prepared_files()?.iter().try_for_each(|path| remove_tree(path))?;
     for path in drop_ins {
         // This fails if the operator has other drop-ins there.
-        fs::remove_dir(file::parent(&path)).ok();
+        fs::remove_dir(file::parent_dir(&path)).ok();
     }
-    system::remove(Path::new(service_files::SOCKET))?;
+    system::remove_file_durably(Path::new(service_files::RELOAD_SOCKET_PATH))?;
     systemctl(&["daemon-reload"]).await?;
     remove_tree(&system::state_path(""))
 }

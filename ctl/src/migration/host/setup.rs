@@ -2,36 +2,36 @@
 
 use super::{
     config::{
-        konsul_toml::{Config, DEFAULT_TOKEN, RUNTIME_ORIGIN, RuntimeSettings},
+        konsul_toml::{Config, DEFAULT_TOKEN_PATH, ORIGIN_RUNNING_CONSUL, RuntimeSettings},
         self_signed,
         unit_environment::{self, Variables},
         validation,
     },
-    installation::{Installation, Service, guarded_client},
-    ports::{Port, Protocol},
-    system::{self, Readers},
+    installation::{ConsulUnit, Installation, client_pinned_to_unit},
+    ports::{ClientPort, Protocol},
+    system::{self, ReadableBy},
 };
 use crate::{
     checksum::Checksum,
     client::{Client, ClientError},
-    exit::unmet,
+    exit::precondition_error,
     file, hcl,
-    import::{acl::default_token, transfer::Datacenters},
+    import::{acl::read_default_token, transfer::Datacenters},
     json,
     migration::{
         consul::{
             behavior,
-            configuration::{self, Document, is_on, tls_setting},
-            definitions::Watch,
-            finding::{self, Finding, Verdict},
+            configuration::{self, ConfigSource, is_setting_enabled, tls_setting},
+            definitions::ConvertedWatch,
+            finding::{self, Finding, MigrationImpact},
             process::{self, Process},
             settings,
         },
         loss::LossKind,
-        seam::Target,
+        seam::PortTarget,
     },
     server::{self, Server},
-    tls::{self, Identity},
+    tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
@@ -45,151 +45,182 @@ use std::{
     process::Command,
 };
 
-pub(crate) const CONFIG: &str = "/etc/konsul/konsul.toml";
-const SERVER_PORT: u16 = 8300;
-const CLIENT_CA: (&str, &str) = ("ca_file", "https.client_ca_file");
-const VERIFY_VARIABLE: &str = "CONSUL_HTTP_SSL_VERIFY";
+pub(crate) const KONSUL_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
+const CONSUL_RPC_PORT: u16 = 8300;
+const CLIENT_CA_SETTING_NAMES: (&str, &str) = ("ca_file", "https.client_ca_file");
+const SSL_VERIFY_VARIABLE: &str = "CONSUL_HTTP_SSL_VERIFY";
 
 /// A file for Konsul.
-pub(crate) struct File {
+pub(crate) struct PlannedFile {
     pub(crate) path: PathBuf,
     pub(crate) content: Vec<u8>,
-    pub(crate) readers: Readers,
+    pub(crate) readers: ReadableBy,
 }
 
 pub(crate) struct Setup {
     pub(crate) installation: Installation,
-    pub(crate) files: Vec<File>,
+    pub(crate) files: Vec<PlannedFile>,
     pub(crate) findings: Vec<Finding>,
     /// If not, as on a client that was left out of the switch, the datacenter and the default token are those of Consul's files.
-    pub(crate) reaches_servers: bool,
+    pub(crate) can_reach_consul_servers: bool,
 }
 
 /// The parts of a setup that its steps add to.
 struct SetupDraft<'d> {
-    documents: &'d [Document],
-    service: &'d Service,
+    config_sources: &'d [ConfigSource],
+    consul_unit: &'d ConsulUnit,
     /// The ids of Consul's user and group.
-    owner: (u32, u32),
-    files: Vec<File>,
+    consul_uid_and_gid: (u32, u32),
+    files: Vec<PlannedFile>,
     findings: Vec<Finding>,
 }
 
 /// The properties of an agent that only its servers can confirm.
-struct Membership {
+struct DatacenterAndTokens {
     datacenter: String,
-    default_secret: Option<String>,
+    default_token_secret: Option<String>,
     /// The accessor of the token for DNS.
-    dns_token: Option<String>,
+    dns_token_accessor: Option<String>,
 }
 
 impl Setup {
     /// Returns the setup for `prepare`, or all that stops it.
     pub(crate) async fn derive() -> anyhow::Result<Self> {
-        let setup = Box::pin(Self::examine()).await?;
-        let stops: Vec<_> =
-            setup.findings.iter().filter(|it| it.verdict == Verdict::Fatal).map(Finding::line).collect();
-        if stops.is_empty() { Ok(setup) } else { Err(unmet(stops.join("\n"))) }
+        let setup = Box::pin(Self::derive_despite_blockers()).await?;
+        let stops: Vec<_> = setup
+            .findings
+            .iter()
+            .filter(|it| it.impact == MigrationImpact::BlocksPrepare)
+            .map(Finding::report_line)
+            .collect();
+        if stops.is_empty() { Ok(setup) } else { Err(precondition_error(stops.join("\n"))) }
     }
 
     /// Returns the setup even if one of its findings stops the move, so that `plan` can show all of them.
-    pub(crate) async fn examine() -> anyhow::Result<Self> {
+    pub(crate) async fn derive_despite_blockers() -> anyhow::Result<Self> {
         let process = find_single_agent()?;
-        let service = service(&process).await?;
+        let service = read_consul_unit(&process).await?;
         let documents = service.configuration();
         let listeners = process.listeners()?;
-        let ports = ports(&documents, &listeners);
-        let api = api_port(&ports).ok_or_else(|| unmet("Consul has no TCP port for HTTP or HTTPS"))?;
-        let identity = identity(&documents, &service.working_dir);
+        let ports = client_ports(&documents, &listeners);
+        let api = api_port(&ports).ok_or_else(|| precondition_error("Consul has no TCP port for HTTP or HTTPS"))?;
+        let identity = agent_tls_identity(&documents, &service.working_dir);
         tls::set_local_only(identity.clone());
-        let consul = guarded_client(service.unit.clone(), api, Target::PortOwner, HeaderValue::from_static(""));
-        let confirmed = Membership::read(&consul, &documents).await?;
-        let reaches_servers = confirmed.is_some();
-        let Membership { datacenter, default_secret, dns_token } =
-            confirmed.unwrap_or_else(|| Membership::from_config(&documents));
+        let consul =
+            client_pinned_to_unit(service.unit.clone(), api, PortTarget::PortOwner, HeaderValue::from_static(""));
+        let confirmed = DatacenterAndTokens::read(&consul, &documents).await?;
+        let can_reach_consul_servers = confirmed.is_some();
+        let DatacenterAndTokens { datacenter, default_token_secret, dns_token_accessor } =
+            confirmed.unwrap_or_else(|| DatacenterAndTokens::from_config(&documents));
         let mut draft = SetupDraft {
-            documents: &documents,
-            service: &service,
-            owner: process.owner()?,
+            config_sources: &documents,
+            consul_unit: &service,
+            consul_uid_and_gid: process.uid_and_gid()?,
             files: Vec::new(),
-            findings: settings::forecast(&documents),
+            findings: settings::config_findings(&documents),
         };
-        draft.findings.extend(unit_environment::forecast(&process, &service.unit, &documents).await?);
-        let name = configuration::text(&documents, "node_name").map_or_else(server::host_name, |it| it.0.to_owned());
+        draft.findings.extend(unit_environment::unit_findings(&process, &service.unit, &documents).await?);
+        let name = configuration::effective_setting(&documents, "node_name")
+            .map_or_else(server::host_name, |it| it.0.to_owned());
         let is_server = behavior::is_server(&documents);
-        let peer = if is_server { Some(peer_addresses(&documents, &listeners, &consul).await?) } else { None };
+        let peer_bind_and_advertise =
+            if is_server { Some(peer_addresses(&documents, &listeners, &consul).await?) } else { None };
         let mut config = Config::derive(&documents)?;
-        config.set_runtime(&RuntimeSettings { name: &name, datacenter: &datacenter, ports: &ports, peer });
-        let certificates = certificate_keys(&documents, &ports).await?;
-        draft.configure(config, &certificates, default_secret).await?;
-        let verifies = certificates.contains(&CLIENT_CA);
-        let watches =
-            draft.add_watches(api, identity.as_ref().filter(|_| verifies), &unit_environment::variables(&process)?);
+        config.apply_runtime_settings(&RuntimeSettings {
+            name: &name,
+            datacenter: &datacenter,
+            ports: &ports,
+            peer_bind_and_advertise,
+        });
+        let certificates = certificate_setting_names(&documents, &ports).await?;
+        draft.add_konsul_toml(config, &certificates, default_token_secret).await?;
+        let verifies = certificates.contains(&CLIENT_CA_SETTING_NAMES);
+        let watches = draft.add_watches(
+            api,
+            identity.as_ref().filter(|_| verifies),
+            &unit_environment::read_custom_variables(&process)?,
+        );
         let SetupDraft { mut files, findings, .. } = draft;
-        let losses = finding::losses(&findings);
+        let losses = finding::collect_losses(&findings);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
         // These are random, so they are no part of the checksum.
         if behavior::lacks_certificate(&documents) {
-            for (path, content, readers) in self_signed::missing_files(&name, &datacenter, &ports)? {
-                files.push(File { path: path.into(), content: content.into(), readers });
+            for (path, content, readers) in self_signed::generate_missing_files(&name, &datacenter, &ports)? {
+                files.push(PlannedFile { path: path.into(), content: content.into(), readers });
             }
         }
-        let installation =
-            Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
-        Ok(Self { installation, files, findings, reaches_servers })
+        let installation = Installation {
+            name,
+            is_server,
+            service,
+            ports,
+            api,
+            identity,
+            watches,
+            dns_token: dns_token_accessor,
+            losses,
+            checksum,
+        };
+        Ok(Self { installation, files, findings, can_reach_consul_servers })
     }
 }
 
-impl Membership {
+impl DatacenterAndTokens {
     /// Returns `None` for a client that reaches no server.
-    async fn read(consul: &Client, documents: &[Document]) -> anyhow::Result<Option<Self>> {
+    async fn read(consul: &Client, documents: &[ConfigSource]) -> anyhow::Result<Option<Self>> {
         let has_failed = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
         let datacenter = match Datacenters::read(consul).await {
             Err(error) if has_failed(&error) && !behavior::is_server(documents) => return Ok(None),
-            datacenters => datacenters?.own,
+            datacenters => datacenters?.local,
         };
-        let default = default_token(consul).await?;
-        let default_secret = default.as_ref().map(|token| json::text(token, "SecretID").to_owned());
-        let of_dns = match configuration::text(documents, "acl.tokens.dns") {
-            Some((secret, origin)) if behavior::has_access_control(documents) => {
-                let token =
-                    consul.recreate().with_token(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
-                Some(token.map_err(|error| unmet(format!("look up the token for DNS in {origin}: {error}")))?)
-            }
-            Some(_) | None => default,
-        };
-        let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
-        Ok(Some(Self { datacenter, default_secret, dns_token }))
+        let default = read_default_token(consul).await?;
+        let default_token_secret = default.as_ref().map(|token| json::str_field(token, "SecretID").to_owned());
+        let of_dns =
+            match configuration::effective_setting(documents, "acl.tokens.dns") {
+                Some((secret, origin)) if behavior::has_access_control(documents) => {
+                    let token =
+                        consul.recreate().with_token(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
+                    Some(token.map_err(|error| {
+                        precondition_error(format!("look up the token for DNS in {origin}: {error}"))
+                    })?)
+                }
+                Some(_) | None => default,
+            };
+        let dns_token_accessor = of_dns.map(|token| json::str_field(&token, "AccessorID").to_owned());
+        Ok(Some(Self { datacenter, default_token_secret, dns_token_accessor }))
     }
 
-    fn from_config(documents: &[Document]) -> Self {
-        let text = |name| configuration::text(documents, name).map(|(text, _)| text);
+    fn from_config(documents: &[ConfigSource]) -> Self {
+        let text = |name| configuration::effective_setting(documents, name).map(|(text, _)| text);
         let secret = text("acl.tokens.default").or_else(|| text("acl_token"));
         Self {
             datacenter: text("datacenter").unwrap_or("dc1").to_lowercase(),
-            default_secret: secret.filter(|_| behavior::has_access_control(documents)).map(str::to_owned),
-            dns_token: None,
+            default_token_secret: secret.filter(|_| behavior::has_access_control(documents)).map(str::to_owned),
+            dns_token_accessor: None,
         }
     }
 }
 
 /// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml. A private key comes before
 /// its certificate, which is copied if the key is.
-async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
+async fn certificate_setting_names(
+    documents: &[ConfigSource],
+    ports: &[ClientPort],
+) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
     let mut keys = Vec::new();
     if let Some(https) = ports.iter().find(|port| port.protocol == Protocol::Https) {
         keys.extend([("key_file", "https.key_file"), ("cert_file", "https.cert_file")]);
         let verifies = match behavior::verifies_clients(documents) {
             Some(verifies) => verifies,
-            None => tls::needs_certificate(https.address_of(Target::PortOwner))
+            None => tls::needs_client_certificate(https.address_of(PortTarget::PortOwner))
                 .await
                 .context("connect to Consul by HTTPS")?,
         };
-        keys.extend(verifies.then_some(CLIENT_CA));
+        keys.extend(verifies.then_some(CLIENT_CA_SETTING_NAMES));
     }
-    if is_on(documents, "enable_agent_tls_for_checks") {
+    if is_setting_enabled(documents, "enable_agent_tls_for_checks") {
         keys.extend([("key_file", "agent.check_key_file"), ("cert_file", "agent.check_cert_file")]);
         keys.push(("ca_file", "agent.check_ca_file"));
     }
@@ -197,24 +228,26 @@ async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Res
 }
 
 /// Returns the path for a copy of the file that this setting of Consul names.
-fn copy_path(setting: &str) -> PathBuf {
+fn path_of_copied_file(setting: &str) -> PathBuf {
     format!("/etc/konsul/tls/consul-{}.pem", setting.trim_end_matches("_file")).into()
 }
 
 fn find_single_agent() -> anyhow::Result<Process> {
-    let mut agents = process::agents()?;
+    let mut agents = process::find_running_agents()?;
     match (agents.pop(), agents.is_empty()) {
         (Some(agent), true) => Ok(agent),
-        (Some(_), false) => Err(unmet("several agents of Consul run on this host, and only one can be replaced")),
-        (None, _) => Err(unmet("no agent of Consul runs on this host; start it first")),
+        (Some(_), false) => {
+            Err(precondition_error("several agents of Consul run on this host, and only one can be replaced"))
+        }
+        (None, _) => Err(precondition_error("no agent of Consul runs on this host; start it first")),
     }
 }
 
-async fn service(process: &Process) -> anyhow::Result<Service> {
+async fn read_consul_unit(process: &Process) -> anyhow::Result<ConsulUnit> {
     let unit = process.unit().ok_or_else(|| {
-        unmet("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
+        precondition_error("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
     })?;
-    let mut service = Service {
+    let mut service = ConsulUnit {
         is_enabled: system::systemctl(&["is-enabled", &unit]).await.is_ok(),
         unit,
         binary: process.read_link("exe")?.display().to_string(),
@@ -223,65 +256,68 @@ async fn service(process: &Process) -> anyhow::Result<Service> {
         data_dir: PathBuf::new(),
     };
     let documents = service.configuration();
-    if let Some(Document { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
-        return Err(unmet(format!("read {origin}: {error}")));
+    if let Some(ConfigSource { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
+        return Err(precondition_error(format!("read {origin}: {error}")));
     }
-    let (data_dir, _) = configuration::text(&documents, "data_dir").ok_or_else(|| unmet("Consul has no data_dir"))?;
+    let (data_dir, _) = configuration::effective_setting(&documents, "data_dir")
+        .ok_or_else(|| precondition_error("Consul has no data_dir"))?;
     service.data_dir = service.working_dir.join(data_dir);
     Ok(service)
 }
 
-fn configured_port(documents: &[Document], name: &str, default: Option<u16>) -> Option<u16> {
-    configuration::text(documents, &format!("ports.{name}")).map_or(default, |(port, _)| port.parse().ok())
+fn configured_port(documents: &[ConfigSource], name: &str, default: Option<u16>) -> Option<u16> {
+    configuration::effective_setting(documents, &format!("ports.{name}")).map_or(default, |(port, _)| port.parse().ok())
 }
 
-fn ports(documents: &[Document], listeners: &BTreeSet<SocketAddr>) -> Vec<Port> {
+fn client_ports(documents: &[ConfigSource], listeners: &BTreeSet<SocketAddr>) -> Vec<ClientPort> {
     let of = |protocol: Protocol| {
-        let port = configured_port(documents, protocol.name(), protocol.default_port());
-        listeners.iter().filter(move |it| Some(it.port()) == port).map(move |it| Port { protocol, address: *it })
+        let port = configured_port(documents, protocol.name(), protocol.port_open_by_default());
+        listeners.iter().filter(move |it| Some(it.port()) == port).map(move |it| ClientPort { protocol, address: *it })
     };
     Protocol::ALL.into_iter().flat_map(of).collect()
 }
 
-fn api_port(ports: &[Port]) -> Option<Port> {
+fn api_port(ports: &[ClientPort]) -> Option<ClientPort> {
     ports.iter().copied().find(|port| port.protocol != Protocol::Dns)
 }
 
 /// Returns the agent's own certificate, which it also accepts from a client.
-fn identity(documents: &[Document], working_dir: &Path) -> Option<Identity> {
+fn agent_tls_identity(documents: &[ConfigSource], working_dir: &Path) -> Option<ClientCertFiles> {
     let path = |name| tls_setting(documents, name).map(|(path, _)| working_dir.join(path));
-    Some(Identity { cert: path("cert_file")?, key: path("key_file")? })
+    Some(ClientCertFiles { cert: path("cert_file")?, key: path("key_file")? })
 }
 
 /// Returns the address of this agent. Only root and its own user can find it.
-pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<(Server, SocketAddr)> {
-    let api = api_port(&ports(documents, &process.listeners().ok()?))?;
-    tls::set_local_only(identity(documents, &process.dir.join("cwd")));
-    Some((api.server(Target::PortOwner), api.address_of(Target::PortOwner)))
+pub(crate) fn find_api_address(process: &Process, documents: &[ConfigSource]) -> Option<(Server, SocketAddr)> {
+    let api = api_port(&client_ports(documents, &process.listeners().ok()?))?;
+    tls::set_local_only(agent_tls_identity(documents, &process.proc_dir.join("cwd")));
+    Some((api.server_for(PortTarget::PortOwner), api.address_of(PortTarget::PortOwner)))
 }
 
 /// Returns the address on which a server listens for the others, and the one that they connect to.
 async fn peer_addresses(
-    documents: &[Document],
+    documents: &[ConfigSource],
     listeners: &BTreeSet<SocketAddr>,
     consul: &Client,
 ) -> anyhow::Result<(IpAddr, IpAddr)> {
-    let port = configured_port(documents, "server", Some(SERVER_PORT));
+    let port = configured_port(documents, "server", Some(CONSUL_RPC_PORT));
     let listen = listeners.iter().find(|it| Some(it.port()) == port).context("Consul has no port for servers")?;
-    let configured = configuration::text(documents, "advertise_addr").and_then(|(text, _)| text.parse().ok());
+    let configured =
+        configuration::effective_setting(documents, "advertise_addr").and_then(|(text, _)| text.parse().ok());
     let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
     let own = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
-    let advertised = configured.or_else(own).ok_or_else(|| unmet("this server is no member of Consul's cluster"))?;
+    let advertised =
+        configured.or_else(own).ok_or_else(|| precondition_error("this server is no member of Consul's cluster"))?;
     Ok((listen.ip(), advertised))
 }
 
 impl SetupDraft<'_> {
-    fn add(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>, readers: Readers) {
-        self.files.push(File { path: path.into(), content: content.into(), readers });
+    fn add_file(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>, readers: ReadableBy) {
+        self.files.push(PlannedFile { path: path.into(), content: content.into(), readers });
     }
 
     /// Adds konsul.toml and the files that it names. konsuld checks it with the original files, because no copy exists yet.
-    async fn configure(
+    async fn add_konsul_toml(
         &mut self,
         mut config: Config,
         certificates: &[(&str, &str)],
@@ -289,22 +325,22 @@ impl SetupDraft<'_> {
     ) -> anyhow::Result<()> {
         let mut checked = config.clone();
         for (name, key) in certificates {
-            let Some((path, origin)) = tls_setting(self.documents, name) else { continue };
-            let path = self.service.working_dir.join(path);
+            let Some((path, origin)) = tls_setting(self.config_sources, name) else { continue };
+            let path = self.consul_unit.working_dir.join(path);
             checked.set(key, path.display().to_string(), origin);
             config.set(key, self.ensure_readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
         }
-        self.findings.extend(validation::refusal(checked, self.documents).await?);
-        if behavior::lacks_certificate(self.documents) {
-            for (key, path) in self_signed::SETTINGS {
+        self.findings.extend(validation::invalid_config_finding(checked, self.config_sources).await?);
+        if behavior::lacks_certificate(self.config_sources) {
+            for (key, path) in self_signed::CERT_PATH_SETTINGS {
                 config.set(key, path, "`migrate prepare`, because Consul has it in no file");
             }
         }
         if let Some(secret) = default_secret {
-            config.set("http.default_token_file", DEFAULT_TOKEN, RUNTIME_ORIGIN);
-            self.add(DEFAULT_TOKEN, secret, Readers::Konsul);
+            config.set("http.default_token_file", DEFAULT_TOKEN_PATH, ORIGIN_RUNNING_CONSUL);
+            self.add_file(DEFAULT_TOKEN_PATH, secret, ReadableBy::Konsul);
         }
-        self.add(CONFIG, config.text(), Readers::All);
+        self.add_file(KONSUL_CONFIG_PATH, config.to_toml(), ReadableBy::All);
         Ok(())
     }
 
@@ -317,61 +353,74 @@ impl SetupDraft<'_> {
         };
         let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
             let why = "the user konsul, who has to read it, does not exist; install the package";
-            self.findings.push(Verdict::NotExamined.finding(path.display().to_string(), why));
+            self.findings.push(MigrationImpact::NotExamined.into_finding(path.display().to_string(), why));
             return Ok(path.to_owned());
         };
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
         // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
-        let follows_key = name == "cert_file" && self.files.iter().any(|file| file.path == copy_path("key_file"));
+        let follows_key =
+            name == "cert_file" && self.files.iter().any(|file| file.path == path_of_copied_file("key_file"));
         if !is_hidden && !follows_key && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
-            if self.service.owns_path(path) {
+            if self.consul_unit.owns_path(path) {
                 self.findings.push(
-                    Verdict::UntilFinish.finding(path.display().to_string(), "Konsul reads it in Consul's directory"),
+                    MigrationImpact::NeedsConsulUntilFinish
+                        .into_finding(path.display().to_string(), "Konsul reads it in Consul's directory"),
                 );
             }
             return Ok(path.to_owned());
         }
         // The user of Consul may be able to change its configuration, and must not gain a file by that.
-        if !may_read(self.owner)? {
-            return Err(unmet(format!("let the user konsul read {}, which {name} names", path.display())));
+        if !may_read(self.consul_uid_and_gid)? {
+            return Err(precondition_error(format!("let the user konsul read {}, which {name} names", path.display())));
         }
-        let copy = copy_path(name);
-        self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
+        let copy = path_of_copied_file(name);
+        self.add_file(
+            &copy,
+            file::read_regular(path).with_context(|| format!("read {}", path.display()))?,
+            ReadableBy::Konsul,
+        );
         let [path, shown] = [path, &copy].map(Path::display);
         let unreadable = if follows_key { "its key" } else { "it" };
         let why = format!("the user konsul cannot read {unreadable}, and uses the copy {shown}");
-        self.findings.push(Verdict::StaysBehind(LossKind::Renewals).finding(format!("renewals of {path}"), why));
+        self.findings.push(MigrationImpact::Lost(LossKind::Renewals).into_finding(format!("renewals of {path}"), why));
         Ok(copy)
     }
 
     /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
-    fn add_watches(&mut self, api: Port, identity: Option<&Identity>, variables: &Variables) -> Vec<String> {
-        let (uid, gid) = self.owner;
+    fn add_watches(
+        &mut self,
+        api: ClientPort,
+        identity: Option<&ClientCertFiles>,
+        variables: &Variables,
+    ) -> Vec<String> {
+        let (uid, gid) = self.consul_uid_and_gid;
         let mut units = Vec::new();
-        for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
-            let Ok(Watch { mut arguments, curl_config }) = Watch::convert(watch) else { continue };
+        for watch in
+            configuration::setting_values(self.config_sources, "watches").into_iter().flat_map(|(it, _)| it.objects())
+        {
+            let Ok(ConvertedWatch { mut arguments, curl_config }) = ConvertedWatch::convert(watch) else { continue };
             let name = format!("consul-{}", units.len() + 1);
             if let Some(curl_config) = curl_config {
                 let path = format!("/etc/konsul/watch-{name}.curl");
-                self.add(&path, curl_config, Readers::User(uid));
+                self.add_file(&path, curl_config, ReadableBy::User(uid));
                 arguments.push(path);
             }
-            let token = hcl::scalar(watch, "token").unwrap_or_default();
+            let token = hcl::field_text(watch, "token").unwrap_or_default();
             let mut variables = variables.clone();
-            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server(Target::PortOwner).to_string());
+            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server_for(PortTarget::PortOwner).to_string());
             variables.insert("KONSUL_HTTP_TOKEN".to_owned(), token.to_owned());
             if api.protocol == Protocol::Https {
-                use_https(&mut variables, &mut arguments, identity);
+                configure_watch_https(&mut variables, &mut arguments, identity);
             }
             let environment = unit_environment::environment_file(&variables);
-            self.add(format!("/etc/konsul/watch-{name}.conf"), environment, Readers::Root);
+            self.add_file(format!("/etc/konsul/watch-{name}.conf"), environment, ReadableBy::Root);
             let words = ["/usr/bin/konsulctl", "watch"].into_iter().chain(arguments.iter().map(String::as_str));
-            let line = system::command_line(words);
+            let line = system::exec_start_value(words);
             let unit = format!("konsul-watch@{name}.service");
             let settings =
                 format!("# A watch of Consul.\n[Service]\nUser={uid}\nGroup={gid}\nExecStart=\nExecStart={line}\n");
-            self.add(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"), settings, Readers::All);
+            self.add_file(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"), settings, ReadableBy::All);
             units.push(unit);
         }
         units
@@ -379,13 +428,14 @@ impl SetupDraft<'_> {
 }
 
 /// Lets a watch use HTTPS on its own host, whose certificate need not have the local address. Its handler still verifies servers.
-fn use_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&Identity>) {
-    if let Some(Identity { cert, key }) = identity {
+fn configure_watch_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&ClientCertFiles>) {
+    if let Some(ClientCertFiles { cert, key }) = identity {
         variables.insert("KONSUL_CLIENT_CERT".to_owned(), cert.display().to_string());
         variables.insert("KONSUL_CLIENT_KEY".to_owned(), key.display().to_string());
     }
-    let before = variables.insert(VERIFY_VARIABLE.to_owned(), "false".to_owned());
-    let restored = before.map_or_else(|| format!("--unset={VERIFY_VARIABLE}"), |it| format!("{VERIFY_VARIABLE}={it}"));
+    let before = variables.insert(SSL_VERIFY_VARIABLE.to_owned(), "false".to_owned());
+    let restored =
+        before.map_or_else(|| format!("--unset={SSL_VERIFY_VARIABLE}"), |it| format!("{SSL_VERIFY_VARIABLE}={it}"));
     let handler = arguments.iter().take_while(|word| *word != "--").count() + 1;
     arguments.splice(handler..handler, ["/usr/bin/env".to_owned(), restored]);
 }

@@ -1,7 +1,7 @@
 //! The files and the systemd units that the move changes on this host.
 
 use crate::{
-    exit::unmet,
+    exit::precondition_error,
     file::{self, AtomicFile},
 };
 use anyhow::{Context as _, ensure};
@@ -15,7 +15,7 @@ use std::{
 
 /// The users who may read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Readers {
+pub(crate) enum ReadableBy {
     Root,
     User(u32),
     Konsul,
@@ -32,39 +32,39 @@ pub(super) fn create_dir(dir: &Path) -> anyhow::Result<()> {
     if !dir.exists() {
         let created = fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o755)));
         created.with_context(|| format!("create {}", dir.display()))?;
-        sync(file::parent(dir))?;
+        fsync_dir(file::parent_dir(dir))?;
     }
     Ok(())
 }
 
 /// Replaces a file durably, and creates its directory.
-pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> anyhow::Result<()> {
-    create_dir(file::parent(path))?;
+pub(crate) fn write_file_durably(path: &Path, content: impl AsRef<[u8]>, readers: ReadableBy) -> anyhow::Result<()> {
+    create_dir(file::parent_dir(path))?;
     let mut whole = AtomicFile::create(path.to_owned())?;
     whole.write(content.as_ref())?;
     let (mode, user, group) = match readers {
-        Readers::Root => (0o600, None, None),
-        Readers::User(id) => (0o600, Some(id), None),
-        Readers::Konsul => (0o640, None, Some(konsul_group()?.gid.as_raw())),
-        Readers::All => (0o644, None, None),
+        ReadableBy::Root => (0o600, None, None),
+        ReadableBy::User(id) => (0o600, Some(id), None),
+        ReadableBy::Konsul => (0o640, None, Some(konsul_group()?.gid.as_raw())),
+        ReadableBy::All => (0o644, None, None),
     };
-    let handle = whole.handle()?;
+    let handle = whole.clone_handle()?;
     let opened = fchown(&handle, user, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
     opened.with_context(|| format!("set the permissions of {}", path.display()))?;
     whole.finish()
 }
 
 /// Removes a file durably, if it exists.
-pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn remove_file_durably(path: &Path) -> anyhow::Result<()> {
     if !path.exists() {
         return Ok(());
     }
-    file::remove(path)?;
-    sync(file::parent(path))
+    file::remove_if_exists(path)?;
+    fsync_dir(file::parent_dir(path))
 }
 
 /// Returns the paths in a directory, if it exists.
-pub(super) fn entries(dir: impl AsRef<Path>) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn list_dir(dir: impl AsRef<Path>) -> anyhow::Result<Vec<PathBuf>> {
     let dir = dir.as_ref();
     if !dir.exists() {
         return Ok(Vec::new());
@@ -75,19 +75,21 @@ pub(super) fn entries(dir: impl AsRef<Path>) -> anyhow::Result<Vec<PathBuf>> {
 
 pub(crate) fn require_root() -> anyhow::Result<()> {
     let is_root = rustix::process::geteuid().is_root();
-    is_root.then_some(()).ok_or_else(|| unmet("this command changes the services of this host; run it with sudo"))
+    is_root
+        .then_some(())
+        .ok_or_else(|| precondition_error("this command changes the services of this host; run it with sudo"))
 }
 
-fn sync(dir: &Path) -> anyhow::Result<()> {
+fn fsync_dir(dir: &Path) -> anyhow::Result<()> {
     fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
 }
 
 /// Writes the links that enable units to the disk.
-pub(super) fn sync_units() -> anyhow::Result<()> {
+pub(super) fn fsync_unit_links() -> anyhow::Result<()> {
     let units = Path::new("/etc/systemd/system");
     let entries = fs::read_dir(units).with_context(|| format!("list {}", units.display()))?;
     let mut dirs = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
-    dirs.try_for_each(|dir| sync(&dir)).and_then(|()| sync(units))
+    dirs.try_for_each(|dir| fsync_dir(&dir)).and_then(|()| fsync_dir(units))
 }
 
 pub(super) fn konsul_group() -> anyhow::Result<Group> {
@@ -95,7 +97,7 @@ pub(super) fn konsul_group() -> anyhow::Result<Group> {
 }
 
 /// Runs a command. Returns its output, or fails with its messages. Other tasks continue meanwhile.
-pub(crate) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+pub(crate) async fn run_program(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
     let line = format!("{program} {}", arguments.join(" "));
@@ -105,11 +107,11 @@ pub(crate) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<Str
 }
 
 pub(crate) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    run("systemctl", arguments).await.map(drop)
+    run_program("systemctl", arguments).await.map(drop)
 }
 
 /// Returns the words as the value of `ExecStart=`.
-pub(super) fn command_line<'w>(words: impl IntoIterator<Item = &'w str>) -> String {
+pub(super) fn exec_start_value<'w>(words: impl IntoIterator<Item = &'w str>) -> String {
     let quoted = |word: &str| {
         let escapes = [("\\", "\\\\"), ("\"", "\\\""), ("\n", "\\n"), ("\r", "\\r"), ("%", "%%"), ("$", "$$")];
         format!("\"{}\"", escapes.iter().fold(word.to_owned(), |word, (plain, escaped)| word.replace(plain, escaped)))

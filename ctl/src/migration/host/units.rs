@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, Client},
-    migration::seam::{Target, UnitAction},
+    migration::seam::{PortTarget, UnitAction},
     server::ADMIN_SOCKET,
 };
 use anyhow::{bail, ensure};
@@ -21,28 +21,28 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// The report of a host has a limited size.
-const MESSAGES_CHARS_MAX: usize = 2000;
+const LOG_EXCERPT_CHARS_MAX: usize = 2000;
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
-pub(super) async fn may_restart_konsul() -> bool {
+pub(super) async fn try_reserve_konsul_restart() -> bool {
     let server = format!("unix://{ADMIN_SOCKET}");
-    system::run("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
-        || may_restart_one_of_two(&installation::konsul()).await
+    system::run_program("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
+        || may_restart_with_two_voters(&installation::konsul_admin_client()).await
 }
 
 /// A cluster of two voters can spare neither. They restart in turn while both are healthy, and requests wait, as with a single one.
-async fn may_restart_one_of_two(konsul: &Client) -> bool {
+async fn may_restart_with_two_voters(konsul: &Client) -> bool {
     let Ok(health) = konsul.get::<AutopilotHealth>("/v1/operator/autopilot/health").await else { return false };
     let voters = health.servers.iter().flatten().filter(|server| server.voter);
     voters.map(|server| server.healthy).eq([true; 2])
-        && konsul.json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
+        && konsul.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
 }
 
 /// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.
 async fn kill(unit: &str) -> anyhow::Result<()> {
-    let id = system::run("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
+    let id = system::run_program("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
     // This fails if the unit does not run.
     systemctl(&["kill", "--signal=KILL", unit]).await.ok();
     let end = Instant::now() + KILL_TIMEOUT;
@@ -55,7 +55,7 @@ async fn kill(unit: &str) -> anyhow::Result<()> {
 
 impl Installation {
     /// Fails if this system cannot start on its side ports, so that the attempt ends before clients depend on them.
-    pub(super) fn check_start_aside(&self, target: Target) -> anyhow::Result<()> {
+    pub(super) fn check_side_port_start(&self, target: PortTarget) -> anyhow::Result<()> {
         let binary = &self.service.binary;
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         for port in &self.ports {
@@ -75,18 +75,18 @@ impl Installation {
         if systemctl(&["is-failed", unit]).await.is_err() {
             return Ok(());
         }
-        let messages = system::run("journalctl", &["--output=cat", "--lines=8", "--unit", unit]).await?;
-        bail!("Consul does not start:\n{}", messages.trim().chars().take(MESSAGES_CHARS_MAX).collect::<String>())
+        let messages = system::run_program("journalctl", &["--output=cat", "--lines=8", "--unit", unit]).await?;
+        bail!("Consul does not start:\n{}", messages.trim().chars().take(LOG_EXCERPT_CHARS_MAX).collect::<String>())
     }
 
-    pub(super) async fn systemd(&self, action: UnitAction) -> anyhow::Result<()> {
+    pub(super) async fn run_unit_action(&self, action: UnitAction) -> anyhow::Result<()> {
         let consul = self.service.unit.as_str();
         if matches!(action, UnitAction::StartConsul | UnitAction::DisableConsul) {
             // The signal has left the unit failed, and may count against its limit of starts. This fails if systemd has unloaded it.
             systemctl(&["reset-failed", consul]).await.ok();
         }
         let arguments: &[&str] = match action {
-            UnitAction::Reload => &["daemon-reload"],
+            UnitAction::DaemonReload => &["daemon-reload"],
             UnitAction::KillConsul => return kill(consul).await,
             // Applications with `Requires=` keep running. They also start later, because a unit whose condition fails counts as started.
             UnitAction::StopConsul => &["stop", "--job-mode=ignore-requirements", consul],
@@ -104,17 +104,17 @@ impl Installation {
             UnitAction::EnableKonsul => {
                 &["enable", "--now", "--no-block", "konsul.service", "konsul-backup.timer", "konsul-verify.timer"]
             }
-            UnitAction::StartWatches => return self.set_watches("enable").await,
-            UnitAction::StopWatches => return self.set_watches("disable").await,
+            UnitAction::StartWatches => return self.control_watch_units("enable").await,
+            UnitAction::StopWatches => return self.control_watch_units("disable").await,
             UnitAction::EnableMigration => &["enable", "--now", "konsul-migrate.service"],
             UnitAction::StopMigration => &["stop", "konsul-migrate.service"],
         };
         systemctl(arguments).await?;
         // systemd does not sync the links that enable a unit.
-        if arguments.contains(&"enable") { system::sync_units() } else { Ok(()) }
+        if arguments.contains(&"enable") { system::fsync_unit_links() } else { Ok(()) }
     }
 
-    async fn set_watches(&self, verb: &str) -> anyhow::Result<()> {
+    async fn control_watch_units(&self, verb: &str) -> anyhow::Result<()> {
         for unit in &self.watches {
             systemctl(&["--no-reload", "--no-block", verb, "--now", unit]).await?;
         }

@@ -4,7 +4,7 @@ use super::coordinator::Coordinator;
 use crate::migration::{
     consul::raft::RaftStatus,
     record::Step,
-    seam::{ClusterCopy as _, ClusterEffects, Target},
+    seam::{ClusterCopy as _, ClusterEffects, PortTarget},
 };
 use anyhow::{Context as _, ensure};
 use std::time::Duration;
@@ -20,41 +20,41 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(300);
 const CONSUL_START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Replaces Consul by Konsul. This runs on the host of Consul's leader, the only one that has every acknowledged write.
-pub(super) async fn switch(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
+pub(super) async fn switch_to_konsul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copy_to_konsul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
+    let mut copy = cluster.copy_to_konsul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     let reports = coordinator.wait_for_hosts(READY_TIMEOUT).await?;
-    let copied_index = cluster.raft_status(Target::PortOwner, &coordinator.state).await?.applied_index;
-    coordinator.update(|state| state.copied_index = copied_index).await?;
-    coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
+    let copied_index = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?.applied_index;
+    coordinator.update_state(|state| state.copied_index = copied_index).await?;
+    coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
     let first_pass = began.elapsed();
     let reports = coordinator.run_step(Step::Comparing, COMPARISON_TIMEOUT).await?;
     coordinator.record_losses(&reports);
-    coordinator.refuse_losses().await?;
+    coordinator.refuse_unaccepted_losses().await?;
 
     let began = Instant::now();
     freeze_consul(&mut coordinator).await?;
     let state = &coordinator.state;
-    let frozen = if state.has_one_server { Target::ConsulAside } else { Target::PortOwner };
-    let before = RaftStatus::wait_until_applied(async || cluster.raft_status(frozen, state).await).await?;
-    coordinator.losses.merge(&limit_last_pass(first_pass, Box::pin(copy.last_pass())).await?);
+    let frozen = if state.has_one_server { PortTarget::ConsulSidePort } else { PortTarget::PortOwner };
+    let before = RaftStatus::wait_until_applied(async || cluster.consul_raft_status(frozen, state).await).await?;
+    coordinator.losses.merge(&with_last_copy_timeout(first_pass, Box::pin(copy.last_pass())).await?);
     // A single server keeps its majority, so it may expire a session. No client can see that.
     let is_unchanged =
-        state.has_one_server || cluster.raft_status(frozen, state).await?.applied_index == before.applied_index;
+        state.has_one_server || cluster.consul_raft_status(frozen, state).await?.applied_index == before.applied_index;
     ensure!(is_unchanged, "Consul has changed during the last copy; does one of its servers still run?");
-    copy.conclude().await?;
+    copy.finish_accepted_copy().await?;
     let reports = coordinator.run_step(Step::EndingLeader, STEP_TIMEOUT).await?;
     coordinator.record_losses(&reports);
-    coordinator.refuse_losses().await?;
+    coordinator.refuse_unaccepted_losses().await?;
     coordinator.commit(Step::Switched, began.elapsed()).await
 }
 
 /// Keeps Consul from accepting writes, while the server of this host can still be read.
 async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let raft = cluster.raft_status(Target::PortOwner, &coordinator.state).await?;
+    let raft = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?;
     ensure!(raft.is_leader, "Consul has elected another leader meanwhile; repeat the command");
     let reports = coordinator.run_step(Step::EndingServers, STEP_TIMEOUT).await?;
     // A follower with another term may have followed another leader, whose writes this server lacks.
@@ -65,31 +65,31 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
 }
 
 /// Gives the clients back to Consul. Both systems run aside meanwhile, and the relays decide which one gets requests.
-pub(super) async fn back(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
+pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copy_to_consul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
+    let mut copy = cluster.copy_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     let reports = coordinator.wait_for_hosts(CONSUL_START_TIMEOUT).await?;
     coordinator.record_losses(&reports);
-    coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
+    coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
     let first_pass = began.elapsed();
-    coordinator.refuse_losses().await?;
+    coordinator.refuse_unaccepted_losses().await?;
 
     let began = Instant::now();
     let reports = coordinator.run_step(Step::Holding, STEP_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     let last_pass = async {
         coordinator.losses.merge(&copy.last_pass().await?);
-        coordinator.refuse_losses().await?;
-        copy.conclude().await
+        coordinator.refuse_unaccepted_losses().await?;
+        copy.finish_accepted_copy().await
     };
-    limit_last_pass(first_pass, Box::pin(last_pass)).await?;
+    with_last_copy_timeout(first_pass, Box::pin(last_pass)).await?;
     coordinator.commit(Step::Prepared, began.elapsed()).await
 }
 
 /// Limits the time of the last copy, during which clients wait.
-async fn limit_last_pass<T>(
+async fn with_last_copy_timeout<T>(
     first_pass: Duration,
     last_pass: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {

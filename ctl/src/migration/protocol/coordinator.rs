@@ -2,7 +2,7 @@
 
 use crate::migration::{
     loss::Losses,
-    record::{Progress, Reports, State, Step},
+    record::{MigrationState, ReportsByHost, Step, StepProgress},
     seam::ClusterEffects,
 };
 use anyhow::{Context as _, bail, ensure};
@@ -11,18 +11,18 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The pauses between two reads of the reports: while clients wait, and otherwise.
-const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const DOWNTIME_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A change of the state is repeated for this long, for example during an election.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
+const STATE_UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Changes the state of a running attempt. Returns `false` if the attempt is over.
-pub(super) async fn update(
+pub(super) async fn update_attempt_state(
     attempt: u64,
     cluster: &impl ClusterEffects,
-    change: impl Fn(&mut State),
+    change: impl Fn(&mut MigrationState),
 ) -> anyhow::Result<bool> {
-    let end = Instant::now() + UPDATE_TIMEOUT;
+    let end = Instant::now() + STATE_UPDATE_TIMEOUT;
     loop {
         let tried = async {
             let mut record = cluster.read_record(0, Duration::ZERO).await?;
@@ -35,45 +35,48 @@ pub(super) async fn update(
         match tried.await {
             Ok(Some(is_running)) => return Ok(is_running),
             Err(error) if Instant::now() > end => return Err(error),
-            Ok(None) | Err(_) => sleep(URGENT_POLL_INTERVAL).await,
+            Ok(None) | Err(_) => sleep(DOWNTIME_POLL_INTERVAL).await,
         }
     }
 }
 
 pub(super) struct Coordinator<'c, C> {
-    pub(super) state: State,
+    pub(super) state: MigrationState,
     pub(super) cluster: &'c C,
     /// The hosts that take part.
-    pub(super) hosts: BTreeSet<String>,
+    pub(super) participants: BTreeSet<String>,
     /// Everything that stays behind, as far as it is known.
     pub(super) losses: Losses,
 }
 
 impl<'c, C: ClusterEffects> Coordinator<'c, C> {
-    pub(super) async fn new(state: &State, cluster: &'c C) -> anyhow::Result<Self> {
-        let hosts = cluster.prepared_hosts().await?.into_keys().filter(|name| !state.without.contains(name));
-        Ok(Self { state: state.clone(), cluster, hosts: hosts.collect(), losses: Losses::default() })
+    pub(super) async fn new(state: &MigrationState, cluster: &'c C) -> anyhow::Result<Self> {
+        let hosts = cluster.reports_of_current_hosts().await?.into_keys().filter(|name| !state.without.contains(name));
+        Ok(Self { state: state.clone(), cluster, participants: hosts.collect(), losses: Losses::default() })
     }
 
-    pub(super) async fn update(&self, change: impl Fn(&mut State)) -> anyhow::Result<()> {
-        ensure!(update(self.state.attempt, self.cluster, change).await?, "another server has ended the attempt");
+    pub(super) async fn update_state(&self, change: impl Fn(&mut MigrationState)) -> anyhow::Result<()> {
+        ensure!(
+            update_attempt_state(self.state.attempt, self.cluster, change).await?,
+            "another server has ended the attempt"
+        );
         Ok(())
     }
 
     /// Begins the next step, and waits until all hosts have taken it.
-    pub(super) async fn run_step(&mut self, step: Step, timeout: Duration) -> anyhow::Result<Reports> {
-        self.update(|state| state.step = step).await?;
+    pub(super) async fn run_step(&mut self, step: Step, timeout: Duration) -> anyhow::Result<ReportsByHost> {
+        self.update_state(|state| state.step = step).await?;
         self.state.step = step;
         self.wait_for_hosts(timeout).await
     }
 
     /// Waits until all hosts have taken the current step.
-    pub(super) async fn wait_for_hosts(&self, timeout: Duration) -> anyhow::Result<Reports> {
+    pub(super) async fn wait_for_hosts(&self, timeout: Duration) -> anyhow::Result<ReportsByHost> {
         let end = Instant::now() + timeout;
         loop {
             match self.cluster.reports().await {
                 Ok(mut reports) => {
-                    reports.retain(|name, _| self.hosts.contains(name));
+                    reports.retain(|name, _| self.participants.contains(name));
                     let missing = self.pending_hosts(&reports)?;
                     if missing.is_empty() {
                         return Ok(reports);
@@ -89,35 +92,35 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
                 Err(_) if Instant::now() < end => {}
                 failed => return failed.context("read the reports of the hosts"),
             }
-            sleep(if self.state.step.pauses_clients() { URGENT_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            sleep(if self.state.step.pauses_clients() { DOWNTIME_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 
     /// Returns the hosts that still work on the current step. Fails if one of them has.
-    fn pending_hosts(&self, reports: &Reports) -> anyhow::Result<Vec<&str>> {
+    fn pending_hosts(&self, reports: &ReportsByHost) -> anyhow::Result<Vec<&str>> {
         let mut missing = Vec::new();
-        for name in &self.hosts {
+        for name in &self.participants {
             match reports.get(name).map(|report| report.progress_in(&self.state)) {
-                Some(Progress::Done) => {}
-                Some(Progress::Failed(why)) => bail!("on {name}: {why}"),
-                Some(Progress::Working) | None => missing.push(name.as_str()),
+                Some(StepProgress::Done) => {}
+                Some(StepProgress::Failed(why)) => bail!("on {name}: {why}"),
+                Some(StepProgress::Working) | None => missing.push(name.as_str()),
             }
         }
         Ok(missing)
     }
 
-    pub(super) fn record_losses(&mut self, reports: &Reports) {
+    pub(super) fn record_losses(&mut self, reports: &ReportsByHost) {
         reports.iter().for_each(|(name, report)| self.losses.merge_host(name, &report.losses));
     }
 
     /// Fails if something stays behind, unless the operator has accepted its kind.
-    pub(super) async fn refuse_losses(&self) -> anyhow::Result<()> {
-        let refused = self.losses.kinds().filter(|kind| !self.state.accepts(*kind));
+    pub(super) async fn refuse_unaccepted_losses(&self) -> anyhow::Result<()> {
+        let refused = self.losses.kinds().filter(|kind| !self.state.accepts_loss(*kind));
         let refused: Vec<String> = refused.map(|kind| kind.to_string()).collect();
         if refused.is_empty() {
             return Ok(());
         }
-        self.update(|state| state.losses = self.losses.shortened()).await?;
+        self.update_state(|state| state.losses = self.losses.truncated_for_storage()).await?;
         bail!(
             "the items under {} would stay behind or differ. Correct them; if no client needs them, repeat the command with {}",
             refused.join(", "),
@@ -127,11 +130,11 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
 
     /// Writes the one change that decides the attempt.
     pub(super) async fn commit(&self, step: Step, pause: Duration) -> anyhow::Result<()> {
-        let decide = |state: &mut State| {
+        let decide = |state: &mut MigrationState| {
             (state.step, state.pause_ms) = (step, Some(millis(pause)));
-            state.losses = self.losses.shortened();
+            state.losses = self.losses.truncated_for_storage();
         };
         // If the attempt is over, an earlier try has decided it, or another server has.
-        update(self.state.attempt, self.cluster, decide).await.map(drop)
+        update_attempt_state(self.state.attempt, self.cluster, decide).await.map(drop)
     }
 }

@@ -12,7 +12,7 @@ mod units;
 pub(crate) use preparation::prepare;
 
 use super::{
-    record::Report,
+    record::HostReport,
     seam::{ClusterEffects, HostEffects},
 };
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ use std::convert::Infallible;
 pub(crate) async fn run_host(
     host: impl HostEffects,
     cluster: &impl ClusterEffects,
-    report: Report,
+    report: HostReport,
 ) -> anyhow::Result<Infallible> {
     let is_server = report.is_server;
     tokio::select! {

@@ -1,7 +1,7 @@
 //! The order in which `prepare` changes a host. Consul keeps serving after each step, and the command can be repeated from there.
 
 use crate::migration::{
-    record::Report,
+    record::HostReport,
     seam::{
         ClusterEffects,
         Effect::{Set, Systemd},
@@ -13,22 +13,23 @@ pub(crate) async fn prepare(
     setup: &mut impl SetupEffects,
     host: &mut impl HostEffects,
     cluster: &impl ClusterEffects,
-    report: &Report,
+    report: &HostReport,
 ) -> anyhow::Result<()> {
     if !setup.is_installed() {
         setup.run_step(SetupStep::WriteFiles).await?;
         // The side ports have to be in force before Konsul's configuration names those of Consul.
-        for effect in [Set(Marker::ConsulGuarded), Set(Marker::KonsulAside), Systemd(UnitAction::Reload)] {
+        for effect in [Set(Marker::ConsulObeysBlock), Set(Marker::KonsulOnSidePorts), Systemd(UnitAction::DaemonReload)]
+        {
             host.apply(effect).await?;
         }
         setup.run_step(SetupStep::WriteConfiguration).await?;
-        for action in [UnitAction::Reload, UnitAction::StopKonsul, UnitAction::EnableKonsul] {
+        for action in [UnitAction::DaemonReload, UnitAction::StopKonsul, UnitAction::EnableKonsul] {
             host.apply(Systemd(action)).await?;
         }
         setup.run_step(SetupStep::RecordInstallation).await?;
     }
-    setup.run_step(SetupStep::EnterCluster).await?;
-    setup.run_step(SetupStep::Begin).await?;
+    setup.run_step(SetupStep::FormOrJoinCluster).await?;
+    setup.run_step(SetupStep::BeginMigration).await?;
     host.apply(Systemd(UnitAction::StopMigration)).await?;
     // So the host counts as prepared as soon as the command returns.
     cluster.write_report(report).await?;

@@ -2,14 +2,14 @@
 //!
 //! The host never decides by itself. If it cannot read the step, it stays as it is, so both systems never serve at the same time.
 
-use super::units::Units as _;
+use super::units::UnitSequences as _;
 use crate::migration::{
     loss::Losses,
-    record::{FinishPhase, Progress, Record, Report, State, Step},
+    record::{FinishPhase, HostReport, MigrationState, Step, StepProgress, StoredState},
     seam::{
         ClusterEffects,
         Effect::{self, Clear, Relay, Set, Systemd},
-        HostEffects, Marker, RelayAction, Target, Task, UnitAction,
+        HostEffects, Marker, PortTarget, RelayAction, Task, UnitAction,
     },
 };
 use anyhow::ensure;
@@ -18,49 +18,49 @@ use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Pauses between two rounds: while the host works, while it copies registrations, and when only the step can change.
-const WORKING_INTERVAL: Duration = Duration::from_millis(250);
-const COPYING_INTERVAL: Duration = Duration::from_secs(2);
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const WORKING_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const COPYING_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// After the switch, the requests that have waited are answered before Konsul restarts on agents, and later on servers.
-const RESTART_DELAY: Duration = Duration::from_secs(2);
+const KONSUL_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// A server of Consul waits this long for each one before it, which may be off.
 const RESTART_TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A single server waits this long for all clients. The relay serves them meanwhile.
-const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_FOR_CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consul refuses all tokens for a moment after its start. One that it still refuses after this time is gone for good.
-const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
+const TOKEN_ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DesiredState {
     /// Consul has the ports.
-    Consul,
+    ConsulServes,
     /// Consul has ended. The relay lets HTTP requests wait.
-    Frozen,
+    PausedConsulStopped,
     /// The same, but Consul runs aside. This freezes a single server, which has no majority to lose.
-    FrozenAside,
+    PausedConsulOnSidePorts,
     /// Konsul has the ports, or gets the requests from the relay.
-    Konsul,
+    KonsulServes,
     /// Both run aside, and the relay passes requests to Konsul.
-    Returning,
+    RelayingToKonsul,
     /// Both run aside, and the relay lets HTTP requests wait.
-    Holding,
+    PausedBothOnSidePorts,
 }
 
-fn desired_state(state: &State, name: &str, is_server: bool) -> DesiredState {
+fn desired_state(state: &MigrationState, name: &str, is_server: bool) -> DesiredState {
     let frozen = match (state.has_one_server, state.coordinator == name) {
-        (true, _) => DesiredState::FrozenAside,
-        (false, true) => DesiredState::Consul,
-        (false, false) => DesiredState::Frozen,
+        (true, _) => DesiredState::PausedConsulOnSidePorts,
+        (false, true) => DesiredState::ConsulServes,
+        (false, false) => DesiredState::PausedConsulStopped,
     };
     match state.step_of(name) {
-        Step::Prepared | Step::Copying | Step::Comparing => DesiredState::Consul,
+        Step::Prepared | Step::Copying | Step::Comparing => DesiredState::ConsulServes,
         // With a majority, Consul would notice the end of its clients, and release their locks.
-        Step::EndingServers if !is_server => DesiredState::Consul,
+        Step::EndingServers if !is_server => DesiredState::ConsulServes,
         Step::EndingServers | Step::EndingClients => frozen,
-        Step::EndingLeader => DesiredState::Frozen,
-        Step::Switched => DesiredState::Konsul,
-        Step::StartingConsul => DesiredState::Returning,
-        Step::Holding => DesiredState::Holding,
+        Step::EndingLeader => DesiredState::PausedConsulStopped,
+        Step::Switched => DesiredState::KonsulServes,
+        Step::StartingConsul => DesiredState::RelayingToKonsul,
+        Step::Holding => DesiredState::PausedBothOnSidePorts,
     }
 }
 
@@ -70,158 +70,169 @@ struct Reconciler<'c, H, C> {
     /// The state that this process has entered last, in which attempt, and when.
     entered_state: Option<(DesiredState, u64)>,
     entered_at: Instant,
-    report: Report,
+    report: HostReport,
 }
 
 pub(super) async fn run(
     host: impl HostEffects,
     cluster: &impl ClusterEffects,
-    report: Report,
+    report: HostReport,
 ) -> anyhow::Result<Infallible> {
     let mut reconciler = Reconciler { host, cluster, entered_state: None, entered_at: Instant::now(), report };
     let mut seen = 0;
-    let mut wait = WORKING_INTERVAL;
+    let mut wait = WORKING_POLL_INTERVAL;
     let mut reported = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let Some(Record { state, index }) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0) else {
+        let Some(StoredState { state, index }) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0)
+        else {
             // Konsul restarts, or has no leader. Its own log says so.
-            sleep(WORKING_INTERVAL).await;
+            sleep(WORKING_POLL_INTERVAL).await;
             seen = 0;
             continue;
         };
         seen = index;
         reconciler.report.progress = match Box::pin(reconciler.reconcile(&state)).await {
-            Ok(true) => Progress::Done,
-            Ok(false) => Progress::Working,
-            Err(error) => Progress::Failed(format!("{error:#}")),
+            Ok(true) => StepProgress::Done,
+            Ok(false) => StepProgress::Working,
+            Err(error) => StepProgress::Failed(format!("{error:#}")),
         };
         let report = &reconciler.report;
         if reported.as_ref() != Some(report) && cluster.write_report(report).await.is_ok() {
             reported = Some(report.clone());
         }
         // Only after the report, because nothing can send it later.
-        if matches!(reported, Some(Report { ending: Some((FinishPhase::Decided, _)), .. })) {
-            reconciler.host.run(Task::RemoveMigration, &state).await?;
+        if matches!(reported, Some(HostReport { ending: Some((FinishPhase::Decided, _)), .. })) {
+            reconciler.host.run(Task::RemoveMigrationService, &state).await?;
             return std::future::pending().await;
         }
         wait = match (&report.progress, state.step) {
-            _ if reported.as_ref() != Some(report) => WORKING_INTERVAL,
-            (Progress::Working, _) => WORKING_INTERVAL,
-            (Progress::Done, Step::Switched) => IDLE_INTERVAL,
-            (Progress::Done | Progress::Failed(_), _) => COPYING_INTERVAL,
+            _ if reported.as_ref() != Some(report) => WORKING_POLL_INTERVAL,
+            (StepProgress::Working, _) => WORKING_POLL_INTERVAL,
+            (StepProgress::Done, Step::Switched) => IDLE_POLL_INTERVAL,
+            (StepProgress::Done | StepProgress::Failed(_), _) => COPYING_POLL_INTERVAL,
         };
     }
 }
 
 impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     /// Takes the step, and then fulfils the request of `finish`. Returns whether both are complete.
-    async fn reconcile(&mut self, state: &State) -> anyhow::Result<bool> {
-        let is_done = self.converge(state).await?;
+    async fn reconcile(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
+        let is_done = self.converge_to_step(state).await?;
         let fulfilled = self.report.ending.as_ref().map(|(ending, _)| *ending);
         if let Some(ending) = state.ending.filter(|_| is_done && fulfilled != state.ending) {
-            self.report.ending = Some((ending, self.host.finish(ending).await?.shortened()));
+            self.report.ending = Some((ending, self.host.run_finish_phase(ending).await?.truncated_for_storage()));
         }
         Ok(is_done)
     }
 
     /// Returns whether the step is complete on this host.
-    async fn converge(&mut self, state: &State) -> anyhow::Result<bool> {
+    async fn converge_to_step(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
         let desired = desired_state(state, self.cluster.own_name(), self.report.is_server);
-        let was_done = *self.report.progress_in(state) == Progress::Done;
-        if was_done && desired != DesiredState::Consul {
+        let was_done = *self.report.progress_in(state) == StepProgress::Done;
+        if was_done && desired != DesiredState::ConsulServes {
             return Ok(true);
         }
         if self.report.attempt != state.attempt && state.step.is_transient() {
             self.report.pause_ms = None;
-            self.host.apply(Effect::StartProbe).await?;
+            self.host.apply(Effect::StartDowntimeProbe).await?;
         }
         (self.report.attempt, self.report.step) = (state.attempt, state.step);
         if self.entered_state != Some((desired, state.attempt)) {
-            self.enter(desired, state).await?;
+            self.enter_desired_state(desired, state).await?;
             (self.entered_state, self.entered_at) = (Some((desired, state.attempt)), Instant::now());
         }
-        let is_done = self.advance(desired, state, was_done).await?;
-        if is_done && desired == DesiredState::Konsul && !state.is_finished() {
-            self.run_or_warn(Task::StartSubstitute, state, "the unit of Consul passes no reloads to Konsul").await;
+        let is_done = self.advance_to_desired_state(desired, state, was_done).await?;
+        if is_done && desired == DesiredState::KonsulServes && !state.is_finished() {
+            self.run_or_warn(Task::StartConsulPlaceholder, state, "the unit of Consul passes no reloads to Konsul")
+                .await;
         }
         if is_done && !was_done && !state.step.is_transient() {
-            self.report.pause_ms = self.host.end_probe().await.map(millis).or(self.report.pause_ms);
+            self.report.pause_ms = self.host.end_downtime_probe().await.map(millis).or(self.report.pause_ms);
         }
         Ok(is_done)
     }
 
     /// Takes the steps that a state needs once, and at once.
-    async fn enter(&mut self, desired: DesiredState, state: &State) -> anyhow::Result<()> {
+    async fn enter_desired_state(&mut self, desired: DesiredState, state: &MigrationState) -> anyhow::Result<()> {
         ensure!(
-            self.host.blocked_by()?.is_none_or(|attempt| attempt <= state.attempt),
+            self.host.attempt_blocking_consul()?.is_none_or(|attempt| attempt <= state.attempt),
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
-        let was_frozen = self.entered_state.take() == Some((DesiredState::Frozen, state.attempt));
-        if desired == DesiredState::Holding {
+        let was_frozen = self.entered_state.take() == Some((DesiredState::PausedConsulStopped, state.attempt));
+        if desired == DesiredState::PausedBothOnSidePorts {
             // First, so that clients wait and are not refused.
-            self.host.apply(Relay(RelayAction::Freeze)).await?;
+            self.host.apply(Relay(RelayAction::PauseHttpAndDisconnect)).await?;
         }
-        if desired != DesiredState::Konsul {
-            self.host.run(Task::StopSubstitute, state).await?;
+        if desired != DesiredState::KonsulServes {
+            self.host.run(Task::StopConsulPlaceholder, state).await?;
         }
-        let is_serving = matches!(desired, DesiredState::Konsul | DesiredState::Returning);
-        if is_serving && !self.host.has(Marker::HandedOver) {
+        let is_serving = matches!(desired, DesiredState::KonsulServes | DesiredState::RelayingToKonsul);
+        if is_serving && !self.host.has_marker(Marker::RegistrationsHandedOver) {
             // This host has missed the steps before, or has restarted since.
             if !was_frozen {
                 self.run_or_warn(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
-                self.host.set_drop_in(Marker::ConsulStaysKilled, true).await?;
-                self.freeze(state).await?;
+                self.host.set_drop_in(Marker::ConsulAutoRestartOff, true).await?;
+                self.stop_consul_and_hold_ports(state).await?;
             }
-            self.host.apply(Set(Marker::HandedOver)).await?;
+            self.host.apply(Set(Marker::RegistrationsHandedOver)).await?;
         }
-        self.host.set(Marker::KonsulServes, is_serving).await?;
+        self.host.set_marker(Marker::KonsulServesOnSidePorts, is_serving).await?;
         match desired {
-            DesiredState::Consul if self.host.has(Marker::ConsulAside) => {
-                self.host.relay_to(Target::ConsulAside).await?;
+            DesiredState::ConsulServes if self.host.has_marker(Marker::ConsulOnSidePorts) => {
+                self.host.relay_to(PortTarget::ConsulSidePort).await?;
                 self.run_or_warn(Task::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
             }
-            DesiredState::Consul => {}
-            DesiredState::Frozen | DesiredState::FrozenAside => {
+            DesiredState::ConsulServes => {}
+            DesiredState::PausedConsulStopped | DesiredState::PausedConsulOnSidePorts => {
                 if state.step == Step::EndingServers {
-                    self.report.term = Some(self.cluster.raft_status(Target::PortOwner, state).await?.term);
+                    self.report.term = Some(self.cluster.consul_raft_status(PortTarget::PortOwner, state).await?.term);
                 }
-                self.freeze(state).await?;
-                if desired == DesiredState::FrozenAside {
-                    self.start_consul_aside(state).await?;
+                self.stop_consul_and_hold_ports(state).await?;
+                if desired == DesiredState::PausedConsulOnSidePorts {
+                    self.start_consul_on_side_ports(state).await?;
                 }
             }
-            DesiredState::Konsul => self.take_over(state).await?,
-            DesiredState::Returning => {
-                self.report_losses(&[Task::ForecastWriteBack], state).await?;
-                self.start_consul_aside(state).await?;
+            DesiredState::KonsulServes => self.hand_over_to_konsul(state).await?,
+            DesiredState::RelayingToKonsul => {
+                self.report_losses(&[Task::PredictWriteBackLosses], state).await?;
+                self.start_consul_on_side_ports(state).await?;
             }
-            DesiredState::Holding => self.host.apply(Relay(RelayAction::Open)).await?,
+            DesiredState::PausedBothOnSidePorts => self.host.apply(Relay(RelayAction::BindPorts)).await?,
         }
         Ok(())
     }
 
     /// Takes the steps that may have to wait. Returns whether the state is reached.
-    async fn advance(&mut self, desired: DesiredState, state: &State, was_done: bool) -> anyhow::Result<bool> {
-        let is_konsul_aside = self.host.has(Marker::KonsulAside);
+    async fn advance_to_desired_state(
+        &mut self,
+        desired: DesiredState,
+        state: &MigrationState,
+        was_done: bool,
+    ) -> anyhow::Result<bool> {
+        let is_konsul_aside = self.host.has_marker(Marker::KonsulOnSidePorts);
         Ok(match desired {
-            DesiredState::Consul => self.restore_consul(state).await? && self.sync_from_consul(state, was_done).await?,
-            DesiredState::Frozen => true,
-            DesiredState::FrozenAside => self.host.has_consul_started(Target::ConsulAside).await?,
-            DesiredState::Konsul => {
-                let delay = if self.report.is_server { 2 * RESTART_DELAY } else { RESTART_DELAY };
-                !is_konsul_aside || (self.entered_at.elapsed() > delay && self.move_konsul(false, state).await?)
+            DesiredState::ConsulServes => {
+                self.restore_consul(state).await? && self.sync_from_consul(state, was_done).await?
             }
-            DesiredState::Returning => {
-                if !is_konsul_aside && !self.move_konsul(true, state).await? {
+            DesiredState::PausedConsulStopped => true,
+            DesiredState::PausedConsulOnSidePorts => self.host.has_consul_started(PortTarget::ConsulSidePort).await?,
+            DesiredState::KonsulServes => {
+                let delay = if self.report.is_server { 2 * KONSUL_RESTART_DELAY } else { KONSUL_RESTART_DELAY };
+                !is_konsul_aside
+                    || (self.entered_at.elapsed() > delay && self.switch_konsul_ports(false, state).await?)
+            }
+            DesiredState::RelayingToKonsul => {
+                if !is_konsul_aside && !self.switch_konsul_ports(true, state).await? {
                     return Ok(false);
                 }
-                self.host.relay_to(Target::KonsulAside).await?;
+                self.host.relay_to(PortTarget::KonsulSidePort).await?;
                 // A restarted agent queues registrations for some seconds. Clients should not have to wait for those.
-                self.host.has_consul_started(Target::ConsulAside).await? && self.host.is_queue_empty().await
+                self.host.has_consul_started(PortTarget::ConsulSidePort).await?
+                    && self.host.are_registrations_synced().await
             }
-            DesiredState::Holding => {
-                let is_complete = self.host.is_queue_empty().await;
+            DesiredState::PausedBothOnSidePorts => {
+                let is_complete = self.host.are_registrations_synced().await;
                 if is_complete {
                     self.report_losses(&[Task::CopyRegistrationsToConsul], state).await?;
                 }
@@ -231,41 +242,41 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Runs a task whose failure must not keep Consul from starting.
-    async fn run_or_warn(&mut self, task: Task, state: &State, otherwise: &str) {
+    async fn run_or_warn(&mut self, task: Task, state: &MigrationState, otherwise: &str) {
         if let Err(error) = self.host.run(task, state).await {
             self.cluster.warn(&format!("{otherwise}: {error:#}"));
         }
     }
 
-    async fn preserve_check_status(&mut self, state: &State) {
-        self.run_or_warn(Task::WriteInitialStatus, state, "the checks of Consul begin as critical").await;
+    async fn preserve_check_status(&mut self, state: &MigrationState) {
+        self.run_or_warn(Task::WriteInitialCheckStatus, state, "the checks of Consul begin as critical").await;
     }
 
-    async fn report_losses(&mut self, tasks: &[Task], state: &State) -> anyhow::Result<()> {
+    async fn report_losses(&mut self, tasks: &[Task], state: &MigrationState) -> anyhow::Result<()> {
         let mut losses = Losses::default();
         for task in tasks {
             losses.merge(&self.host.run(*task, state).await?);
         }
-        self.report.losses = losses.shortened();
+        self.report.losses = losses.truncated_for_storage();
         Ok(())
     }
 
     /// Starts the ended Consul on ports that clients do not know.
-    async fn start_consul_aside(&mut self, state: &State) -> anyhow::Result<()> {
-        if !self.host.has(Marker::ConsulAside) {
-            self.host.run(Task::CheckStartAside(Target::ConsulAside), state).await?;
+    async fn start_consul_on_side_ports(&mut self, state: &MigrationState) -> anyhow::Result<()> {
+        if !self.host.has_marker(Marker::ConsulOnSidePorts) {
+            self.host.run(Task::CheckSidePortStart(PortTarget::ConsulSidePort), state).await?;
             self.preserve_check_status(state).await;
         }
-        self.host.set_drop_in(Marker::ConsulAside, true).await?;
+        self.host.set_drop_in(Marker::ConsulOnSidePorts, true).await?;
         self.host.apply(Systemd(UnitAction::StartConsul)).await
     }
 
     /// Restarts Konsul on other ports, if the cluster can spare this node now.
-    async fn move_konsul(&mut self, is_aside: bool, state: &State) -> anyhow::Result<bool> {
+    async fn switch_konsul_ports(&mut self, is_aside: bool, state: &MigrationState) -> anyhow::Result<bool> {
         if is_aside {
-            self.host.run(Task::CheckStartAside(Target::KonsulAside), state).await?;
+            self.host.run(Task::CheckSidePortStart(PortTarget::KonsulSidePort), state).await?;
         }
-        let may_restart = self.host.may_restart_konsul().await;
+        let may_restart = self.host.try_reserve_konsul_restart().await;
         if may_restart {
             self.host.restart_konsul(is_aside).await?;
         }
@@ -273,42 +284,44 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Ends Consul, takes its ports, and copies the last registrations that it has acknowledged.
-    async fn freeze(&mut self, state: &State) -> anyhow::Result<()> {
-        self.host.apply(Relay(RelayAction::Freeze)).await?;
-        self.host.end_consul(state.attempt).await?;
-        self.host.apply(Relay(RelayAction::Open)).await?;
+    async fn stop_consul_and_hold_ports(&mut self, state: &MigrationState) -> anyhow::Result<()> {
+        self.host.apply(Relay(RelayAction::PauseHttpAndDisconnect)).await?;
+        self.host.block_and_stop_consul(state.attempt).await?;
+        self.host.apply(Relay(RelayAction::BindPorts)).await?;
         self.report_losses(&[Task::CopyRegistrationsToKonsul], state).await
     }
 
-    async fn take_over(&mut self, state: &State) -> anyhow::Result<()> {
-        if self.host.has(Marker::KonsulAside) {
-            self.host.relay_to(Target::KonsulAside).await?;
+    async fn hand_over_to_konsul(&mut self, state: &MigrationState) -> anyhow::Result<()> {
+        if self.host.has_marker(Marker::KonsulOnSidePorts) {
+            self.host.relay_to(PortTarget::KonsulSidePort).await?;
         }
         // It runs after a failed attempt to go back.
-        if self.host.has(Marker::ConsulAside) {
-            self.host.end_consul(state.attempt).await?;
+        if self.host.has_marker(Marker::ConsulOnSidePorts) {
+            self.host.block_and_stop_consul(state.attempt).await?;
         }
-        self.host.run(Task::RemoveInitialStatus, state).await?;
+        self.host.run(Task::RemoveInitialCheckStatus, state).await?;
         self.host.apply_all(&[Systemd(UnitAction::DisableConsul), Systemd(UnitAction::StartWatches)]).await?;
-        self.host.set_drop_in(Marker::ConsulStaysKilled, false).await
+        self.host.set_drop_in(Marker::ConsulAutoRestartOff, false).await
     }
 
     /// Gives Consul its ports again. Returns whether it has them.
-    async fn restore_consul(&mut self, state: &State) -> anyhow::Result<bool> {
-        if self.host.blocked_by()?.is_some() {
+    async fn restore_consul(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
+        if self.host.attempt_blocking_consul()?.is_some() {
             if !self.may_restart_consul(state).await? {
                 return Ok(false);
             }
-            self.host.apply_all(&[Systemd(UnitAction::StopWatches), Relay(RelayAction::Freeze)]).await?;
-            self.host.end_consul(state.attempt).await?;
+            self.host
+                .apply_all(&[Systemd(UnitAction::StopWatches), Relay(RelayAction::PauseHttpAndDisconnect)])
+                .await?;
+            self.host.block_and_stop_consul(state.attempt).await?;
             self.preserve_check_status(state).await;
-            if self.host.has(Marker::HandedOver) {
-                self.host.apply_all(&[Set(Marker::ConsulLacksTags), Clear(Marker::HandedOver)]).await?;
+            if self.host.has_marker(Marker::RegistrationsHandedOver) {
+                self.host.apply_all(&[Set(Marker::ConsulLacksTags), Clear(Marker::RegistrationsHandedOver)]).await?;
             }
-            self.host.apply_all(&[Set(Marker::ConsulLacksReports), Set(Marker::ConsulStarting)]).await?;
+            self.host.apply_all(&[Set(Marker::ConsulLacksTtlReports), Set(Marker::ConsulStarting)]).await?;
             self.host
                 .apply_all(
-                    &[RelayAction::Close, RelayAction::Drain, RelayAction::Forward(Target::PortOwner)].map(Relay),
+                    &[RelayAction::Close, RelayAction::Drain, RelayAction::Forward(PortTarget::PortOwner)].map(Relay),
                 )
                 .await?;
             self.host.apply(Effect::UnblockConsul).await?;
@@ -322,22 +335,25 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     ///
     /// A single server waits for its clients. After its restart it knows only the members that run, and deregisters the others with their
     /// services and sessions.
-    async fn may_restart_consul(&self, state: &State) -> anyhow::Result<bool> {
-        if !self.report.is_server || !self.host.has(Marker::ConsulAside) {
+    async fn may_restart_consul(&self, state: &MigrationState) -> anyhow::Result<bool> {
+        if !self.report.is_server || !self.host.has_marker(Marker::ConsulOnSidePorts) {
             return Ok(true);
         }
-        let reports = self.cluster.prepared_hosts().await?;
+        let reports = self.cluster.reports_of_current_hosts().await?;
         let own = self.cluster.own_name();
         let before =
             reports.iter().filter(|(name, it)| if it.is_server { name.as_str() < own } else { state.has_one_server });
-        let before: Vec<&Progress> = before.map(|(_, report)| report.progress_in(state)).collect();
-        let timeout =
-            if state.has_one_server { CLIENTS_TIMEOUT } else { RESTART_TURN_TIMEOUT * u32::try_from(before.len())? };
-        Ok(before.iter().all(|progress| **progress == Progress::Done) || self.entered_at.elapsed() > timeout)
+        let before: Vec<&StepProgress> = before.map(|(_, report)| report.progress_in(state)).collect();
+        let timeout = if state.has_one_server {
+            WAIT_FOR_CLIENTS_TIMEOUT
+        } else {
+            RESTART_TURN_TIMEOUT * u32::try_from(before.len())?
+        };
+        Ok(before.iter().all(|progress| **progress == StepProgress::Done) || self.entered_at.elapsed() > timeout)
     }
 
     /// Copies what has changed in the running Consul. Returns whether Consul works.
-    async fn sync_from_consul(&mut self, state: &State, was_done: bool) -> anyhow::Result<bool> {
+    async fn sync_from_consul(&mut self, state: &MigrationState, was_done: bool) -> anyhow::Result<bool> {
         let step = state.step_of(self.cluster.own_name());
         if step.pauses_clients() {
             return Ok(true);
@@ -346,15 +362,15 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             // Other hosts may compare for minutes, in which TTL checks would expire. The report keeps the result of the comparison.
             return self.host.run(Task::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
         }
-        self.host.set_drop_in(Marker::ConsulStaysKilled, step == Step::Comparing).await?;
-        if !was_done && !self.host.has_consul_started(Target::PortOwner).await? {
+        self.host.set_drop_in(Marker::ConsulAutoRestartOff, step == Step::Comparing).await?;
+        if !was_done && !self.host.has_consul_started(PortTarget::PortOwner).await? {
             return Ok(false);
         }
         for (marker, task) in
-            [(Marker::ConsulLacksReports, Task::ResendTtlReports), (Marker::ConsulLacksTags, Task::RestoreTags)]
+            [(Marker::ConsulLacksTtlReports, Task::ResendTtlReports), (Marker::ConsulLacksTags, Task::RestoreTags)]
         {
-            if self.host.has(marker) {
-                if self.entered_at.elapsed() < TOKEN_TIMEOUT {
+            if self.host.has_marker(marker) {
+                if self.entered_at.elapsed() < TOKEN_ACCEPTANCE_TIMEOUT {
                     self.host.run(task, state).await?;
                 }
                 self.host.apply(Clear(marker)).await?;
@@ -362,13 +378,13 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         }
         let mut tasks = vec![Task::CopyServiceFiles, Task::CopyRegistrationsToKonsul];
         if step == Step::Comparing {
-            tasks.extend([Task::Compare, Task::CopyRegistrationsToKonsul]);
+            tasks.extend([Task::CompareResponses, Task::CopyRegistrationsToKonsul]);
         } else if step == Step::Copying && !was_done {
-            tasks.push(Task::CheckSetup);
+            tasks.push(Task::CheckSetupUnchanged);
         }
         self.report_losses(&tasks, state).await?;
         if step == Step::Prepared {
-            self.report.is_outdated = self.host.is_outdated().await?;
+            self.report.is_outdated = self.host.is_setup_outdated().await?;
         }
         Ok(true)
     }
@@ -377,21 +393,31 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use DesiredState::{Consul, Frozen, FrozenAside, Konsul};
+    use DesiredState::{ConsulServes, KonsulServes, PausedConsulOnSidePorts, PausedConsulStopped};
 
     #[test]
     fn consul_stops_on_followers_then_on_clients_then_on_the_leader() {
         for (step, has_one_server, expected) in [
-            (Step::Copying, false, [Consul, Consul, Consul, Consul]),
-            (Step::EndingServers, false, [Consul, Frozen, Consul, Consul]),
-            (Step::EndingClients, false, [Consul, Frozen, Frozen, Consul]),
-            (Step::EndingLeader, false, [Frozen, Frozen, Frozen, Consul]),
-            (Step::Switched, false, [Konsul, Konsul, Konsul, Konsul]),
-            (Step::EndingServers, true, [FrozenAside, FrozenAside, Consul, Consul]),
-            (Step::EndingClients, true, [FrozenAside, FrozenAside, FrozenAside, Consul]),
+            (Step::Copying, false, [ConsulServes, ConsulServes, ConsulServes, ConsulServes]),
+            (Step::EndingServers, false, [ConsulServes, PausedConsulStopped, ConsulServes, ConsulServes]),
+            (Step::EndingClients, false, [ConsulServes, PausedConsulStopped, PausedConsulStopped, ConsulServes]),
+            (Step::EndingLeader, false, [PausedConsulStopped, PausedConsulStopped, PausedConsulStopped, ConsulServes]),
+            (Step::Switched, false, [KonsulServes, KonsulServes, KonsulServes, KonsulServes]),
+            (Step::EndingServers, true, [PausedConsulOnSidePorts, PausedConsulOnSidePorts, ConsulServes, ConsulServes]),
+            (
+                Step::EndingClients,
+                true,
+                [PausedConsulOnSidePorts, PausedConsulOnSidePorts, PausedConsulOnSidePorts, ConsulServes],
+            ),
         ] {
             let without = ["absent".to_owned()].into();
-            let state = State { step, has_one_server, coordinator: "leader".to_owned(), without, ..State::default() };
+            let state = MigrationState {
+                step,
+                has_one_server,
+                coordinator: "leader".to_owned(),
+                without,
+                ..MigrationState::default()
+            };
             let hosts = [("leader", true), ("follower", true), ("client", false), ("absent", false)];
             assert_eq!(hosts.map(|(name, is_server)| desired_state(&state, name, is_server)), expected, "{step:?}");
         }

@@ -2,10 +2,10 @@
 
 use super::{
     attempts,
-    coordinator::{Coordinator, update},
+    coordinator::{Coordinator, update_attempt_state},
 };
 use crate::migration::{
-    record::{State, Step},
+    record::{MigrationState, Step},
     seam::ClusterEffects,
 };
 use anyhow::anyhow;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 /// The coordinator rewrites the state this often, and counts as lost if it has not for `HEARTBEAT_TIMEOUT`.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
@@ -33,15 +33,17 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
         }
         let state = &mut record.state;
         let is_coordinator = state.coordinator == cluster.own_name();
-        wait = if state.step.is_transient() { HEARTBEAT_INTERVAL } else { IDLE_INTERVAL };
+        wait = if state.step.is_transient() { HEARTBEAT_INTERVAL } else { IDLE_POLL_INTERVAL };
         if state.step.is_transient() && is_coordinator {
-            if let Err(error) = Box::pin(coordinate(state, cluster)).await {
+            if let Err(error) = Box::pin(coordinate_attempt(state, cluster)).await {
                 cluster.warn(&format!("the attempt has failed: {error:#}"));
                 // If this fails too, the next round ends the attempt.
-                update(state.attempt, cluster, |state| fail(state, format!("{error:#}"))).await.ok();
+                update_attempt_state(state.attempt, cluster, |state| mark_attempt_failed(state, format!("{error:#}")))
+                    .await
+                    .ok();
             }
         } else if state.step.is_transient() && since.elapsed() > HEARTBEAT_TIMEOUT {
-            fail(
+            mark_attempt_failed(
                 state,
                 format!("{}, which coordinated it, has not responded for {HEARTBEAT_TIMEOUT:?}", state.coordinator),
             );
@@ -55,7 +57,7 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
                 // The copy must not outlast this step.
                 () = wait_for_change(seen, cluster) => wait = RETRY_DELAY,
                 // Consul may be restarting. The next round repeats this.
-                _failed = Box::pin(cluster.follow_access_control(state)) => {}
+                _failed = Box::pin(cluster.mirror_acl_continuously(state)) => {}
             }
         }
     }
@@ -63,18 +65,20 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
 
 /// Returns when the state has another index, or cannot be read.
 async fn wait_for_change(seen: u64, cluster: &impl ClusterEffects) {
-    while cluster.read_record(seen, IDLE_INTERVAL).await.is_ok_and(|record| record.index == seen) {}
+    while cluster.read_record(seen, IDLE_POLL_INTERVAL).await.is_ok_and(|record| record.index == seen) {}
 }
 
-fn fail(state: &mut State, why: String) {
+fn mark_attempt_failed(state: &mut MigrationState, why: String) {
     (state.step, state.failure) = (state.step.rollback_step(), Some(why));
 }
 
-async fn coordinate(state: &State, cluster: &impl ClusterEffects) -> anyhow::Result<()> {
+async fn coordinate_attempt(state: &MigrationState, cluster: &impl ClusterEffects) -> anyhow::Result<()> {
     let work = async {
         match state.step {
-            Step::Copying => Box::pin(attempts::switch(Coordinator::new(state, cluster).await?)).await,
-            Step::StartingConsul => Box::pin(attempts::back(Coordinator::new(state, cluster).await?)).await,
+            Step::Copying => Box::pin(attempts::switch_to_konsul(Coordinator::new(state, cluster).await?)).await,
+            Step::StartingConsul => {
+                Box::pin(attempts::switch_back_to_consul(Coordinator::new(state, cluster).await?)).await
+            }
             _later => Err(anyhow!("konsul-migrate.service on {} was interrupted", cluster.own_name())),
         }
     };
@@ -89,7 +93,7 @@ async fn coordinate(state: &State, cluster: &impl ClusterEffects) -> anyhow::Res
 async fn send_heartbeats(attempt: u64, cluster: &impl ClusterEffects) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
-        if let Ok(false) = update(attempt, cluster, |_| {}).await {
+        if let Ok(false) = update_attempt_state(attempt, cluster, |_| {}).await {
             return;
         }
     }

@@ -1,46 +1,47 @@
 //! The credentials file that all S3 programs read, used if the environment has no keys.
 
-use super::variables::Variables;
-use crate::file::text_file;
+use super::variables::BucketVariables;
+use crate::file::read_any_encoding;
 use anyhow::Context as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{collections::BTreeMap, env, io, path::PathBuf};
 
 /// The file of the services for backups.
-const SERVICE_CREDENTIALS: &str = "/etc/credstore/aws-credentials";
+const SERVICE_CREDENTIALS_FILE: &str = "/etc/credstore/aws-credentials";
 
 /// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
-fn file(variables: &Variables) -> Option<PathBuf> {
-    let of_services = Some(PathBuf::from(SERVICE_CREDENTIALS)).filter(|path| access(path, Access::READ_OK).is_ok());
+fn find_credentials_file(variables: &BucketVariables) -> Option<PathBuf> {
+    let of_services =
+        Some(PathBuf::from(SERVICE_CREDENTIALS_FILE)).filter(|path| access(path, Access::READ_OK).is_ok());
     let of_user = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
-    let of_user = of_user.filter(|path| of_services.is_none() || (path.exists() && !variables.is_configured()));
+    let of_user = of_user.filter(|path| of_services.is_none() || (path.exists() && !variables.is_backup_conf_bucket()));
     variables.get("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or(of_user).or(of_services)
 }
 
 /// Returns the user's file if it has the profile that the environment names. That choice precedes the keys of the services.
-fn file_of_profile() -> Option<PathBuf> {
+fn user_file_with_profile() -> Option<PathBuf> {
     let profile = env::var("AWS_PROFILE").ok().filter(|_| env::var_os("AWS_ACCESS_KEY_ID").is_none())?;
     let in_home = || Some(PathBuf::from(env::var_os("HOME")?).join(".aws/credentials"));
     let path = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(in_home)?;
-    text_file(&path).is_ok_and(|text| !section(&text, &profile).is_empty()).then_some(path)
+    read_any_encoding(&path).is_ok_and(|text| !parse_ini_section(&text, &profile).is_empty()).then_some(path)
 }
 
 /// Adds the keys of the file to the builder, unless it already has some.
-pub(super) fn add_keys(builder: AmazonS3Builder, variables: &Variables) -> anyhow::Result<AmazonS3Builder> {
-    let Some(path) =
-        file_of_profile().or_else(|| file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
+pub(super) fn add_keys(builder: AmazonS3Builder, variables: &BucketVariables) -> anyhow::Result<AmazonS3Builder> {
+    let Some(path) = user_file_with_profile()
+        .or_else(|| find_credentials_file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
     else {
         return Ok(builder);
     };
-    let text = match text_file(&path) {
+    let text = match read_any_encoding(&path) {
         Ok(text) => text,
         // Without the file, the host has a role, or the store's error reports what is missing.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(builder),
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };
     let profile = variables.get("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
-    let keys = section(&text, &profile);
+    let keys = parse_ini_section(&text, &profile);
     let wanted =
         |name: &str| keys.get(name).with_context(|| format!("{} has no {name} in [{profile}]", path.display()));
     let builder = builder
@@ -57,7 +58,7 @@ pub(super) fn add_keys(builder: AmazonS3Builder, variables: &Variables) -> anyho
 }
 
 /// Returns the names and values of one section.
-pub(super) fn section<'a>(text: &'a str, wanted: &str) -> BTreeMap<&'a str, &'a str> {
+pub(super) fn parse_ini_section<'a>(text: &'a str, wanted: &str) -> BTreeMap<&'a str, &'a str> {
     let mut is_wanted = false;
     let mut found = BTreeMap::new();
     for line in text.lines().map(str::trim) {
@@ -75,15 +76,15 @@ pub(super) fn section<'a>(text: &'a str, wanted: &str) -> BTreeMap<&'a str, &'a 
 
 #[cfg(test)]
 mod tests {
-    use super::section;
+    use super::parse_ini_section;
 
     #[test]
     fn a_section_has_its_own_keys_only() {
         let text = "[default]\naws_access_key_id = A1\n# aws_secret_access_key = no\naws_secret_access_key=S=1\n\n\
                     [ other ]\naws_access_key_id=A2\n";
-        let keys = section(text, "default");
+        let keys = parse_ini_section(text, "default");
         assert_eq!((keys["aws_access_key_id"], keys["aws_secret_access_key"], keys.len()), ("A1", "S=1", 2));
-        assert_eq!(section(text, "other")["aws_access_key_id"], "A2");
-        assert!(section(text, "nobody").is_empty());
+        assert_eq!(parse_ini_section(text, "other")["aws_access_key_id"], "A2");
+        assert!(parse_ini_section(text, "nobody").is_empty());
     }
 }

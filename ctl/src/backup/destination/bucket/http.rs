@@ -3,7 +3,7 @@
 //! Each request has its own connection, because a backup consists of few, large requests. Every request may be sent twice: reads, parts,
 //! deletes, and writes whose first outcome the caller can check.
 
-use super::progress::Progress;
+use super::progress::TransferProgress;
 use crate::{connection, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -33,26 +33,26 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Connector {
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<TransferProgress>,
     /// The address of the instance's metadata. Outside of EC2 nothing answers there, and a retry does not help.
     pub(super) metadata_url: String,
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Service { connector: self.clone(), tls: OnceLock::new() }))
+        Ok(HttpClient::new(HttpTransport { connector: self.clone(), tls: OnceLock::new() }))
     }
 }
 
 #[derive(Debug)]
-struct Service {
+struct HttpTransport {
     connector: Connector,
     /// Created for the first `https` address.
     tls: OnceLock<Arc<ClientConfig>>,
 }
 
 #[async_trait]
-impl HttpService for Service {
+impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri().clone();
         let response = time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
@@ -85,20 +85,20 @@ impl HttpService for Service {
 
 /// The server does not support a feature that the request uses, so a retry is useless.
 #[derive(Debug, thiserror::Error)]
-#[error("the server does not support this request: {text}")]
+#[error("the server does not support this request: {message}")]
 pub(super) struct UnsupportedFeature {
     /// Whether the server rejects the checksum.
     pub(super) is_checksum: bool,
-    text: String,
+    message: String,
 }
 
 impl UnsupportedFeature {
     fn from_response(status: StatusCode, body: &[u8]) -> Option<Self> {
-        let text = String::from_utf8_lossy(body).into_owned();
-        let is_checksum = text.contains("x-amz-checksum");
+        let message = String::from_utf8_lossy(body).into_owned();
+        let is_checksum = message.contains("x-amz-checksum");
         let is_unknown = status == StatusCode::NOT_IMPLEMENTED
-            || (status == StatusCode::BAD_REQUEST && is_checksum && text.contains("nsupported header"));
-        is_unknown.then_some(Self { is_checksum, text })
+            || (status == StatusCode::BAD_REQUEST && is_checksum && message.contains("nsupported header"));
+        is_unknown.then_some(Self { is_checksum, message })
     }
 
     /// Returns the cause of an error of the object store, if it is this one.
@@ -107,10 +107,10 @@ impl UnsupportedFeature {
     }
 }
 
-impl Service {
+impl HttpTransport {
     async fn exchange(&self, request: HttpRequest) -> Result<(Parts, Bytes), HttpError> {
         let broken = |error: hyper::Error| HttpError::new(HttpErrorKind::Interrupted, error);
-        let stream = connection::open(request.uri(), CONNECT_TIMEOUT, || self.tls()).await;
+        let stream = connection::connect_external(request.uri(), CONNECT_TIMEOUT, || self.tls()).await;
         let stream = stream.map_err(|error| match error.downcast::<io::Error>() {
             Ok(error) => HttpError::new(HttpErrorKind::Connect, error),
             Err(error) => HttpError::new_boxed(HttpErrorKind::Unknown, error.into()),
@@ -129,7 +129,7 @@ impl Service {
         if let Some(tls) = self.tls.get() {
             return Ok(tls.clone());
         }
-        let config = tls::external_config()?;
+        let config = tls::config_for_external_servers()?;
         Ok(self.tls.get_or_init(|| config).clone())
     }
 }

@@ -10,7 +10,7 @@ mod progress;
 mod region;
 mod variables;
 
-use crate::{exit::unmet, file::Scratch, output::Output};
+use crate::{exit::precondition_error, file::ScratchFile, output::Output};
 use anyhow::{Context as _, anyhow};
 use futures_util::TryStreamExt as _;
 use http::UnsupportedFeature;
@@ -20,7 +20,7 @@ use object_store::{
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     path::Path as Key,
 };
-use progress::Progress;
+use progress::TransferProgress;
 use std::{
     fmt, fs,
     io::{Read as _, Seek as _, SeekFrom},
@@ -29,7 +29,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use variables::Variables;
+use variables::BucketVariables;
 
 /// Size of the parts of an upload or download. The minimum size that S3 allows is smaller.
 const PART_BYTES: u64 = 16 << 20;
@@ -73,7 +73,7 @@ impl fmt::Display for Address {
 /// The store rejects the keys of this program. They may have expired, and a program that reads new ones has to try again.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct KeysRefused(String);
+pub(crate) struct CredentialsRejected(String);
 
 /// An open bucket, restricted to a prefix.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ pub(crate) struct Bucket {
     /// For stores that do not support checksums.
     store_without_checksums: AmazonS3,
     address: Address,
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
 }
 
 /// Optional features of a write, which not every store supports.
@@ -108,7 +108,7 @@ impl WriteFeatures {
 
 /// The content of an object, compared with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ObjectContent {
+enum ObjectComparison {
     Missing,
     /// It contains the bytes to write.
     Same,
@@ -121,9 +121,9 @@ impl Bucket {
         let backoff = BackoffConfig { init_backoff: INITIAL_BACKOFF, ..BackoffConfig::default() };
         // Only the time limits the retries, not their number.
         let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
-        let variables = Variables::of_bucket(&address.bucket);
+        let variables = BucketVariables::for_bucket(&address.bucket);
         let builder = variables.builder();
-        let progress = Arc::new(Progress::new(output));
+        let progress = Arc::new(TransferProgress::new(output));
         let connector =
             http::Connector { progress: progress.clone(), metadata_url: region::metadata_url(&builder, &variables) };
         let builder = region::add_region(credentials::add_keys(builder, &variables)?, &variables, &connector).await;
@@ -134,7 +134,9 @@ impl Bucket {
             .with_retry(retry)
             // Not every store can delete several objects in one request, and this program deletes them one by one.
             .with_disable_bulk_delete(true);
-        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| unmet(format!("{address}: {error}")));
+        let build = |builder: AmazonS3Builder| {
+            builder.build().map_err(|error| precondition_error(format!("{address}: {error}")))
+        };
         let checked = match builder.get_config_value(&AmazonS3ConfigKey::Checksum) {
             Some(_) => builder.clone(),
             None => builder.clone().with_checksum_algorithm(Checksum::SHA256),
@@ -147,7 +149,7 @@ impl Bucket {
         })
     }
 
-    fn key(&self, name: &str) -> anyhow::Result<Key> {
+    fn object_key(&self, name: &str) -> anyhow::Result<Key> {
         let key =
             if self.address.prefix.is_empty() { name.to_owned() } else { format!("{}/{name}", self.address.prefix) };
         Key::parse(key.trim_end_matches('/')).with_context(|| format!("{name} is not the name of an object"))
@@ -158,7 +160,7 @@ impl Bucket {
         let read = || format!("read {}", path.display());
         let file = fs::File::open(path).with_context(read)?;
         let length = file.metadata().with_context(read)?.len();
-        let key = self.key(name)?;
+        let key = self.object_key(name)?;
         let mut style = WriteFeatures { has_checksum: true, is_conditional: true };
         let mut begun = 0;
         loop {
@@ -181,13 +183,13 @@ impl Bucket {
             let may_be_ours =
                 matches!(error, object_store::Error::AlreadyExists { .. } | object_store::Error::NotFound { .. });
             let held =
-                if may_be_ours { self.compare_object(&key, &file, length).await? } else { ObjectContent::Different };
+                if may_be_ours { self.compare_object(&key, &file, length).await? } else { ObjectComparison::Different };
             match held {
-                ObjectContent::Same => return Ok(()),
+                ObjectComparison::Same => return Ok(()),
                 // The object was deleted in the meantime.
-                ObjectContent::Missing
+                ObjectComparison::Missing
                     if begun < WRITE_ATTEMPTS_MAX && matches!(error, object_store::Error::AlreadyExists { .. }) => {}
-                ObjectContent::Missing | ObjectContent::Different => return Err(self.describe_error(name, error)),
+                ObjectComparison::Missing | ObjectComparison::Different => return Err(self.describe_error(name, error)),
             }
         }
     }
@@ -242,11 +244,11 @@ impl Bucket {
     }
 
     /// Compares the object with the file.
-    async fn compare_object(&self, key: &Key, file: &fs::File, length: u64) -> anyhow::Result<ObjectContent> {
+    async fn compare_object(&self, key: &Key, file: &fs::File, length: u64) -> anyhow::Result<ObjectComparison> {
         match self.store.head(key).await {
-            Err(object_store::Error::NotFound { .. }) => return Ok(ObjectContent::Missing),
+            Err(object_store::Error::NotFound { .. }) => return Ok(ObjectComparison::Missing),
             Err(error) => return Err(self.describe_error("", error)),
-            Ok(found) if found.size != length => return Ok(ObjectContent::Different),
+            Ok(found) if found.size != length => return Ok(ObjectComparison::Different),
             Ok(_) => {}
         }
         let mut file = file;
@@ -256,19 +258,19 @@ impl Bucket {
             let to = length.min(from + PART_BYTES);
             let found = self.store.get_range(key, from..to).await.map_err(|error| self.describe_error("", error))?;
             if found != read_part(file, to - from).context("read the archive")? {
-                return Ok(ObjectContent::Different);
+                return Ok(ObjectComparison::Different);
             }
             from = to;
         }
-        Ok(ObjectContent::Same)
+        Ok(ObjectComparison::Same)
     }
 
     /// Returns whether the address itself names an object.
-    pub(crate) async fn is_object(&self) -> anyhow::Result<bool> {
+    pub(crate) async fn address_names_object(&self) -> anyhow::Result<bool> {
         if self.address.prefix.is_empty() {
             return Ok(false);
         }
-        match self.store.head(&self.key("")?).await {
+        match self.store.head(&self.object_key("")?).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(error) => Err(self.describe_error("", error)),
@@ -276,12 +278,12 @@ impl Bucket {
     }
 
     /// Fetches the object that the address itself names.
-    pub(crate) async fn fetch(&self) -> anyhow::Result<Scratch> {
-        let key = self.key("")?;
+    pub(crate) async fn fetch_addressed_object(&self) -> anyhow::Result<ScratchFile> {
+        let key = self.object_key("")?;
         let failed = |error| self.describe_error("", error);
         let length = self.store.head(&key).await.map_err(failed)?.size;
         let bar = self.progress.begin(length);
-        let mut scratch = Scratch::create()?;
+        let mut scratch = ScratchFile::create()?;
         let mut from = 0;
         while from < length {
             let to = length.min(from + PART_BYTES);
@@ -295,10 +297,10 @@ impl Bucket {
     }
 
     /// Fetches a small object in one request.
-    pub(crate) async fn read(&self, name: &str) -> anyhow::Result<Scratch> {
+    pub(crate) async fn read_small_object(&self, name: &str) -> anyhow::Result<ScratchFile> {
         let failed = |error| self.describe_error(name, error);
-        let bytes = self.store.get(&self.key(name)?).await.map_err(failed)?.bytes().await.map_err(failed)?;
-        let mut scratch = Scratch::create()?;
+        let bytes = self.store.get(&self.object_key(name)?).await.map_err(failed)?.bytes().await.map_err(failed)?;
+        let mut scratch = ScratchFile::create()?;
         scratch.write(&bytes)?;
         Ok(scratch)
     }
@@ -316,7 +318,7 @@ impl Bucket {
     }
 
     pub(crate) async fn remove(&self, name: &str) -> anyhow::Result<()> {
-        match self.store.delete(&self.key(name)?).await {
+        match self.store.delete(&self.object_key(name)?).await {
             // If the request was sent twice, the second one may not find the object.
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.describe_error(name, error)),
@@ -330,20 +332,20 @@ impl Bucket {
                 anyhow!("{at} does not exist; `snapshot list` shows the archives")
             }
             object_store::Error::AlreadyExists { .. } => {
-                unmet(format!("{at} exists already, and existing objects are never overwritten"))
+                precondition_error(format!("{at} exists already, and existing objects are never overwritten"))
             }
             error => {
                 let text = format!(
                     "{at}: {error}; keys and region come from AWS_… or AWS_SHARED_CREDENTIALS_FILE, else from the \
                      instance"
                 );
-                if are_keys_refused(&error) { KeysRefused(text).into() } else { anyhow!(text) }
+                if are_credentials_rejected(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
             }
         }
     }
 }
 
-fn are_keys_refused(error: &object_store::Error) -> bool {
+fn are_credentials_rejected(error: &object_store::Error) -> bool {
     // Only the text of an error has the status of every kind of request. S3 answers 400 to expired keys, like to any wrong request.
     let text = error.to_string();
     ["401 Unauthorized", "403 Forbidden", "ExpiredToken"].iter().any(|refusal| text.contains(refusal))

@@ -9,24 +9,24 @@ use std::{
 };
 
 /// Interval after which the same problem is reported again.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct TransferProgress {
     output: Output,
     bar: Mutex<ProgressBar>,
     /// The problem that was last reported, and the time of that report.
-    last_report: Mutex<Option<(String, Instant)>>,
+    last_retry_report: Mutex<Option<(String, Instant)>>,
 }
 
-impl Progress {
+impl TransferProgress {
     pub(super) fn new(output: Output) -> Self {
-        Self { output, bar: Mutex::new(ProgressBar::hidden()), last_report: Mutex::default() }
+        Self { output, bar: Mutex::new(ProgressBar::hidden()), last_retry_report: Mutex::default() }
     }
 
     /// Begins a transfer of this many bytes.
     pub(super) fn begin(&self, bytes: u64) -> ProgressBar {
-        let bar = self.output.progress(Some(bytes));
+        let bar = self.output.progress_bar(Some(bytes));
         *lock(&self.bar) = bar.clone();
         bar
     }
@@ -34,8 +34,8 @@ impl Progress {
     /// Reports that a request failed and is retried.
     pub(super) fn report_retry(&self, host: &str, why: &str) {
         let trouble = format!("{host}: {why}");
-        let mut reported = lock(&self.last_report);
-        if reported.as_ref().is_some_and(|(before, at)| *before == trouble && at.elapsed() < REPORT_INTERVAL) {
+        let mut reported = lock(&self.last_retry_report);
+        if reported.as_ref().is_some_and(|(before, at)| *before == trouble && at.elapsed() < RETRY_REPORT_INTERVAL) {
             return;
         }
         lock(&self.bar).suspend(|| self.output.warn(&format!("{trouble}; trying again")));

@@ -1,7 +1,7 @@
 //! Finds the region of a bucket if none is configured: from the profile, or else from the EC2 instance.
 
-use super::{credentials::section, http::Connector, variables::Variables};
-use crate::file::text_file;
+use super::{credentials::parse_ini_section, http::Connector, variables::BucketVariables};
+use crate::file::read_any_encoding;
 use hyper::Request;
 use object_store::{
     ClientOptions,
@@ -20,7 +20,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 static INSTANCE_REGION: OnceCell<Option<String>> = OnceCell::const_new();
 
 /// Returns the address of the metadata service.
-pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &Variables) -> String {
+pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &BucketVariables) -> String {
     let named = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
     let named = named.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT"));
     named.map_or_else(|| METADATA_URL.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
@@ -29,7 +29,7 @@ pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &Variables) -> 
 /// Adds a region to the builder, if one can be found. A server that is named by its address needs no AWS region.
 pub(super) async fn add_region(
     builder: AmazonS3Builder,
-    variables: &Variables,
+    variables: &BucketVariables,
     connector: &Connector,
 ) -> AmazonS3Builder {
     let has = |key| builder.get_config_value(&key).is_some();
@@ -39,8 +39,10 @@ pub(super) async fn add_region(
     let is_elsewhere = has(AmazonS3ConfigKey::Endpoint) || has(AmazonS3ConfigKey::S3Endpoint);
     let is_disabled =
         variables.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let region = match of_profile(variables) {
-        None if !is_elsewhere && !is_disabled => INSTANCE_REGION.get_or_init(|| of_instance(connector)).await.clone(),
+    let region = match profile_region(variables) {
+        None if !is_elsewhere && !is_disabled => {
+            INSTANCE_REGION.get_or_init(|| fetch_instance_region(connector)).await.clone()
+        }
         region => region,
     };
     match region {
@@ -50,11 +52,11 @@ pub(super) async fn add_region(
 }
 
 /// Reads the region from the configuration file that all AWS programs use.
-fn of_profile(variables: &Variables) -> Option<String> {
+fn profile_region(variables: &BucketVariables) -> Option<String> {
     let home = || variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/config"));
     let path = variables.get("AWS_CONFIG_FILE").map(PathBuf::from).or_else(home)?;
-    let text = text_file(&path).ok()?;
-    let section_of = |name: &str| Some((*section(&text, name).get("region")?).to_owned());
+    let text = read_any_encoding(&path).ok()?;
+    let section_of = |name: &str| Some((*parse_ini_section(&text, name).get("region")?).to_owned());
     match variables.get("AWS_PROFILE") {
         Some(profile) if profile != "default" => section_of(&format!("profile {profile}")),
         Some(_) | None => section_of("default"),
@@ -62,7 +64,7 @@ fn of_profile(variables: &Variables) -> Option<String> {
 }
 
 /// Returns `None` if this host is not an EC2 instance.
-async fn of_instance(connector: &Connector) -> Option<String> {
+async fn fetch_instance_region(connector: &Connector) -> Option<String> {
     let client = connector.connect(&ClientOptions::new()).ok()?;
     let ask = async |method: &str, path: &str, header: (&str, &str)| {
         let request = Request::builder().method(method).uri(format!("{}{path}", connector.metadata_url));
@@ -80,7 +82,7 @@ async fn of_instance(connector: &Connector) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{backup::destination::bucket::progress::Progress, output::Output};
+    use crate::{backup::destination::bucket::progress::TransferProgress, output::Output};
     use std::sync::Arc;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -105,15 +107,15 @@ mod tests {
     async fn requests_and_region(responses: &[&str]) -> (Vec<String>, Option<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let metadata_url = format!("http://{}", listener.local_addr().expect("address"));
-        let connector = Connector { progress: Arc::new(Progress::new(Output::new(false))), metadata_url };
-        tokio::join!(mock_metadata(listener, responses), of_instance(&connector))
+        let connector = Connector { progress: Arc::new(TransferProgress::new(Output::new(false))), metadata_url };
+        tokio::join!(mock_metadata(listener, responses), fetch_instance_region(&connector))
     }
 
     #[tokio::test]
     async fn the_instance_region_is_requested_with_a_token() {
-        const TOKEN: &str = "HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nt0k";
+        const TOKEN_RESPONSE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nt0k";
         let (requested, region) =
-            requests_and_region(&[TOKEN, "HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\neu-central-1"]).await;
+            requests_and_region(&[TOKEN_RESPONSE, "HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\neu-central-1"]).await;
         assert_eq!(region.as_deref(), Some("eu-central-1"));
         assert!(requested[0].starts_with("put /latest/api/token http/1.1"), "{requested:?}");
         assert!(requested[1].contains("x-aws-ec2-metadata-token: t0k"), "{requested:?}");
@@ -125,17 +127,17 @@ mod tests {
     async fn a_configured_region_or_endpoint_skips_the_metadata_service() {
         // No server listens at this address, so a request would fail the test.
         let connector = Connector {
-            progress: Arc::new(Progress::new(Output::new(false))),
+            progress: Arc::new(TransferProgress::new(Output::new(false))),
             metadata_url: "http://127.0.0.1:1".to_owned(),
         };
-        let variables = Variables::of_bucket("bucket");
+        let variables = BucketVariables::for_bucket("bucket");
         let region = async |builder| {
             add_region(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region)
         };
         let named = AmazonS3Builder::new().with_region("eu-west-1");
         assert_eq!(region(named).await.as_deref(), Some("eu-west-1"));
         let elsewhere = AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");
-        let of_profile = of_profile(&variables);
+        let of_profile = profile_region(&variables);
         assert_eq!(region(elsewhere).await, of_profile);
     }
 }

@@ -5,10 +5,10 @@ use crate::{
     migration::{
         consul::{
             behavior,
-            configuration::{Document, text, values},
+            configuration::{ConfigSource, effective_setting, setting_values},
             settings::{self, ValueType},
         },
-        host::ports::{PEER_PORT, Port, Protocol},
+        host::ports::{ClientPort, PEER_PORT, Protocol},
     },
 };
 use anyhow::Context as _;
@@ -16,21 +16,21 @@ use konsul_api::time::millis;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use toml::Value as Toml;
 
-pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
+pub(crate) const DEFAULT_TOKEN_PATH: &str = "/etc/konsul/default.token";
 const FILE_HEADER: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
                     # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
-pub(crate) const RUNTIME_ORIGIN: &str = "the running Consul";
+pub(crate) const ORIGIN_RUNNING_CONSUL: &str = "the running Consul";
 /// The largest value of `dns.max_stale`. Consul's default, which configurations repeat, is ten years.
 const STALE_AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
-const DEFAULT_ORIGIN: &str = "Consul's default";
+const ORIGIN_CONSUL_DEFAULT: &str = "Consul's default";
 
 /// The properties of the running agent that its files do not show reliably.
 pub(crate) struct RuntimeSettings<'f> {
     pub(crate) name: &'f str,
     pub(crate) datacenter: &'f str,
-    pub(crate) ports: &'f [Port],
+    pub(crate) ports: &'f [ClientPort],
     /// For a server: the address on which it listens for other servers, and the one that they connect to.
-    pub(crate) peer: Option<(IpAddr, IpAddr)>,
+    pub(crate) peer_bind_and_advertise: Option<(IpAddr, IpAddr)>,
 }
 
 /// Keys with their values and origins.
@@ -38,28 +38,28 @@ pub(crate) struct RuntimeSettings<'f> {
 pub(crate) struct Config(BTreeMap<String, (Toml, String)>);
 
 impl Config {
-    pub(crate) fn derive(documents: &[Document]) -> anyhow::Result<Self> {
+    pub(crate) fn derive(documents: &[ConfigSource]) -> anyhow::Result<Self> {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
         config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
         config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web page");
         config.set_dns(documents);
         for (name, key, form) in settings::copied_settings() {
-            let Some((value, origin)) = text(documents, name) else { continue };
+            let Some((value, origin)) = effective_setting(documents, name) else { continue };
             let value = convert_value(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
             config.set(key, value, &format!("{name} in {origin}"));
         }
         for (name, scope) in [("enable_local_script_checks", "files"), ("enable_script_checks", "all")] {
-            if let Some(("true", origin)) = text(documents, name) {
+            if let Some(("true", origin)) = effective_setting(documents, name) {
                 config.set("agent.script_checks", scope, &format!("{name} in {origin}"));
             }
         }
-        if let Some((level, origin)) = text(documents, "log_level") {
+        if let Some((level, origin)) = effective_setting(documents, "log_level") {
             let level = level.to_lowercase().replace("warning", "warn");
             config.set("log.level", if level == "err" { "error" } else { &level }, &format!("log_level in {origin}"));
         }
         config.set_meta(documents);
-        config.set_address(documents);
+        config.set_advertised_address(documents);
         Ok(config)
     }
 
@@ -68,17 +68,18 @@ impl Config {
     }
 
     /// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
-    fn set_dns(&mut self, documents: &[Document]) {
-        self.set("dns.domain", "consul", DEFAULT_ORIGIN);
-        self.set("dns.reverse", true, DEFAULT_ORIGIN);
-        self.set("dns.mark_truncated", false, DEFAULT_ORIGIN);
-        self.set("dns.only_passing", false, DEFAULT_ORIGIN);
-        self.set("dns.udp_answers_max", 3, DEFAULT_ORIGIN);
+    fn set_dns(&mut self, documents: &[ConfigSource]) {
+        self.set("dns.domain", "consul", ORIGIN_CONSUL_DEFAULT);
+        self.set("dns.reverse", true, ORIGIN_CONSUL_DEFAULT);
+        self.set("dns.mark_truncated", false, ORIGIN_CONSUL_DEFAULT);
+        self.set("dns.only_passing", false, ORIGIN_CONSUL_DEFAULT);
+        self.set("dns.udp_answers_max", 3, ORIGIN_CONSUL_DEFAULT);
         for key in ["dns.node_ttl", "dns.service_ttl", "dns.soa_minimum", "dns.max_stale"] {
-            self.set(key, "0s", DEFAULT_ORIGIN);
+            self.set(key, "0s", ORIGIN_CONSUL_DEFAULT);
         }
         if !behavior::is_server(documents) {
-            let domain = text(documents, "domain").map_or("consul", |(domain, _)| domain.trim_matches('.'));
+            let domain =
+                effective_setting(documents, "domain").map_or("consul", |(domain, _)| domain.trim_matches('.'));
             self.set("dns.alt_domain", domain, "Consul's default, which is no second domain");
         }
         let recursors: Vec<String> = behavior::recursors(documents).iter().flatten().map(ToString::to_string).collect();
@@ -88,27 +89,32 @@ impl Config {
         }
     }
 
-    pub(crate) fn set_runtime(&mut self, facts: &RuntimeSettings<'_>) {
-        self.set("node.name", facts.name, RUNTIME_ORIGIN);
-        self.set("http.datacenter", facts.datacenter, RUNTIME_ORIGIN);
+    pub(crate) fn apply_runtime_settings(&mut self, facts: &RuntimeSettings<'_>) {
+        self.set("node.name", facts.name, ORIGIN_RUNNING_CONSUL);
+        self.set("http.datacenter", facts.datacenter, ORIGIN_RUNNING_CONSUL);
         for protocol in Protocol::ALL {
             let own = facts.ports.iter().filter(|port| port.protocol == protocol);
             let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
             if protocol != Protocol::Https || !addresses.is_empty() {
-                self.set(&format!("{}.listen", protocol.name()), addresses, RUNTIME_ORIGIN);
+                self.set(&format!("{}.listen", protocol.name()), addresses, ORIGIN_RUNNING_CONSUL);
             }
         }
         let address = |ip| std::net::SocketAddr::new(ip, PEER_PORT).to_string();
         let origin = "the running Consul, with another port";
-        self.set("peer.listen", address(facts.peer.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)), origin);
-        if let Some((_, advertised)) = facts.peer {
+        self.set(
+            "peer.listen",
+            address(facts.peer_bind_and_advertise.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)),
+            origin,
+        );
+        if let Some((_, advertised)) = facts.peer_bind_and_advertise {
             self.set("peer.advertise", address(advertised), origin);
         }
     }
 
     /// Sets the address that Consul advertises. After other templates, the comparison of the switch reports a different address.
-    fn set_address(&mut self, documents: &[Document]) {
-        let named = |name| text(documents, name).filter(|(value, _)| !value.is_empty()).map(|found| (name, found));
+    fn set_advertised_address(&mut self, documents: &[ConfigSource]) {
+        let named =
+            |name| effective_setting(documents, name).filter(|(value, _)| !value.is_empty()).map(|found| (name, found));
         let Some((name, (value, origin))) = named("advertise_addr").or_else(|| named("bind_addr")) else { return };
         let ip = value.trim_matches(['[', ']']).parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
         let address = match value.trim_matches(['{', '}', ' ']).split_whitespace().collect::<Vec<_>>()[..] {
@@ -122,9 +128,9 @@ impl Config {
         }
     }
 
-    fn set_meta(&mut self, documents: &[Document]) {
+    fn set_meta(&mut self, documents: &[ConfigSource]) {
         let mut meta = BTreeMap::new();
-        for (value, _) in values(documents, "node_meta") {
+        for (value, _) in setting_values(documents, "node_meta") {
             let pairs = value.objects().into_iter().flatten();
             meta.extend(pairs.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())));
             // The form of the flag.
@@ -136,7 +142,7 @@ impl Config {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_toml(&self) -> String {
         let mut text = FILE_HEADER.to_owned();
         let mut current = "";
         for (key, (value, origin)) in &self.0 {
@@ -156,13 +162,15 @@ fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
         ValueType::Domain => value.trim_matches('.').into(),
         ValueType::Flag => value.parse::<bool>().ok()?.into(),
         ValueType::Number => number()?.into(),
-        ValueType::Limit => number()?.max(0).into(),
-        ValueType::Age if duration::parse_go(value).is_some_and(|age| age > STALE_AGE_MAX) => "0s".into(),
-        ValueType::Age => convert_value(value, ValueType::Duration)?,
+        ValueType::NumberOrUnlimited => number()?.max(0).into(),
+        ValueType::DurationOrUnlimited if duration::parse_go(value).is_some_and(|age| age > STALE_AGE_MAX) => {
+            "0s".into()
+        }
+        ValueType::DurationOrUnlimited => convert_value(value, ValueType::Duration)?,
         ValueType::Bytes => format!("{}B", number()?).into(),
         ValueType::Seconds => format!("{}s", number()?).into(),
         ValueType::SessionTtl => {
-            let (min, max) = settings::SESSION_TTL_MIN.into_inner();
+            let (min, max) = settings::SESSION_TTL_MIN_RANGE.into_inner();
             format!("{}ms", millis(duration::parse_go(value)?.clamp(min, max))).into()
         }
         ValueType::Duration if value == "0" => "0s".into(),
@@ -176,7 +184,7 @@ fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{hcl, migration::consul::configuration::parsed};
+    use crate::{hcl, migration::consul::configuration::parse_config_texts};
 
     #[test]
     fn the_last_value_of_a_setting_applies_and_names_its_file() {
@@ -190,12 +198,13 @@ mod tests {
                 r#"{"Domain": "b.", "dns_config": [{"soa": {"min_ttl": 5}}], "enable_local_script_checks": true}"#,
             ),
         ];
-        let documents = documents.map(|(name, text)| Document { origin: name.to_owned(), settings: hcl::parse(text) });
-        let ports = [Port { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
-        let facts = RuntimeSettings { name: "n1", datacenter: "fra1", ports: &ports, peer: None };
+        let documents =
+            documents.map(|(name, text)| ConfigSource { origin: name.to_owned(), settings: hcl::parse(text) });
+        let ports = [ClientPort { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
+        let facts = RuntimeSettings { name: "n1", datacenter: "fra1", ports: &ports, peer_bind_and_advertise: None };
         let mut config = Config::derive(&documents).unwrap();
-        config.set_runtime(&facts);
-        let text = config.text();
+        config.apply_runtime_settings(&facts);
+        let text = config.to_toml();
         for line in [
             r#"domain = "b" # from domain in b.json"#,
             r#"node_ttl = "90s" # from dns_config.node_ttl in a.hcl"#,
@@ -214,9 +223,15 @@ mod tests {
     #[test]
     fn konsul_serves_the_clients_that_consul_served() {
         let mut config =
-            Config::derive(&parsed(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#])).unwrap();
-        let ports = [Port { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
-        config.set_runtime(&RuntimeSettings { name: "n1", datacenter: "dc1", ports: &ports, peer: None });
+            Config::derive(&parse_config_texts(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#]))
+                .unwrap();
+        let ports = [ClientPort { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
+        config.apply_runtime_settings(&RuntimeSettings {
+            name: "n1",
+            datacenter: "dc1",
+            ports: &ports,
+            peer_bind_and_advertise: None,
+        });
         for (key, expected) in [
             ("dns.recursors", r#"["10.0.0.2:53", "[::2]:54"]"#),
             ("dns.recursor_clients", r#"["0.0.0.0/0", "::/0"]"#),
@@ -230,9 +245,9 @@ mod tests {
 
     #[test]
     fn values_that_mean_no_limit_keep_their_meaning() {
-        assert_eq!(convert_value("87600h", ValueType::Age), Some("0s".into()));
-        assert_eq!(convert_value("1h", ValueType::Age), Some("3600s".into()));
-        assert_eq!(convert_value("-1", ValueType::Limit), Some(0.into()));
+        assert_eq!(convert_value("87600h", ValueType::DurationOrUnlimited), Some("0s".into()));
+        assert_eq!(convert_value("1h", ValueType::DurationOrUnlimited), Some("3600s".into()));
+        assert_eq!(convert_value("-1", ValueType::NumberOrUnlimited), Some(0.into()));
     }
 
     #[test]
@@ -244,7 +259,7 @@ mod tests {
             (r#"bind_addr = "[::]""#, None),
         ] {
             let mut config = Config::default();
-            config.set_address(&[Document { origin: "a.hcl".to_owned(), settings: hcl::parse(text) }]);
+            config.set_advertised_address(&[ConfigSource { origin: "a.hcl".to_owned(), settings: hcl::parse(text) }]);
             assert_eq!(config.0.get("node.address").and_then(|(value, _)| value.as_str()), expected, "{text}");
         }
     }

@@ -1,24 +1,25 @@
 //! A certificate for an HTTPS port whose own is in no file, as with `auto_encrypt`. Agents have no certificate of Konsul's cluster.
 
 use crate::migration::{
-    consul::behavior::SELF_SIGNED_CERT,
-    host::{ports::Port, system::Readers},
+    consul::behavior::SELF_SIGNED_CERT_PATH,
+    host::{ports::ClientPort, system::ReadableBy},
 };
 use anyhow::Context as _;
 use rcgen::{CertificateParams, DnType, KeyPair};
 use std::{collections::BTreeSet, path::Path};
 
-const KEY: &str = "/etc/konsul/tls/consul-self-signed-key.pem";
+const SELF_SIGNED_KEY_PATH: &str = "/etc/konsul/tls/consul-self-signed-key.pem";
 /// The keys of konsul.toml that name the files.
-pub(crate) const SETTINGS: [(&str, &str); 2] = [("https.cert_file", SELF_SIGNED_CERT), ("https.key_file", KEY)];
+pub(crate) const CERT_PATH_SETTINGS: [(&str, &str); 2] =
+    [("https.cert_file", SELF_SIGNED_CERT_PATH), ("https.key_file", SELF_SIGNED_KEY_PATH)];
 
 /// Returns the path, content and readers of each file. A pair that exists stays, because clients may already trust it.
-pub(crate) fn missing_files(
+pub(crate) fn generate_missing_files(
     host: &str,
     datacenter: &str,
-    ports: &[Port],
-) -> anyhow::Result<Vec<(&'static str, String, Readers)>> {
-    if SETTINGS.iter().all(|(_, path)| Path::new(path).exists()) {
+    ports: &[ClientPort],
+) -> anyhow::Result<Vec<(&'static str, String, ReadableBy)>> {
+    if CERT_PATH_SETTINGS.iter().all(|(_, path)| Path::new(path).exists()) {
         return Ok(Vec::new());
     }
     let addresses = ports.iter().map(|port| port.address.ip()).filter(|ip| !ip.is_unspecified());
@@ -28,5 +29,8 @@ pub(crate) fn missing_files(
     params.distinguished_name.push(DnType::CommonName, format!("Konsul on {host}"));
     let key = KeyPair::generate().context("create a key for HTTPS")?;
     let certificate = params.self_signed(&key).context("sign the certificate for HTTPS")?;
-    Ok(vec![(KEY, key.serialize_pem(), Readers::Konsul), (SELF_SIGNED_CERT, certificate.pem(), Readers::All)])
+    Ok(vec![
+        (SELF_SIGNED_KEY_PATH, key.serialize_pem(), ReadableBy::Konsul),
+        (SELF_SIGNED_CERT_PATH, certificate.pem(), ReadableBy::All),
+    ])
 }

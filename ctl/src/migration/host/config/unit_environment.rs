@@ -3,8 +3,8 @@
 use crate::migration::{
     consul::{
         behavior,
-        configuration::Document,
-        finding::{Finding, Verdict},
+        configuration::ConfigSource,
+        finding::{Finding, MigrationImpact},
         process::Process,
     },
     host::system,
@@ -17,29 +17,29 @@ use std::{collections::BTreeMap, fs, time::Duration};
 const STANDARD_VARIABLES: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
                      TERM USER CACHE_DIRECTORY CONFIGURATION_DIRECTORY CREDENTIALS_DIRECTORY LOGS_DIRECTORY \
                      RUNTIME_DIRECTORY STATE_DIRECTORY PIDFILE DAEMON_ARGS";
-const STANDARD_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
+const STANDARD_VARIABLE_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
 /// These only tune the runtime of Consul.
 const GO_VARIABLES: [&str; 3] = ["GOGC", "GOMAXPROCS", "GOMEMLIMIT"];
-const STANDARD_PATH: [&str; 7] =
+const STANDARD_PATH_DIRS: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
 
 /// A process that ends within this time, such as the command for a reload, does not count as part of the unit.
-const TRANSIENT_LIFETIME_MAX: Duration = Duration::from_secs(1);
+const TRANSIENT_PROCESS_LIFETIME: Duration = Duration::from_secs(1);
 
 pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Returns the variables that the operator has given to Consul.
-pub(crate) fn variables(process: &Process) -> anyhow::Result<Variables> {
+pub(crate) fn read_custom_variables(process: &Process) -> anyhow::Result<Variables> {
     Ok(custom_variables(&String::from_utf8_lossy(
-        &fs::read(process.dir.join("environ")).context("read the environment of Consul")?,
+        &fs::read(process.proc_dir.join("environ")).context("read the environment of Consul")?,
     )))
 }
 
 fn custom_variables(environment: &str) -> Variables {
     let is_usual = |name: &str, value: &str| {
         STANDARD_VARIABLES.split(' ').any(|usual| usual == name)
-            || STANDARD_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-            || (name == "PATH" && value.split(':').all(|dir| STANDARD_PATH.contains(&dir)))
+            || STANDARD_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || (name == "PATH" && value.split(':').all(|dir| STANDARD_PATH_DIRS.contains(&dir)))
     };
     let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
@@ -55,42 +55,48 @@ pub(crate) fn environment_file(variables: &Variables) -> String {
 
 /// Returns the reason if the unit must not be stopped, because it runs more than Consul.
 async fn shared_unit_reason(process: &Process) -> anyhow::Result<Option<String>> {
-    let before = process.other_processes()?;
+    let before = process.other_processes_in_unit()?;
     if before.is_empty() {
         return Ok(None);
     }
-    tokio::time::sleep(TRANSIENT_LIFETIME_MAX).await;
-    let lasting = process.other_processes()?.into_iter().filter(|(id, _)| before.contains_key(id));
+    tokio::time::sleep(TRANSIENT_PROCESS_LIFETIME).await;
+    let lasting = process.other_processes_in_unit()?.into_iter().filter(|(id, _)| before.contains_key(id));
     let names: Vec<String> = lasting.map(|(id, name)| format!("{name:?} (process {id})")).collect();
     let step = "which the switch would end; first give Consul a unit of its own";
     Ok((!names.is_empty()).then(|| format!("it also runs {}, {step}", names.join(", "))))
 }
 
-pub(crate) async fn forecast(process: &Process, unit: &str, documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
-    let has_scripts = behavior::runs_scripts(documents);
+pub(crate) async fn unit_findings(
+    process: &Process,
+    unit: &str,
+    documents: &[ConfigSource],
+) -> anyhow::Result<Vec<Finding>> {
+    let has_scripts = behavior::may_run_script_checks(documents);
     let finding = |name: String| {
         let what = format!("the variable {name} of {unit}");
         if has_scripts && !GO_VARIABLES.contains(&name.as_str()) {
-            Verdict::StaysBehind(LossKind::Checks).finding(what, "watches get it, but script checks do not")
+            MigrationImpact::Lost(LossKind::Checks).into_finding(what, "watches get it, but script checks do not")
         } else {
-            Verdict::ComesAlong.finding(what, "for watches")
+            MigrationImpact::Copied.into_finding(what, "for watches")
         }
     };
-    let mut found: Vec<Finding> = variables(process)?.into_keys().map(finding).collect();
-    found.extend(shared_unit_reason(process).await?.map(|why| Verdict::Fatal.finding(unit, why)));
+    let mut found: Vec<Finding> = read_custom_variables(process)?.into_keys().map(finding).collect();
+    found.extend(shared_unit_reason(process).await?.map(|why| MigrationImpact::BlocksPrepare.into_finding(unit, why)));
     let bound = "that unit cannot run without Consul; use Wants=konsul.service";
     for (property, setting, verdict, detail) in [
-        ("BoundBy", "BindsTo", Verdict::StaysBehind(LossKind::Units), bound),
-        ("RequisiteOf", "Requisite", Verdict::StaysBehind(LossKind::Units), bound),
+        ("BoundBy", "BindsTo", MigrationImpact::Lost(LossKind::Units), bound),
+        ("RequisiteOf", "Requisite", MigrationImpact::Lost(LossKind::Units), bound),
         (
             "RequiredBy",
             "Requires",
-            Verdict::UntilFinish,
+            MigrationImpact::NeedsConsulUntilFinish,
             "that unit keeps running, but starts only while Consul's exists",
         ),
     ] {
-        let others = system::run("systemctl", &["show", "--value", "--property", property, unit]).await?;
-        found.extend(others.split_whitespace().map(|it| verdict.finding(format!("{setting}={unit} of {it}"), detail)));
+        let others = system::run_program("systemctl", &["show", "--value", "--property", property, unit]).await?;
+        found.extend(
+            others.split_whitespace().map(|it| verdict.into_finding(format!("{setting}={unit} of {it}"), detail)),
+        );
     }
     Ok(found)
 }

@@ -2,9 +2,9 @@
 
 use super::konsul_toml::Config;
 use crate::migration::consul::{
-    configuration::Document,
+    configuration::ConfigSource,
     definitions,
-    finding::{Finding, Verdict},
+    finding::{Finding, MigrationImpact},
     settings,
 };
 use anyhow::Context as _;
@@ -18,26 +18,28 @@ use std::{
 const FINDING_SUBJECT: &str = "the settings and services for Konsul";
 
 /// Returns the part of a setup's findings that needs no running agent.
-pub(crate) async fn file_findings(documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
-    let mut findings = settings::forecast(documents);
+pub(crate) async fn config_file_findings(documents: &[ConfigSource]) -> anyhow::Result<Vec<Finding>> {
+    let mut findings = settings::config_findings(documents);
     findings.extend(match Config::derive(documents) {
-        Ok(config) => refusal(config, documents).await?,
-        Err(error) => Some(Verdict::Fatal.finding(FINDING_SUBJECT, error.to_string())),
+        Ok(config) => invalid_config_finding(config, documents).await?,
+        Err(error) => Some(MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, error.to_string())),
     });
     Ok(findings)
 }
 
 /// Returns a finding unless konsuld accepts this configuration, and the services in these documents.
-pub(crate) async fn refusal(config: Config, documents: &[Document]) -> anyhow::Result<Option<Finding>> {
-    let services = definitions::services_file(documents);
+pub(crate) async fn invalid_config_finding(
+    config: Config,
+    documents: &[ConfigSource],
+) -> anyhow::Result<Option<Finding>> {
+    let services = definitions::services_file_content(documents);
     match tokio::task::spawn_blocking(move || config_errors(config, &services)).await? {
-        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => {
-            Ok(Some(Verdict::NotExamined.finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed")))
-        }
-        found => {
-            Ok(found?
-                .map(|reasons| Verdict::Fatal.finding(FINDING_SUBJECT, format!("konsuld refuses them: {reasons}"))))
-        }
+        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => Ok(Some(
+            MigrationImpact::NotExamined.into_finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed"),
+        )),
+        found => Ok(found?.map(|reasons| {
+            MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, format!("konsuld refuses them: {reasons}"))
+        })),
     }
 }
 
@@ -50,7 +52,7 @@ pub(crate) fn config_errors(mut config: Config, services: &serde_json::Value) ->
     for key in ["agent.services_dir", "storage.data_dir"] {
         config.set(key, shown.as_str(), "this check");
     }
-    for (name, content) in [("settings", config.text()), ("services.json", services.to_string())] {
+    for (name, content) in [("settings", config.to_toml()), ("services.json", services.to_string())] {
         #[expect(clippy::disallowed_methods, reason = "the file is only checked, and then deleted")]
         fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
     }

@@ -6,17 +6,17 @@ use crate::{
     hcl::{self, Fields, Value},
     migration::{
         consul::{
-            configuration::{self, Document, START_FILES},
+            configuration::{self, ConfigSource, TEMPORARY_CONFIG_FILES},
             definitions,
-            process::ADDED_DIRS,
-            restart::InitialStatus,
+            process::ADDED_CONFIG_DIRS,
+            restart::InitialStatusConfig,
             stored::{AgentData, StoredCheck},
         },
         host::{
-            installation::{Installation, Service},
-            system::{self, Readers, command_line, systemctl},
+            installation::{ConsulUnit, Installation},
+            system::{self, ReadableBy, exec_start_value, systemctl},
         },
-        seam::{Target, UnitAction},
+        seam::{PortTarget, UnitAction},
     },
     path::Path as ApiPath,
 };
@@ -36,18 +36,18 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Consul has read its configuration after this time, or has refused it.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// The files of a Consul that runs aside, without their watches.
-const COPIES_DIR: &str = "/run/konsul-migrate-copies";
-const NO_DIR_REASON: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
+const CONFIG_COPIES_DIR: &str = "/run/konsul-migrate-copies";
+const NO_CONFIG_DIR_REASON: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
 
-impl Service {
+impl ConsulUnit {
     /// Returns the operator's first and last directory, unless a definition is outside of the directories.
-    fn operator_dirs(&self, documents: &[Document]) -> Option<[PathBuf; 2]> {
+    fn first_and_last_config_dir(&self, documents: &[ConfigSource]) -> Option<[PathBuf; 2]> {
         let dirs = configuration::config_dirs(&self.arguments);
-        let is_inside = |it: &Document| Path::new(&it.origin).parent().is_some_and(|dir| dirs.contains(&dir));
-        let defines = |it: &[Document]| {
+        let is_inside = |it: &ConfigSource| Path::new(&it.origin).parent().is_some_and(|dir| dirs.contains(&dir));
+        let defines = |it: &[ConfigSource]| {
             [["service", "services"], ["check", "checks"]]
                 .iter()
-                .any(|names| !definitions::blocks(it, *names).is_empty())
+                .any(|names| !definitions::definition_blocks(it, *names).is_empty())
         };
         let ends = [dirs.first()?, dirs.last()?].map(|dir| self.working_dir.join(dir));
         let is_writable =
@@ -56,41 +56,45 @@ impl Service {
     }
 
     /// Returns every path at which a start file may be.
-    fn start_files(&self) -> Vec<PathBuf> {
-        let dirs = configuration::config_dirs(&self.arguments).into_iter().chain(ADDED_DIRS.map(Path::new));
-        dirs.flat_map(|dir| START_FILES.map(|name| self.working_dir.join(dir).join(name))).collect()
+    fn temporary_config_paths(&self) -> Vec<PathBuf> {
+        let dirs = configuration::config_dirs(&self.arguments).into_iter().chain(ADDED_CONFIG_DIRS.map(Path::new));
+        dirs.flat_map(|dir| TEMPORARY_CONFIG_FILES.map(|name| self.working_dir.join(dir).join(name))).collect()
     }
 
     /// Returns the path of the drop-in that adds directories to the command.
-    fn start_drop_in(&self) -> PathBuf {
+    fn config_dirs_drop_in_path(&self) -> PathBuf {
         format!("/run/systemd/system/{}.d/57-konsul-migrate.conf", self.unit).into()
     }
 
     /// Returns whether the command of the unit can be replaced without skipping a script around Consul.
     async fn is_started_directly(&self) -> anyhow::Result<bool> {
-        Ok(starts_directly(&system::run("systemctl", &["cat", &self.unit]).await?))
+        Ok(starts_without_wrapper(&system::run_program("systemctl", &["cat", &self.unit]).await?))
     }
 
     /// Writes a file of Consul's configuration, which may have tokens.
     fn save_settings(&self, path: &Path, settings: &Fields) -> anyhow::Result<()> {
         // The operator may own the data directory, but Consul has created this one.
         let own = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
-        system::save(path, hcl::serialize(settings, configuration::format(&self.arguments)), Readers::User(own.uid()))
+        system::write_file_durably(
+            path,
+            hcl::serialize(settings, configuration::config_format(&self.arguments)),
+            ReadableBy::User(own.uid()),
+        )
     }
 
     /// Returns the arguments of a Consul that runs aside. It has no watches, whose handlers would get its outdated data.
-    pub(crate) fn arguments_aside(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn side_port_arguments(&self) -> anyhow::Result<Vec<String>> {
         let mut count = 0;
-        with_added_dirs(configuration::without_watches(&self.arguments, &self.working_dir, |settings| {
+        with_added_dirs(configuration::args_without_watches(&self.arguments, &self.working_dir, |settings| {
             count += 1;
-            let path = format!("{COPIES_DIR}/{count}.hcl");
+            let path = format!("{CONFIG_COPIES_DIR}/{count}.hcl");
             self.save_settings(Path::new(&path), settings).map(|()| path)
         })?)
     }
 }
 
 /// Reads the output of `systemctl cat`, without the drop-ins of the move.
-fn starts_directly(unit: &str) -> bool {
+fn starts_without_wrapper(unit: &str) -> bool {
     let files =
         unit.split("\n# /").filter(|file| file.lines().next().is_some_and(|it| !it.ends_with("-konsul-migrate.conf")));
     let command = files.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("ExecStart=")).last();
@@ -100,51 +104,65 @@ fn starts_directly(unit: &str) -> bool {
 
 /// The directories stay until the next boot, because Consul lists them at each reload.
 fn with_added_dirs(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
-    ADDED_DIRS.iter().try_for_each(|dir| system::create_dir(Path::new(dir)))?;
-    let [first, last] = ADDED_DIRS.map(|dir| vec![format!("-config-dir={dir}")]);
+    ADDED_CONFIG_DIRS.iter().try_for_each(|dir| system::create_dir(Path::new(dir)))?;
+    let [first, last] = ADDED_CONFIG_DIRS.map(|dir| vec![format!("-config-dir={dir}")]);
     Ok([first, arguments, last].concat())
 }
 
 /// Prepares the next start of the ended Consul.
-pub(crate) async fn write(host: &Installation, konsul: &Client, is_aside: bool) -> anyhow::Result<()> {
+pub(crate) async fn write_temporary_config(host: &Installation, konsul: &Client, is_aside: bool) -> anyhow::Result<()> {
     let service = &host.service;
-    remove(host).await?;
+    undo_start_preparation(host).await?;
     let rows = timeout(READ_TIMEOUT, konsul_definitions(konsul)).await.context("read the checks of Konsul")??;
     if rows.checks.is_empty() {
         return Ok(());
     }
     let documents = service.configuration();
-    let initial = InitialStatus::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
-    let own_dirs = service.operator_dirs(&documents).filter(|_| !is_aside);
+    let initial = InitialStatusConfig::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
+    let own_dirs = service.first_and_last_config_dir(&documents).filter(|_| !is_aside);
     if own_dirs.is_none() && !is_aside {
-        anyhow::ensure!(service.is_started_directly().await?, NO_DIR_REASON);
+        anyhow::ensure!(service.is_started_directly().await?, NO_CONFIG_DIR_REASON);
         let arguments = with_added_dirs(service.arguments.clone())?;
-        let line =
-            command_line([service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)));
-        system::save(&service.start_drop_in(), format!("[Service]\nExecStart=\nExecStart={line}\n"), Readers::All)?;
+        let line = exec_start_value(
+            [service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)),
+        );
+        system::write_file_durably(
+            &service.config_dirs_drop_in_path(),
+            format!("[Service]\nExecStart=\nExecStart={line}\n"),
+            ReadableBy::All,
+        )?;
         systemctl(&["daemon-reload"]).await?;
     }
-    saved_checks::save(&service.data_dir, &initial.stored_ids)?;
-    let [first, last] = own_dirs.unwrap_or_else(|| ADDED_DIRS.map(PathBuf::from));
-    service.save_settings(&first.join(START_FILES[0]), &vec![("checks".to_owned(), Value::List(initial.checks))])?;
-    service.save_settings(&last.join(START_FILES[1]), &vec![("services".to_owned(), Value::List(initial.services))])
+    saved_checks::save(&service.data_dir, &initial.data_dir_check_ids)?;
+    let [first, last] = own_dirs.unwrap_or_else(|| ADDED_CONFIG_DIRS.map(PathBuf::from));
+    service.save_settings(
+        &first.join(TEMPORARY_CONFIG_FILES[0]),
+        &vec![("checks".to_owned(), Value::List(initial.checks))],
+    )?;
+    service.save_settings(
+        &last.join(TEMPORARY_CONFIG_FILES[1]),
+        &vec![("services".to_owned(), Value::List(initial.services))],
+    )
 }
 
 /// Describes the checks that cannot keep their status at the end of `back`.
-pub(crate) async fn forecast(host: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn predict_lost_statuses(host: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
     let service = &host.service;
     let rows = konsul_definitions(konsul).await?;
     let mut documents = service.configuration();
-    let initial = InitialStatus::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
-    let mut lost: Vec<String> =
-        initial.lost_ids.iter().map(|id| format!("the check {id}, which Konsul does not run in this form")).collect();
+    let initial = InitialStatusConfig::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
+    let mut lost: Vec<String> = initial
+        .check_ids_losing_status
+        .iter()
+        .map(|id| format!("the check {id}, which Konsul does not run in this form"))
+        .collect();
     let has_healthy = rows.checks.iter().any(|row| row.check.status != "critical");
-    if has_healthy && service.operator_dirs(&documents).is_none() && !service.is_started_directly().await? {
-        lost.push(format!("all checks, because {NO_DIR_REASON}"));
+    if has_healthy && service.first_and_last_config_dir(&documents).is_none() && !service.is_started_directly().await? {
+        lost.push(format!("all checks, because {NO_CONFIG_DIR_REASON}"));
     }
     // Consul reads `-hcl` after all files.
-    documents.retain(|it| it.origin == configuration::COMMAND_LINE);
-    for (id, _) in definitions::tokens(&documents) {
+    documents.retain(|it| it.origin == configuration::COMMAND_LINE_ORIGIN);
+    for (id, _) in definitions::tokens_by_service_id(&documents) {
         if rows.checks.iter().any(|row| row.check.service_id == id && row.check.status != "critical") {
             lost.push(format!("the service {id}, which is defined with -hcl"));
         }
@@ -153,70 +171,72 @@ pub(crate) async fn forecast(host: &Installation, konsul: &Client) -> anyhow::Re
 }
 
 /// Removes the start files, which would hide later changes of the operator's files, and gives Consul the files of its checks again.
-async fn remove_start_files(service: &Service) -> anyhow::Result<()> {
-    service.start_files().iter().try_for_each(|path| system::remove(path))?;
+async fn remove_temporary_config(service: &ConsulUnit) -> anyhow::Result<()> {
+    service.temporary_config_paths().iter().try_for_each(|path| system::remove_file_durably(path))?;
     saved_checks::restore(&service.data_dir)?;
-    if service.start_drop_in().exists() {
-        system::remove(&service.start_drop_in())?;
+    if service.config_dirs_drop_in_path().exists() {
+        system::remove_file_durably(&service.config_dirs_drop_in_path())?;
         systemctl(&["daemon-reload"]).await?;
     }
     Ok(())
 }
 
 /// Removes all that was added for a start. Consul has ended, or has started completely.
-pub(crate) async fn remove(host: &Installation) -> anyhow::Result<()> {
+pub(crate) async fn undo_start_preparation(host: &Installation) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
-    remove_start_files(&host.service).await?;
+    remove_temporary_config(&host.service).await?;
     saved_checks::discard(data_dir, &saved_checks::list(data_dir)?)
 }
 
 /// Removes the copies of Consul's files, when it no longer runs aside.
-pub(crate) fn remove_copies() -> anyhow::Result<()> {
-    if Path::new(COPIES_DIR).exists() {
-        fs::remove_dir_all(COPIES_DIR).with_context(|| format!("remove {COPIES_DIR}"))?;
+pub(crate) fn remove_config_copies() -> anyhow::Result<()> {
+    if Path::new(CONFIG_COPIES_DIR).exists() {
+        fs::remove_dir_all(CONFIG_COPIES_DIR).with_context(|| format!("remove {CONFIG_COPIES_DIR}"))?;
     }
     Ok(())
 }
 
 /// Ends a start. A check that a client has deregistered during it does not get its file again.
-pub(crate) async fn complete_start(host: &Installation, target: Target) -> anyhow::Result<()> {
+pub(crate) async fn clean_up_after_start(host: &Installation, target: PortTarget) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
     let documents = host.service.configuration();
     let mut services: BTreeSet<String> =
         AgentData::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
-    services.extend(definitions::tokens(&documents).into_iter().map(|(id, _)| id.to_owned()));
+    services.extend(definitions::tokens_by_service_id(&documents).into_iter().map(|(id, _)| id.to_owned()));
     let mut visible = BTreeMap::new();
     let mut gone = Vec::new();
     for (name, row) in saved_checks::list(data_dir)? {
-        let consul = host.consul(target, row.token.parse()?);
+        let consul = host.consul_client(target, row.token.parse()?);
         if !visible.contains_key(&row.token) {
             visible.insert(row.token.clone(), consul.get::<Json>("/v1/agent/checks").await.ok());
         }
         let is_missing = visible[&row.token].as_ref().is_some_and(|checks| checks[&row.check.id].is_null());
-        if !services.contains(&row.check.service_id) || (is_missing && may_read(&consul, &host.name, &row).await) {
+        if !services.contains(&row.check.service_id) || (is_missing && may_read_check(&consul, &host.name, &row).await)
+        {
             gone.push((name, row));
         }
     }
     saved_checks::discard(data_dir, &gone)?;
-    remove(host).await
+    undo_start_preparation(host).await
 }
 
 /// Returns whether this client would see the check. In doubt the check stays, because a service without it counts as healthy.
-async fn may_read(consul: &Client, node: &str, row: &StoredCheck) -> bool {
+async fn may_read_check(consul: &Client, node: &str, row: &StoredCheck) -> bool {
     let path = match row.check.service_id.as_str() {
-        "" => ApiPath::below("/v1/catalog/node/", node),
-        id => ApiPath::below("/v1/agent/service/", id),
+        "" => ApiPath::of_object("/v1/catalog/node/", node),
+        id => ApiPath::of_object("/v1/agent/service/", id),
     };
     consul.get::<Json>(path).await.is_ok_and(|found| found.is_object())
 }
 
 /// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
 /// Fails if Consul does not start without them either.
-pub(crate) async fn fall_back_if_late(host: &Installation) -> anyhow::Result<()> {
-    let written = host.service.start_files().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
+pub(crate) async fn fall_back_to_plain_start(host: &Installation) -> anyhow::Result<()> {
+    let written =
+        host.service.temporary_config_paths().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
     if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
-        remove_start_files(&host.service).await?;
-        host.systemd(UnitAction::StartConsul).await?;
+        remove_temporary_config(&host.service).await?;
+        host.run_unit_action(UnitAction::StartConsul).await?;
     } else if written.is_none() {
         host.check_consul_has_not_failed().await?;
     }
@@ -230,11 +250,11 @@ mod tests {
     #[test]
     fn a_wrapper_script_is_not_bypassed() {
         let direct = "ExecStart=/usr/bin/consul agent $OPTIONS\n";
-        assert!(starts_directly(&format!("# /lib/consul.service\n{direct}")));
-        assert!(!starts_directly(&format!(
+        assert!(starts_without_wrapper(&format!("# /lib/consul.service\n{direct}")));
+        assert!(!starts_without_wrapper(&format!(
             "# /lib/consul.service\n{direct}\n# /etc/own.conf\nExecStart=\nExecStart=/bin/start"
         )));
-        assert!(!starts_directly(&format!(
+        assert!(!starts_without_wrapper(&format!(
             "# /lib/consul.service\nExecStart=/bin/start\n\n# /run/60-konsul-migrate.conf\n{direct}"
         )));
     }

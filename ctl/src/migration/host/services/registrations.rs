@@ -4,12 +4,12 @@ use crate::{
     client::{ApiRequest, Client, ClientError},
     hcl,
     import::transfer::{self, Report},
-    json::{select_fields, text, without_empty},
+    json::{select_fields, str_field, without_empty_fields},
     migration::{
         consul::{
-            configuration::Document,
+            configuration::ConfigSource,
             definitions,
-            stored::{AgentData, SERVICE_FIELDS, TtlReport, UNSUPPORTED_FIELDS, job_fields},
+            stored::{AgentData, SERVICE_FIELDS, TtlReport, UNSUPPORTED_FIELDS, check_definition_fields},
         },
         host::installation::Installation,
     },
@@ -42,19 +42,19 @@ pub(crate) struct Registration {
 /// The registrations of one agent, in the form of requests to another one.
 #[derive(Debug, Default)]
 pub(crate) struct Registrations {
-    pub(crate) all: BTreeMap<RegistrationId, Registration>,
+    pub(crate) by_id: BTreeMap<RegistrationId, Registration>,
     /// The last report of each TTL check.
-    reports: BTreeMap<String, TtlReport>,
+    ttl_reports: BTreeMap<String, TtlReport>,
     /// The reasons, by the id of the service; empty: the host.
-    pub(crate) maintenance: BTreeMap<String, String>,
+    pub(crate) maintenance_reasons: BTreeMap<String, String>,
 }
 
 /// Copies in one direction, again and again. It sends only what has changed.
 #[derive(Debug, Default)]
-pub(crate) struct Copier {
+pub(crate) struct RegistrationCopier {
     /// The bodies that the receiver has.
-    pub(crate) registered: BTreeMap<RegistrationId, Value>,
-    reported: BTreeMap<String, TtlReport>,
+    pub(crate) sent_bodies: BTreeMap<RegistrationId, Value>,
+    sent_ttl_reports: BTreeMap<String, TtlReport>,
 }
 
 impl RegistrationId {
@@ -70,7 +70,7 @@ impl RegistrationId {
         id
     }
 
-    pub(crate) fn registration(&self, body: &Value) -> anyhow::Result<ApiRequest> {
+    pub(crate) fn register_request(&self, body: &Value) -> anyhow::Result<ApiRequest> {
         ApiRequest::put(format!("/v1/agent/{}/register", self.kind())).json(body)
     }
 }
@@ -89,23 +89,23 @@ impl Registration {
     }
 
     /// Returns the services of Consul's files by id. Their bodies contain only tags.
-    pub(crate) fn from_files(documents: &[Document]) -> BTreeMap<String, Self> {
-        let services = definitions::blocks(documents, ["service", "services"]).into_iter();
+    pub(crate) fn from_files(documents: &[ConfigSource]) -> BTreeMap<String, Self> {
+        let services = definitions::definition_blocks(documents, ["service", "services"]).into_iter();
         let one = |(service, (id, token)): (_, (&str, &str))| {
-            let body = json!({ "Tags": hcl::field(service, "tags").map(hcl::Value::texts) });
+            let body = json!({ "Tags": hcl::find_field(service, "tags").map(hcl::Value::string_list) });
             let unknown_fields = definitions::unknown_fields(service);
             (id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields })
         };
-        services.zip(definitions::tokens(documents)).map(one).collect()
+        services.zip(definitions::tokens_by_service_id(documents)).map(one).collect()
     }
 
-    pub(crate) fn is_refused_service(&self) -> bool {
+    pub(crate) fn is_unsupported_service(&self) -> bool {
         UNSUPPORTED_FIELDS.iter().any(|field| self.body.get(field).is_some())
     }
 
     /// Returns the service of a check.
-    pub(crate) fn service(&self) -> RegistrationId {
-        RegistrationId::Service(text(&self.body, "ServiceID").to_owned())
+    pub(crate) fn owning_service_id(&self) -> RegistrationId {
+        RegistrationId::Service(str_field(&self.body, "ServiceID").to_owned())
     }
 }
 
@@ -115,17 +115,17 @@ impl Registrations {
         if let Some(job) = job {
             let mut body =
                 omit_empty_fields(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
-            job_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
-            self.all.insert(RegistrationId::Check(id.clone()), Registration { body, ..rest });
+            check_definition_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
+            self.by_id.insert(RegistrationId::Check(id.clone()), Registration { body, ..rest });
         } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
-            self.maintenance.insert(service_id.clone(), notes.clone());
+            self.maintenance_reasons.insert(service_id.clone(), notes.clone());
         }
     }
 
     pub(crate) fn from_konsul(rows: &HostDefinitions) -> Self {
         let mut own = Self::default();
         for row in &rows.services {
-            own.all.insert(
+            own.by_id.insert(
                 RegistrationId::Service(row.service.id.clone()),
                 Registration::from_service(&json!(row.service)),
             );
@@ -133,18 +133,19 @@ impl Registrations {
         for row in &rows.checks {
             own.add_check(&row.check, row.job.as_ref(), Registration::default());
             if row.is_ttl() {
-                own.reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
+                own.ttl_reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
             }
         }
         own
     }
 
     pub(crate) fn from_consul(stored: AgentData) -> Self {
-        let mut own = Self { reports: stored.reports, ..Self::default() };
+        let mut own = Self { ttl_reports: stored.ttl_reports, ..Self::default() };
         for (id, row) in stored.services {
             let body = Registration::from_service(&row.service).body;
             let unknown_fields = row.unknown_fields();
-            own.all.insert(RegistrationId::Service(id), Registration { body, token: Some(row.token), unknown_fields });
+            own.by_id
+                .insert(RegistrationId::Service(id), Registration { body, token: Some(row.token), unknown_fields });
         }
         for row in stored.checks.into_values() {
             let unknown_fields = row.unknown_fields();
@@ -160,7 +161,7 @@ fn omit_empty_fields(mut body: Value) -> Value {
     let has_keys = |value: &Value| value.as_object().is_some_and(|it| !it.is_empty());
     body.as_object_mut()
         .into_iter()
-        .for_each(|fields| fields.retain(|_, it| has_keys(it) || without_empty(it).is_some()));
+        .for_each(|fields| fields.retain(|_, it| has_keys(it) || without_empty_fields(it).is_some()));
     body
 }
 
@@ -169,7 +170,7 @@ pub(crate) async fn konsul_definitions(konsul: &Client) -> anyhow::Result<HostDe
 }
 
 /// Sends a request with this token, which Consul then keeps for the registration. If there is none, or it is refused, uses that of `agent`.
-pub(crate) async fn send_as(
+pub(crate) async fn send_with_token(
     token: Option<&str>,
     request: &ApiRequest,
     agent: &Client,
@@ -183,7 +184,7 @@ pub(crate) async fn send_as(
     transfer::try_write(request, agent).await
 }
 
-impl Copier {
+impl RegistrationCopier {
     /// Gives Konsul what clients have registered in Consul. Returns what stays behind.
     pub(crate) async fn copy_to_konsul(
         &mut self,
@@ -194,26 +195,26 @@ impl Copier {
         let mut rows = konsul_definitions(konsul).await?;
         // `back` has registered these only for their tags.
         for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
-            wanted.all.remove(&RegistrationId::Service(row.service.id.clone()));
+            wanted.by_id.remove(&RegistrationId::Service(row.service.id.clone()));
         }
         // The coordinator names proxies as losses of the mesh.
-        let proxies = wanted.all.iter().filter(|(_, it)| it.body.get("Kind").is_some());
+        let proxies = wanted.by_id.iter().filter(|(_, it)| it.body.get("Kind").is_some());
         let proxies: BTreeSet<RegistrationId> = proxies.map(|(subject, _)| subject.clone()).collect();
-        wanted.all.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.service()));
+        wanted.by_id.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.owning_service_id()));
         // Consul keeps the last report of a check that was removed from its files.
         let of_ttl: BTreeSet<&String> =
             rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
         wanted
-            .reports
-            .retain(|id, _| of_ttl.contains(id) || wanted.all.contains_key(&RegistrationId::Check(id.clone())));
+            .ttl_reports
+            .retain(|id, _| of_ttl.contains(id) || wanted.by_id.contains_key(&RegistrationId::Check(id.clone())));
         rows.services.retain(|row| !row.is_in_file);
         rows.checks.retain(|row| !row.is_in_file);
         let mut losses = Vec::new();
-        for (subject, it) in &mut wanted.all {
+        for (subject, it) in &mut wanted.by_id {
             it.token = None;
             if matches!(subject, RegistrationId::Service(_))
                 && !it.unknown_fields.is_empty()
-                && !it.is_refused_service()
+                && !it.is_unsupported_service()
             {
                 losses.push(format!("{} of {subject}: Konsul does not support it", it.unknown_fields.join(", ")));
             }
@@ -230,36 +231,39 @@ impl Copier {
     ) -> anyhow::Result<Vec<String>> {
         let mut report = Report::default();
         let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
-            let refusal = send_as(token, &request, agent).await?;
-            refusal.iter().for_each(|why| report.record_loss(&what, why));
+            let refusal = send_with_token(token, &request, agent).await?;
+            refusal.iter().for_each(|why| report.record_not_copied(&what, why));
             anyhow::Ok(refusal.is_none())
         };
         let is_gone =
-            |subject: &RegistrationId| existing.all.contains_key(subject) && !wanted.all.contains_key(subject);
+            |subject: &RegistrationId| existing.by_id.contains_key(subject) && !wanted.by_id.contains_key(subject);
         // A service takes its checks with it. Without them, it would be healthy for a moment.
-        for (subject, _) in existing.all.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.service())) {
-            let path = ApiPath::below(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
+        for (subject, _) in
+            existing.by_id.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.owning_service_id()))
+        {
+            let path = ApiPath::of_object(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
             send(format!("the removal of the {subject}"), None, ApiRequest::put(path)).await?;
         }
-        self.registered.retain(|subject, _| existing.all.contains_key(subject));
-        self.reported.retain(|id, _| wanted.reports.contains_key(id));
-        for (subject, Registration { body, token, .. }) in &wanted.all {
-            let is_current = self.registered.get(subject) == Some(body);
-            if !is_current && send(subject.to_string(), token.as_deref(), subject.registration(body)?).await? {
-                self.reported.remove(subject.id());
-                self.registered.insert(subject.clone(), body.clone());
+        self.sent_bodies.retain(|subject, _| existing.by_id.contains_key(subject));
+        self.sent_ttl_reports.retain(|id, _| wanted.ttl_reports.contains_key(id));
+        for (subject, Registration { body, token, .. }) in &wanted.by_id {
+            let is_current = self.sent_bodies.get(subject) == Some(body);
+            if !is_current && send(subject.to_string(), token.as_deref(), subject.register_request(body)?).await? {
+                self.sent_ttl_reports.remove(subject.id());
+                self.sent_bodies.insert(subject.clone(), body.clone());
             }
         }
-        for (id, state) in &wanted.reports {
-            let request = ApiRequest::put(ApiPath::below("/v1/agent/check/update/", id)).json(&state.body())?;
-            if self.reported.get(id) != Some(state)
+        for (id, state) in &wanted.ttl_reports {
+            let request =
+                ApiRequest::put(ApiPath::of_object("/v1/agent/check/update/", id)).json(&state.request_body())?;
+            if self.sent_ttl_reports.get(id) != Some(state)
                 && send(format!("the status of the check {id}"), None, request).await?
             {
-                self.reported.insert(id.clone(), state.clone());
+                self.sent_ttl_reports.insert(id.clone(), state.clone());
             }
         }
-        for id in wanted.maintenance.keys().chain(existing.maintenance.keys()) {
-            let differs = wanted.maintenance.contains_key(id) != existing.maintenance.contains_key(id);
+        for id in wanted.maintenance_reasons.keys().chain(existing.maintenance_reasons.keys()) {
+            let differs = wanted.maintenance_reasons.contains_key(id) != existing.maintenance_reasons.contains_key(id);
             if differs && !is_gone(&RegistrationId::Service(id.clone())) {
                 send("a maintenance".to_owned(), None, maintenance_request(id, wanted)).await?;
             }
@@ -269,12 +273,12 @@ impl Copier {
 }
 
 pub(crate) fn maintenance_request(service_id: &str, wanted: &Registrations) -> ApiRequest {
-    let reason = wanted.maintenance.get(service_id);
+    let reason = wanted.maintenance_reasons.get(service_id);
     let path = match service_id {
         "" => ApiPath::new("/v1/agent/maintenance"),
-        id => ApiPath::below("/v1/agent/service/maintenance/", id),
+        id => ApiPath::of_object("/v1/agent/service/maintenance/", id),
     };
-    ApiRequest::put(path.with("enable", &reason.is_some()).with_some("reason", reason))
+    ApiRequest::put(path.with_param("enable", &reason.is_some()).with_optional_param("reason", reason))
 }
 
 #[cfg(test)]
@@ -304,7 +308,10 @@ mod tests {
             json!({ "ID": "w", "Name": "web", "Port": 80 }),
             json!({ "ID": "c", "Name": "n", "ServiceID": "w", "TTL": "5ns" }),
         ];
-        assert_eq!(found.all.into_values().map(|it| it.body).collect::<Vec<_>>(), expected);
-        assert_eq!((found.reports["c"].check.status.as_str(), found.maintenance["w"].as_str()), ("critical", "disk"));
+        assert_eq!(found.by_id.into_values().map(|it| it.body).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            (found.ttl_reports["c"].check.status.as_str(), found.maintenance_reasons["w"].as_str()),
+            ("critical", "disk")
+        );
     }
 }

@@ -11,7 +11,7 @@ use rustix::{
 use std::{collections::BTreeSet, ffi::OsString, os::fd::OwnedFd, path::Path};
 
 /// Opens `checks` and the directory in it. Consul's user owns the first, so root follows no link in their place.
-fn open(data_dir: &Path) -> rustix::io::Result<[OwnedFd; 2]> {
+fn open_check_dirs(data_dir: &Path) -> rustix::io::Result<[OwnedFd; 2]> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let checks = openat(CWD, data_dir.join("checks"), flags, Mode::empty())?;
     ignore_existing(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
@@ -32,7 +32,7 @@ fn for_each_file(
     if files.is_empty() {
         return Ok(());
     }
-    let changed = open(data_dir).and_then(|dirs| {
+    let changed = open_check_dirs(data_dir).and_then(|dirs| {
         files.iter().try_for_each(|(name, _)| ignore_existing(one(&dirs, name)))?;
         fsync(&dirs[1])?;
         // This fails while it has files.

@@ -3,17 +3,17 @@
 use crate::{
     client::{ApiRequest, Client},
     import::transfer,
-    json::{elements, text},
+    json::{array_field, str_field},
     migration::{
         consul::{
-            configuration::{self, Document},
+            configuration::{self, ConfigSource},
             definitions,
         },
         host::{
             config::{konsul_toml::Config, validation},
             installation::Installation,
             substitute,
-            system::{self, Readers},
+            system::{self, ReadableBy},
         },
         seam::Marker,
     },
@@ -30,11 +30,11 @@ use std::{
 };
 use tokio::{io::AsyncWriteExt as _, net::UnixListener};
 
-pub(crate) const FILE: &str = "/etc/konsul/services.d/from-consul.json";
+pub(crate) const CONVERTED_SERVICES_PATH: &str = "/etc/konsul/services.d/from-consul.json";
 /// The daemon connects to this socket at each request for a reload.
-pub(crate) const SOCKET: &str = "/run/konsul/migrate.sock";
-const LAST_CONVERSION: &str = "service-files.json";
-const DEFINITION_LISTS: [&str; 2] = ["services", "checks"];
+pub(crate) const RELOAD_SOCKET_PATH: &str = "/run/konsul/migrate.sock";
+const LAST_CONVERSION_FILE: &str = "service-files.json";
+const DEFINITION_LIST_FIELDS: [&str; 2] = ["services", "checks"];
 
 /// The result of a conversion. The next one recognizes the operator's changes by it.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -47,32 +47,41 @@ struct Conversion {
 }
 
 impl Conversion {
-    fn from_documents(written: Value, documents: &[Document]) -> Self {
+    fn from_config_sources(written: Value, documents: &[ConfigSource]) -> Self {
         let mut settings = BTreeMap::<_, Vec<_>>::new();
         for (name, value) in documents.iter().flat_map(|it| it.settings.iter().flatten()) {
-            settings.entry(name.to_lowercase()).or_default().push(value.json());
+            settings.entry(name.to_lowercase()).or_default().push(value.to_json());
         }
         settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
         Self { written, settings, omitted: definitions::omitted_parts(documents).collect() }
     }
 
-    fn last() -> Option<Self> {
-        read(&system::state_path(LAST_CONVERSION))
+    fn load_last() -> Option<Self> {
+        read_json(&system::state_path(LAST_CONVERSION_FILE))
     }
 
-    fn record(&self) -> anyhow::Result<()> {
-        system::save(&system::state_path(LAST_CONVERSION), serde_json::to_vec(self)?, Readers::Root)
+    fn save_as_last(&self) -> anyhow::Result<()> {
+        system::write_file_durably(
+            &system::state_path(LAST_CONVERSION_FILE),
+            serde_json::to_vec(self)?,
+            ReadableBy::Root,
+        )
     }
 
-    fn write(&self) -> anyhow::Result<()> {
-        system::save(Path::new(FILE), format!("{:#}\n", self.written), Readers::Konsul)?;
-        self.record()
+    fn write_services_file(&self) -> anyhow::Result<()> {
+        system::write_file_durably(
+            Path::new(CONVERTED_SERVICES_PATH),
+            format!("{:#}\n", self.written),
+            ReadableBy::Konsul,
+        )?;
+        self.save_as_last()
     }
 
     /// Returns whether the file has neither this content nor that of the last conversion.
     fn would_overwrite_edits(&self, last: Option<&Self>) -> bool {
         let is_ours = |found: Value| found == self.written || last.is_some_and(|last| found == last.written);
-        Path::new(FILE).exists() && !read(Path::new(FILE)).is_some_and(is_ours)
+        Path::new(CONVERTED_SERVICES_PATH).exists()
+            && !read_json(Path::new(CONVERTED_SERVICES_PATH)).is_some_and(is_ours)
     }
 
     fn changed_settings<'c>(&'c self, last: &'c Self) -> BTreeSet<&'c String> {
@@ -81,21 +90,21 @@ impl Conversion {
     }
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-fn read_errors(documents: &[Document]) -> Vec<String> {
+fn config_read_errors(documents: &[ConfigSource]) -> Vec<String> {
     documents.iter().filter_map(|it| Some(format!("read {}: {}", it.origin, it.settings.as_ref().err()?))).collect()
 }
 
 fn id(definition: &Value) -> &str {
-    let ids = ["id", "check_id", "checkid", "name"].map(|field| text(definition, field));
+    let ids = ["id", "check_id", "checkid", "name"].map(|field| str_field(definition, field));
     ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default()
 }
 
 /// Returns the reason why the daemon would refuse a file with this content.
-fn refusal(content: &Value) -> anyhow::Result<Option<String>> {
+fn daemon_rejection_reason(content: &Value) -> anyhow::Result<Option<String>> {
     let mut config = Config::default();
     // The name of the host need not be valid.
     config.set("node.name", "draft", "this check");
@@ -108,9 +117,9 @@ fn accepted_content(
     previous: &Value,
     refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<(Value, Vec<String>)> {
-    for list in DEFINITION_LISTS {
+    for list in DEFINITION_LIST_FIELDS {
         // As in Consul, the last definition of an id applies.
-        let all = elements(&wanted, list);
+        let all = array_field(&wanted, list);
         let is_last = |(at, one): &(usize, &Value)| all[at + 1..].iter().all(|later| id(later) != id(one));
         wanted[list] = all.iter().enumerate().filter(is_last).map(|(_, one)| one.clone()).collect();
     }
@@ -119,12 +128,12 @@ fn accepted_content(
         return Ok((wanted, mistakes));
     }
     let mut kept = json!({ "services": [], "checks": [] });
-    for list in DEFINITION_LISTS {
-        for definition in elements(&wanted, list) {
-            let before = elements(previous, list).iter().find(|it| id(it) == id(definition) && *it != definition);
+    for list in DEFINITION_LIST_FIELDS {
+        for definition in array_field(&wanted, list) {
+            let before = array_field(previous, list).iter().find(|it| id(it) == id(definition) && *it != definition);
             for candidate in std::iter::once(definition).chain(before) {
                 let mut draft = kept.clone();
-                draft[list] = elements(&kept, list).iter().chain([candidate]).cloned().collect();
+                draft[list] = array_field(&kept, list).iter().chain([candidate]).cloned().collect();
                 let Some(why) = refusal(&draft)? else {
                     kept = draft;
                     break;
@@ -137,78 +146,82 @@ fn accepted_content(
 }
 
 async fn validate_content(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
-    tokio::task::spawn_blocking(move || accepted_content(wanted, &previous, refusal)).await?
+    tokio::task::spawn_blocking(move || accepted_content(wanted, &previous, daemon_rejection_reason)).await?
 }
 
 /// Follows Consul's files before the switch.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceFiles {
+pub(crate) struct ServiceFileSync {
     /// The definitions and the settings at the last copy.
     last_copied: Option<Value>,
     /// The definitions that Konsul refuses, with the reasons.
-    pub(crate) refusals: Vec<String>,
+    pub(crate) rejected_definitions: Vec<String>,
 }
 
-impl ServiceFiles {
+impl ServiceFileSync {
     /// Gives Konsul the definitions that Consul's files have now.
     pub(crate) async fn copy(&mut self, host: &Installation, konsul: &Client) -> anyhow::Result<()> {
         let documents = host.service.configuration();
-        if let Some(why) = read_errors(&documents).pop() {
+        if let Some(why) = config_read_errors(&documents).pop() {
             bail!(why);
         }
-        let mut conversion = Conversion::from_documents(definitions::services_file(&documents), &documents);
+        let mut conversion =
+            Conversion::from_config_sources(definitions::services_file_content(&documents), &documents);
         let seen = Some(json!(conversion));
         if self.last_copied == seen {
             return Ok(());
         }
-        (conversion.written, self.refusals) = validate_content(conversion.written, Value::Null).await?;
+        (conversion.written, self.rejected_definitions) = validate_content(conversion.written, Value::Null).await?;
         // Consul is in charge, so its files apply. `back` has named the edits as a loss.
-        if conversion.would_overwrite_edits(Conversion::last().as_ref()) {
-            fs::rename(FILE, format!("{FILE}.edited")).with_context(|| format!("rename {FILE}"))?;
+        if conversion.would_overwrite_edits(Conversion::load_last().as_ref()) {
+            fs::rename(CONVERTED_SERVICES_PATH, format!("{CONVERTED_SERVICES_PATH}.edited"))
+                .with_context(|| format!("rename {CONVERTED_SERVICES_PATH}"))?;
         }
-        conversion.write()?;
+        conversion.write_services_file()?;
         let refusal = transfer::try_write(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
-        self.refusals.extend(refusal.map(|why| format!("the definitions in {FILE}: {why}")));
+        self.rejected_definitions
+            .extend(refusal.map(|why| format!("the definitions in {CONVERTED_SERVICES_PATH}: {why}")));
         self.last_copied = seen;
         Ok(())
     }
 }
 
 /// Returns whether Konsul's file has edits that Consul's files lack. Fails if Consul could not start with those.
-pub(crate) fn has_edits(documents: &[Document]) -> anyhow::Result<bool> {
-    if let Some(why) = read_errors(documents).pop() {
+pub(crate) fn has_manual_edits(documents: &[ConfigSource]) -> anyhow::Result<bool> {
+    if let Some(why) = config_read_errors(documents).pop() {
         bail!(why);
     }
-    Ok(Conversion::from_documents(definitions::services_file(documents), documents)
-        .would_overwrite_edits(Conversion::last().as_ref()))
+    Ok(Conversion::from_config_sources(definitions::services_file_content(documents), documents)
+        .would_overwrite_edits(Conversion::load_last().as_ref()))
 }
 
 /// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
 pub(crate) fn adopt_legacy_file(host: &Installation) -> anyhow::Result<()> {
     let documents = host.service.configuration();
-    let unedited = read::<Value>(Path::new(FILE)).filter(|found| *found == definitions::services_file(&documents));
-    let conversion = Conversion::from_documents(unedited.unwrap_or_default(), &documents);
-    if Conversion::last().is_none() { conversion.record() } else { Ok(()) }
+    let unedited = read_json::<Value>(Path::new(CONVERTED_SERVICES_PATH))
+        .filter(|found| *found == definitions::services_file_content(&documents));
+    let conversion = Conversion::from_config_sources(unedited.unwrap_or_default(), &documents);
+    if Conversion::load_last().is_none() { conversion.save_as_last() } else { Ok(()) }
 }
 
 /// Converts the files after the switch. Returns their mistakes.
 async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
     let documents = host.service.configuration();
-    let mut mistakes = read_errors(&documents);
+    let mut mistakes = config_read_errors(&documents);
     let is_complete = mistakes.is_empty();
     ensure!(
-        !is_complete || configuration::text(&documents, "data_dir").is_some(),
+        !is_complete || configuration::effective_setting(&documents, "data_dir").is_some(),
         "the configuration of Consul was removed, so its services stay as they are; run `sudo konsulctl migrate finish`"
     );
-    let last = Conversion::last().unwrap_or_default();
-    let mut wanted = definitions::services_file(&documents);
+    let last = Conversion::load_last().unwrap_or_default();
+    let mut wanted = definitions::services_file_content(&documents);
     // A definition that is missing may be in the file that cannot be read.
-    for list in DEFINITION_LISTS.into_iter().filter(|_| !is_complete) {
-        wanted[list] = elements(&last.written, list).iter().chain(elements(&wanted, list)).cloned().collect();
+    for list in DEFINITION_LIST_FIELDS.into_iter().filter(|_| !is_complete) {
+        wanted[list] = array_field(&last.written, list).iter().chain(array_field(&wanted, list)).cloned().collect();
     }
     let (written, refusals) = validate_content(wanted, last.written.clone()).await?;
     mistakes.extend(refusals);
-    let mut conversion = Conversion::from_documents(written, &documents);
+    let mut conversion = Conversion::from_config_sources(written, &documents);
     if !is_complete {
         conversion.settings.clone_from(&last.settings);
         conversion.omitted.extend(last.omitted.clone());
@@ -218,28 +231,28 @@ async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
         |name| format!("the change of `{name}` in Consul's files has no effect; Konsul's settings are in /etc/konsul");
     mistakes.extend(conversion.changed_settings(&last).into_iter().map(ignored));
     if conversion.written == last.written {
-        conversion.record()?;
+        conversion.save_as_last()?;
     } else if conversion.would_overwrite_edits(Some(&last)) {
         mistakes.push(format!(
-            "{FILE} may have edits, so the changes in Consul's files have no effect; move the edits there, delete \
+            "{CONVERTED_SERVICES_PATH} may have edits, so the changes in Consul's files have no effect; move the edits there, delete \
              from-consul.json, and reload again"
         ));
     } else {
-        conversion.write()?;
+        conversion.write_services_file()?;
     }
     Ok(mistakes)
 }
 
 /// Responds to the daemon's requests for a conversion.
 pub(crate) async fn serve_reloads(host: &Installation) -> anyhow::Result<Infallible> {
-    system::remove(Path::new(SOCKET))?;
-    let listener = UnixListener::bind(SOCKET).with_context(|| format!("listen at {SOCKET}"))?;
-    chown(SOCKET, None, Some(system::konsul_group()?.gid.as_raw()))
-        .and_then(|()| fs::set_permissions(SOCKET, Permissions::from_mode(0o660)))
-        .with_context(|| format!("set the permissions of {SOCKET}"))?;
+    system::remove_file_durably(Path::new(RELOAD_SOCKET_PATH))?;
+    let listener = UnixListener::bind(RELOAD_SOCKET_PATH).with_context(|| format!("listen at {RELOAD_SOCKET_PATH}"))?;
+    chown(RELOAD_SOCKET_PATH, None, Some(system::konsul_group()?.gid.as_raw()))
+        .and_then(|()| fs::set_permissions(RELOAD_SOCKET_PATH, Permissions::from_mode(0o660)))
+        .with_context(|| format!("set the permissions of {RELOAD_SOCKET_PATH}"))?;
     loop {
-        let (mut stream, _) = listener.accept().await.with_context(|| format!("accept at {SOCKET}"))?;
-        let is_due = host.has_marker(Marker::HandedOver) && !substitute::is_permanent(host);
+        let (mut stream, _) = listener.accept().await.with_context(|| format!("accept at {RELOAD_SOCKET_PATH}"))?;
+        let is_due = host.has_marker(Marker::RegistrationsHandedOver) && !substitute::is_placeholder_permanent(host);
         let mistakes = if is_due { reload(host).await } else { Ok(Vec::new()) };
         let mistakes = mistakes.unwrap_or_else(|error| vec![format!("{error:#}")]);
         // The daemon reports a response that it does not get.

@@ -1,16 +1,18 @@
 //! Gives the agent of Consul the services and checks that have changed since the switch.
 
 use super::{
-    registrations::{Copier, Registration, RegistrationId, Registrations, konsul_definitions, maintenance_request},
-    service_files::{self, FILE},
+    registrations::{
+        Registration, RegistrationCopier, RegistrationId, Registrations, konsul_definitions, maintenance_request,
+    },
+    service_files::{self, CONVERTED_SERVICES_PATH},
 };
 use crate::{
     client::Client,
     import::transfer::{self, Report},
-    json::{elements, unknown_fields_message},
+    json::{array_field, unknown_fields_message},
     migration::{
         consul::{
-            configuration::{self, Document},
+            configuration::{self, ConfigSource},
             definitions,
             stored::AgentData,
         },
@@ -22,52 +24,56 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The registrations that Consul has, and those that it has to have after `back`. An unchanged one is equal in both.
-struct WriteBack {
+struct WriteBackPlan {
     existing: Registrations,
     wanted: Registrations,
     report: Report,
 }
 
-impl WriteBack {
+impl WriteBackPlan {
     async fn read(installation: &Installation, konsul: &Client) -> anyhow::Result<Self> {
         let service = &installation.service;
         let documents = service.configuration();
         let mut plan = Self::plan(&documents, AgentData::read(&service.data_dir)?, &konsul_definitions(konsul).await?);
-        if service_files::has_edits(&documents)? {
-            plan.report.record_loss(&format!("the changes in {FILE}"), "Consul uses its own files, which differ");
+        if service_files::has_manual_edits(&documents)? {
+            plan.report.record_not_copied(
+                &format!("the changes in {CONVERTED_SERVICES_PATH}"),
+                "Consul uses its own files, which differ",
+            );
         }
         Ok(plan)
     }
 
-    fn plan(documents: &[Document], stored: AgentData, rows: &HostDefinitions) -> Self {
+    fn plan(documents: &[ConfigSource], stored: AgentData, rows: &HostDefinitions) -> Self {
         let existing = Registrations::from_consul(stored);
         let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: Report::default() };
-        plan.omit_files(documents, rows);
-        plan.keep_unknown();
-        let runs_scripts = configuration::text(documents, "enable_script_checks").is_some_and(|(it, _)| it == "true");
+        plan.omit_file_definitions(documents, rows);
+        plan.keep_consul_only_data();
+        let runs_scripts =
+            configuration::effective_setting(documents, "enable_script_checks").is_some_and(|(it, _)| it == "true");
         for row in &rows.checks {
             let subject = RegistrationId::Check(row.check.id.clone());
-            let Some(check) = plan.wanted.all.get(&subject) else { continue };
-            let of_service = plan.wanted.all.get(&check.service()).and_then(|it| it.token.clone());
+            let Some(check) = plan.wanted.by_id.get(&subject) else { continue };
+            let of_service = plan.wanted.by_id.get(&check.owning_service_id()).and_then(|it| it.token.clone());
             let mut check = Registration { token: check.token.clone().or(of_service), ..check.clone() };
-            if plan.existing.all.get(&subject).is_some_and(|it| it.body == check.body) {
+            if plan.existing.by_id.get(&subject).is_some_and(|it| it.body == check.body) {
                 continue;
             }
             if check.body.get("OSService").is_some() || (check.body.get("ScriptArgs").is_some() && !runs_scripts) {
-                plan.report.record_loss(&subject.to_string(), "this Consul does not accept a check of this type");
-                plan.wanted.all.remove(&subject);
+                plan.report.record_not_copied(&subject.to_string(), "this Consul does not accept a check of this type");
+                plan.wanted.by_id.remove(&subject);
             } else {
                 check.body["Status"] = row.check.status.as_str().into();
-                plan.wanted.all.insert(subject, check);
+                plan.wanted.by_id.insert(subject, check);
             }
         }
         plan
     }
 
     /// Omits what Consul's own files define, except for services whose tags clients may have changed.
-    fn omit_files(&mut self, documents: &[Document], rows: &HostDefinitions) {
+    fn omit_file_definitions(&mut self, documents: &[ConfigSource], rows: &HostDefinitions) {
         let services = Registration::from_files(documents);
-        let checks = definitions::blocks(documents, ["checks", "check"]);
+        let checks = definitions::definition_blocks(documents, ["checks", "check"]);
         let checks: BTreeSet<&str> = checks.into_iter().map(definitions::name).collect();
         let mut omitted = Vec::new();
         for row in &rows.services {
@@ -75,8 +81,8 @@ impl WriteBack {
             let Some(known) = services.get(subject.id()) else { continue };
             let has_own_tags = row.service.enable_tag_override;
             if !known.unknown_fields.is_empty() {
-                if !row.is_in_file || (has_own_tags && elements(&known.body, "Tags") != row.service.tags) {
-                    self.report.record_loss(
+                if !row.is_in_file || (has_own_tags && array_field(&known.body, "Tags") != row.service.tags) {
+                    self.report.record_not_copied(
                         &format!("the changes of the {subject}"),
                         &unknown_fields_message(&known.unknown_fields),
                     );
@@ -84,57 +90,57 @@ impl WriteBack {
                 omitted.push(subject);
             } else if row.is_in_file && !has_own_tags {
                 omitted.push(subject);
-            } else if let Some(wanted) = self.wanted.all.get_mut(&subject) {
+            } else if let Some(wanted) = self.wanted.by_id.get_mut(&subject) {
                 wanted.token.clone_from(&known.token);
             }
         }
         let of_files = rows.checks.iter().filter(|row| row.is_in_file).map(|row| &row.check);
         let of_files = of_files.filter(|it| services.contains_key(&it.service_id) || checks.contains(it.id.as_str()));
         for subject in omitted.into_iter().chain(of_files.map(|it| RegistrationId::Check(it.id.clone()))) {
-            self.wanted.all.remove(&subject);
-            self.existing.all.remove(&subject);
+            self.wanted.by_id.remove(&subject);
+            self.existing.by_id.remove(&subject);
         }
     }
 
     /// Keeps what only Consul knows: tokens, unknown fields, and the registrations that Konsul has refused at the switch.
-    fn keep_unknown(&mut self) {
-        for (subject, known) in &self.existing.all {
+    fn keep_consul_only_data(&mut self) {
+        for (subject, known) in &self.existing.by_id {
             let has_unknown = !known.unknown_fields.is_empty();
-            let service = self.existing.all.get(&known.service());
-            let has_service = service.is_none() || self.wanted.all.contains_key(&known.service());
-            let is_kept = match (self.wanted.all.get_mut(subject), subject) {
+            let service = self.existing.by_id.get(&known.owning_service_id());
+            let has_service = service.is_none() || self.wanted.by_id.contains_key(&known.owning_service_id());
+            let is_kept = match (self.wanted.by_id.get_mut(subject), subject) {
                 (Some(wanted), _) => {
                     wanted.token.clone_from(&known.token);
                     let mut fields = known.body.as_object().cloned().unwrap_or_default();
                     fields.retain(|name, _| !known.unknown_fields.contains(name));
                     if has_unknown && wanted.body.as_object() != Some(&fields) {
-                        self.report.record_loss(
+                        self.report.record_not_copied(
                             &format!("the changes of the {subject}"),
                             &unknown_fields_message(&known.unknown_fields),
                         );
                     }
                     has_unknown
                 }
-                (None, RegistrationId::Service(_)) => known.is_refused_service(),
+                (None, RegistrationId::Service(_)) => known.is_unsupported_service(),
                 (None, RegistrationId::Check(_)) => {
-                    (has_unknown && has_service) || service.is_some_and(Registration::is_refused_service)
+                    (has_unknown && has_service) || service.is_some_and(Registration::is_unsupported_service)
                 }
             };
             if is_kept {
-                self.wanted.all.insert(subject.clone(), known.clone());
+                self.wanted.by_id.insert(subject.clone(), known.clone());
             }
-            if known.is_refused_service()
-                && let Some(reason) = self.existing.maintenance.get(subject.id())
+            if known.is_unsupported_service()
+                && let Some(reason) = self.existing.maintenance_reasons.get(subject.id())
             {
-                self.wanted.maintenance.insert(subject.id().to_owned(), reason.clone());
+                self.wanted.maintenance_reasons.insert(subject.id().to_owned(), reason.clone());
             }
         }
     }
 }
 
 /// Returns what [`copy_to_consul`] is known to leave behind.
-pub(crate) async fn forecast(installation: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
-    Ok(WriteBack::read(installation, konsul).await?.report.left)
+pub(crate) async fn predict_losses(installation: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
+    Ok(WriteBackPlan::read(installation, konsul).await?.report.left)
 }
 
 /// Gives Consul the services and checks that differ in Konsul. Returns what stays behind.
@@ -143,17 +149,17 @@ pub(crate) async fn copy_to_consul(
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Vec<String>> {
-    let WriteBack { existing, mut wanted, mut report } = WriteBack::read(installation, konsul).await?;
-    let mut copier = Copier::default();
+    let WriteBackPlan { existing, mut wanted, mut report } = WriteBackPlan::read(installation, konsul).await?;
+    let mut copier = RegistrationCopier::default();
     let deleted = deleted_tokens(&existing, consul).await?;
-    for (subject, known) in &existing.all {
+    for (subject, known) in &existing.by_id {
         // With a deleted token, the agent can neither update nor remove the entry in the catalog.
         if known.token.as_deref().is_some_and(|token| deleted.contains(token)) {
-            if !wanted.all.contains_key(subject) || known.unknown_fields.is_empty() {
-                let refusal = transfer::try_write(&subject.registration(&known.body)?, consul).await?;
-                refusal.iter().for_each(|why| report.record_loss(&subject.to_string(), why));
+            if !wanted.by_id.contains_key(subject) || known.unknown_fields.is_empty() {
+                let refusal = transfer::try_write(&subject.register_request(&known.body)?, consul).await?;
+                refusal.iter().for_each(|why| report.record_not_copied(&subject.to_string(), why));
             } else {
-                report.record_loss(
+                report.record_not_copied(
                     &format!("a valid token for the {subject}"),
                     &unknown_fields_message(&known.unknown_fields),
                 );
@@ -161,11 +167,11 @@ pub(crate) async fn copy_to_consul(
         }
         // The catalog may have other tags than the data directory.
         if known.body["EnableTagOverride"] != true || !known.unknown_fields.is_empty() {
-            copier.registered.insert(subject.clone(), known.body.clone());
+            copier.sent_bodies.insert(subject.clone(), known.body.clone());
         }
     }
     // The agent caches tokens, so it may still accept a deleted one.
-    wanted.all.values_mut().for_each(|it| drop(it.token.take_if(|token| deleted.contains(token.as_str()))));
+    wanted.by_id.values_mut().for_each(|it| drop(it.token.take_if(|token| deleted.contains(token.as_str()))));
     report.left.extend(copier.apply(&wanted, &existing, consul).await?);
     // This changes nothing, but the agent responds only when it has written its state to the catalog.
     consul.send_ok(&maintenance_request("", &wanted)).await?.bytes().await?;
@@ -173,7 +179,7 @@ pub(crate) async fn copy_to_consul(
 }
 
 async fn deleted_tokens<'r>(existing: &'r Registrations, consul: &Client) -> anyhow::Result<BTreeSet<&'r str>> {
-    let tokens: BTreeSet<&str> = existing.all.values().filter_map(|it| it.token.as_deref()).collect();
+    let tokens: BTreeSet<&str> = existing.by_id.values().filter_map(|it| it.token.as_deref()).collect();
     let mut deleted = BTreeSet::new();
     for token in tokens.into_iter().filter(|token| !token.is_empty()) {
         let found = consul.recreate().with_token(Some(token.parse()?)).get::<Value>("/v1/acl/token/self").await;
@@ -208,12 +214,14 @@ mod tests {
         let checks = ["old", "new"].map(|id| check(id, "1s".into()));
         let rows = from_value(json!({ "Services": services, "Checks": checks })).unwrap();
 
-        let WriteBack { existing, wanted, report } = WriteBack::plan(&[], stored, &rows);
-        let written =
-            wanted.all.iter().filter(|(subject, it)| existing.all.get(subject).is_none_or(|old| old.body != it.body));
+        let WriteBackPlan { existing, wanted, report } = WriteBackPlan::plan(&[], stored, &rows);
+        let written = wanted
+            .by_id
+            .iter()
+            .filter(|(subject, it)| existing.by_id.get(subject).is_none_or(|old| old.body != it.body));
         let written: Value = written.map(|(subject, it)| json!([subject.id(), it.token, it.body["Status"]])).collect();
         assert_eq!(written, json!([["moved", "moved", null], ["new", "same", "passing"]]));
-        let removed = existing.all.keys().filter(|subject| !wanted.all.contains_key(subject));
+        let removed = existing.by_id.keys().filter(|subject| !wanted.by_id.contains_key(subject));
         assert_eq!(removed.map(RegistrationId::id).collect::<Vec<_>>(), ["gone"]);
         assert_eq!(
             report.left,

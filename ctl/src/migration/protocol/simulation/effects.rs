@@ -1,11 +1,11 @@
 //! Implements the seam on the model, counts the effects, and injects a fault at one of them.
 
-use super::world::{Process, System, World};
+use super::world::{ProcessState, System, World};
 use crate::migration::{
     consul::raft::RaftStatus,
     loss::{LossKind, Losses},
-    record::{Dependencies, FinishPhase, Record, Report, Reports, State, Step},
-    seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, SetupEffects, SetupStep, Target, Task},
+    record::{Dependencies, FinishPhase, HostReport, MigrationState, ReportsByHost, Step, StoredState},
+    seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, PortTarget, SetupEffects, SetupStep, Task},
 };
 use anyhow::{bail, ensure};
 use std::{
@@ -43,7 +43,7 @@ pub(super) enum Fault {
     /// Its host loses power after it.
     PowerCut,
     /// All hosts do.
-    Blackout,
+    PowerCutOnAllHosts,
 }
 
 /// An effect of any of the traits.
@@ -54,8 +54,8 @@ pub(super) enum Event {
     Setup(SetupStep),
     WriteRecord(Step),
     WriteReport,
-    FirstPass,
-    LastPass,
+    FirstCopyPass,
+    LastCopyPass,
 }
 
 #[derive(Default)]
@@ -68,33 +68,33 @@ pub(super) struct Simulation {
     /// A planted bug: these effects are silently left out.
     pub(super) omitted_effects: Cell<Option<EventFilter>>,
     /// Whether the next last pass finds a loss, so that the attempt fails as late as possible. The countdown waits for that.
-    pub(super) has_late_loss: Cell<bool>,
+    pub(super) last_pass_finds_loss: Cell<bool>,
     /// For each host: ends its process.
-    pub(super) crashes: [Notify; 4],
-    pub(super) record_changes: Notify,
+    pub(super) crash_signals: [Notify; 4],
+    pub(super) record_change_signal: Notify,
 }
 
 /// The simulation, as one host sees it.
 #[derive(Clone)]
-pub(super) struct Node<'s> {
+pub(super) struct HostHandle<'s> {
     pub(super) simulation: &'s Simulation,
     pub(super) id: usize,
     pub(super) name: String,
 }
 
-impl Node<'_> {
+impl HostHandle<'_> {
     fn read<T>(&self, query: impl FnOnce(&World) -> T) -> T {
         query(&self.simulation.world.borrow())
     }
 
-    async fn effect<T: Default>(
+    async fn run_effect<T: Default>(
         &self,
         event: Event,
         change: impl FnOnce(&mut World) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         yield_to_hosts().await;
         let simulation = self.simulation;
-        let countdown = simulation.fault_countdown.get().filter(|_| !simulation.has_late_loss.get());
+        let countdown = simulation.fault_countdown.get().filter(|_| !simulation.last_pass_finds_loss.get());
         if let Some((fault, left)) = countdown {
             simulation.fault_countdown.set(left.checked_sub(1).map(|left| (fault, left)));
         }
@@ -103,7 +103,7 @@ impl Node<'_> {
         ensure!(fault != Some(Fault::Error), "injected");
         let is_omitted = simulation.omitted_effects.get().is_some_and(|omits| omits(event));
         let result = if is_omitted { Ok(T::default()) } else { change(&mut simulation.world.borrow_mut()) };
-        simulation.world.borrow_mut().advance();
+        simulation.world.borrow_mut().step_and_check_invariants();
         match fault {
             None => return result,
             Some(Fault::Error | Fault::LostResponse) => bail!("injected"),
@@ -114,47 +114,50 @@ impl Node<'_> {
 
     fn crash(&self, fault: Fault) {
         let mut world = self.simulation.world.borrow_mut();
-        for (id, host) in world.hosts.iter_mut().enumerate().filter(|it| it.0 == self.id || fault == Fault::Blackout) {
+        for (id, host) in
+            world.hosts.iter_mut().enumerate().filter(|it| it.0 == self.id || fault == Fault::PowerCutOnAllHosts)
+        {
             if fault != Fault::Kill {
                 host.cut_power();
             }
-            self.simulation.crashes[id].notify_waiters();
+            self.simulation.crash_signals[id].notify_waiters();
         }
-        world.advance();
+        world.step_and_check_invariants();
     }
 
-    fn reach_konsul(&self, world: &World) -> anyhow::Result<()> {
+    fn require_konsul_reachable(&self, world: &World) -> anyhow::Result<()> {
         let host = &world.hosts[self.id];
         ensure!(
-            host.konsul != Process::Stopped && host.disk.is_member && world.has_majority(System::Konsul),
+            host.konsul != ProcessState::Stopped && host.disk.is_member && world.has_majority(System::Konsul),
             "no leader"
         );
         Ok(())
     }
 
-    fn is_consul_at(&self, target: Target, world: &World) -> bool {
-        world.hosts[self.id].consul == if target == Target::PortOwner { Process::OnOwnPorts } else { Process::Aside }
+    fn is_consul_at(&self, target: PortTarget, world: &World) -> bool {
+        world.hosts[self.id].consul
+            == if target == PortTarget::PortOwner { ProcessState::OnOwnPorts } else { ProcessState::OnSidePorts }
     }
 }
 
-impl HostEffects for Node<'_> {
-    fn has(&self, marker: Marker) -> bool {
+impl HostEffects for HostHandle<'_> {
+    fn has_marker(&self, marker: Marker) -> bool {
         self.read(|world| world.hosts[self.id].disk.markers.contains(&marker))
     }
 
-    fn blocked_by(&self) -> anyhow::Result<Option<u64>> {
-        Ok(self.read(|world| world.hosts[self.id].disk.blocked_by))
+    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>> {
+        Ok(self.read(|world| world.hosts[self.id].disk.attempt_blocking_consul))
     }
 
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
-        self.effect(Event::Host(effect), |world| world.hosts[self.id].apply(effect)).await
+        self.run_effect(Event::Host(effect), |world| world.hosts[self.id].apply(effect)).await
     }
 
-    async fn run(&mut self, task: Task, _state: &State) -> anyhow::Result<Losses> {
+    async fn run(&mut self, task: Task, _state: &MigrationState) -> anyhow::Result<Losses> {
         let run = |world: &mut World| {
             if task == Task::CopyRegistrationsToKonsul {
-                self.reach_konsul(world)?;
-                if world.hosts[self.id].disk.markers.contains(&Marker::KonsulServes) {
+                self.require_konsul_reachable(world)?;
+                if world.hosts[self.id].disk.markers.contains(&Marker::KonsulServesOnSidePorts) {
                     world.record_violation("outdated registrations replace those of clients");
                 }
             }
@@ -163,90 +166,90 @@ impl HostEffects for Node<'_> {
             }
             Ok(Losses::default())
         };
-        self.effect(Event::Task(task), run).await
+        self.run_effect(Event::Task(task), run).await
     }
 
-    async fn finish(&mut self, _ending: FinishPhase) -> anyhow::Result<Dependencies> {
+    async fn run_finish_phase(&mut self, _ending: FinishPhase) -> anyhow::Result<Dependencies> {
         Ok(Dependencies::default())
     }
 
-    async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
+    async fn has_consul_started(&mut self, target: PortTarget) -> anyhow::Result<bool> {
         Ok(self.read(|world| self.is_consul_at(target, world) && world.has_majority(System::Consul)))
     }
 
-    async fn may_restart_konsul(&mut self) -> bool {
-        self.read(|world| world.servers(System::Konsul).all(|server| server.konsul != Process::Stopped))
+    async fn try_reserve_konsul_restart(&mut self) -> bool {
+        self.read(|world| world.servers(System::Konsul).all(|server| server.konsul != ProcessState::Stopped))
     }
 
-    async fn is_queue_empty(&mut self) -> bool {
+    async fn are_registrations_synced(&mut self) -> bool {
         !std::mem::take(&mut self.simulation.world.borrow_mut().hosts[self.id].disk.has_queued_registration)
     }
 
-    async fn is_outdated(&mut self) -> anyhow::Result<bool> {
+    async fn is_setup_outdated(&mut self) -> anyhow::Result<bool> {
         Ok(false)
     }
 
-    async fn end_probe(&mut self) -> Option<Duration> {
+    async fn end_downtime_probe(&mut self) -> Option<Duration> {
         None
     }
 }
 
-impl ClusterEffects for Node<'_> {
+impl ClusterEffects for HostHandle<'_> {
     fn own_name(&self) -> &str {
         &self.name
     }
 
     fn warn(&self, _text: &str) {}
 
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
-        self.read(|world| self.reach_konsul(world))?;
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState> {
+        self.read(|world| self.require_konsul_reachable(world))?;
         if self.read(|world| world.record.index) == seen {
-            timeout(wait, self.simulation.record_changes.notified()).await.ok();
+            timeout(wait, self.simulation.record_change_signal.notified()).await.ok();
         }
-        self.read(|world| self.reach_konsul(world).map(|()| world.record.clone()))
+        self.read(|world| self.require_konsul_reachable(world).map(|()| world.record.clone()))
     }
 
-    async fn write_record(&self, record: &Record) -> anyhow::Result<bool> {
+    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool> {
         let write = |world: &mut World| {
-            self.reach_konsul(world)?;
+            self.require_konsul_reachable(world)?;
             let is_current = world.record.index == record.index;
             if is_current {
-                world.record = Record { state: record.state.clone(), index: record.index + 1 };
-                self.simulation.record_changes.notify_waiters();
+                world.record = StoredState { state: record.state.clone(), index: record.index + 1 };
+                self.simulation.record_change_signal.notify_waiters();
             }
             Ok(is_current)
         };
-        self.effect(Event::WriteRecord(record.state.step), write).await
+        self.run_effect(Event::WriteRecord(record.state.step), write).await
     }
 
-    async fn reports(&self) -> anyhow::Result<Reports> {
+    async fn reports(&self) -> anyhow::Result<ReportsByHost> {
         assert!(self.read(|world| world.hosts[self.id].is_server), "only servers may read reports");
-        self.read(|world| self.reach_konsul(world).map(|()| world.reports.clone()))
+        self.read(|world| self.require_konsul_reachable(world).map(|()| world.reports.clone()))
     }
 
-    async fn prepared_hosts(&self) -> anyhow::Result<Reports> {
+    async fn reports_of_current_hosts(&self) -> anyhow::Result<ReportsByHost> {
         self.reports().await
     }
 
-    async fn write_report(&self, report: &Report) -> anyhow::Result<()> {
+    async fn write_report(&self, report: &HostReport) -> anyhow::Result<()> {
         let write = |world: &mut World| {
-            self.reach_konsul(world)?;
+            self.require_konsul_reachable(world)?;
             world.reports.insert(self.name.clone(), report.clone());
             Ok(())
         };
-        self.effect(Event::WriteReport, write).await
+        self.run_effect(Event::WriteReport, write).await
     }
 
-    async fn raft_status(&self, target: Target, _state: &State) -> anyhow::Result<RaftStatus> {
+    async fn consul_raft_status(&self, target: PortTarget, _state: &MigrationState) -> anyhow::Result<RaftStatus> {
         let world = self.simulation.world.borrow();
         ensure!(self.is_consul_at(target, &world), "Consul does not listen there");
         let index = world.consul_writes;
         Ok(RaftStatus {
-            is_leader: world.leader == self.id,
+            is_leader: world.consul_leader == self.id,
             term: world.term,
             last_index: index,
             applied_index: index,
-            is_applied: true,
+            has_applied_all_commits: true,
         })
     }
 
@@ -254,59 +257,67 @@ impl ClusterEffects for Node<'_> {
         Ok(())
     }
 
-    async fn follow_access_control(&self, _state: &State) -> anyhow::Result<()> {
+    async fn mirror_acl_continuously(&self, _state: &MigrationState) -> anyhow::Result<()> {
         pending().await
     }
 
-    async fn copy_to_konsul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+    async fn copy_to_konsul(
+        &self,
+        _state: MigrationState,
+        _hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopy> {
         Ok(SimulatedCopy(System::Konsul, self))
     }
 
-    async fn copy_to_consul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+    async fn copy_to_consul(
+        &self,
+        _state: MigrationState,
+        _hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopy> {
         Ok(SimulatedCopy(System::Consul, self))
     }
 }
 
-struct SimulatedCopy<'n>(System, &'n Node<'n>);
+struct SimulatedCopy<'n>(System, &'n HostHandle<'n>);
 
 impl SimulatedCopy<'_> {
     async fn run_pass(&self, event: Event) -> anyhow::Result<Losses> {
         let Self(destination, node) = *self;
         let copy = |world: &mut World| {
-            node.reach_konsul(world)?;
-            ensure!(world.hosts[node.id].consul != Process::Stopped, "Consul does not listen there");
+            node.require_konsul_reachable(world)?;
+            ensure!(world.hosts[node.id].consul != ProcessState::Stopped, "Consul does not listen there");
             if destination == System::Konsul {
                 world.konsul_writes = world.consul_writes;
             } else {
                 ensure!(world.has_majority(System::Consul), "no leader");
                 world.consul_writes = world.konsul_writes;
             }
-            let is_lost = event == Event::LastPass && node.simulation.has_late_loss.take();
+            let is_lost = event == Event::LastCopyPass && node.simulation.last_pass_finds_loss.take();
             Ok(Losses::with_kind(LossKind::Keys, is_lost.then(|| "a key".to_owned())))
         };
-        node.effect(event, copy).await
+        node.run_effect(event, copy).await
     }
 }
 
 impl ClusterCopy for SimulatedCopy<'_> {
-    async fn check(&mut self, _reports: &Reports) -> anyhow::Result<Losses> {
+    async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
         Ok(Losses::default())
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.run_pass(Event::FirstPass).await
+        self.run_pass(Event::FirstCopyPass).await
     }
 
     async fn last_pass(&mut self) -> anyhow::Result<Losses> {
-        self.run_pass(Event::LastPass).await
+        self.run_pass(Event::LastCopyPass).await
     }
 
-    async fn conclude(&mut self) -> anyhow::Result<()> {
+    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
         Ok(())
     }
 }
 
-impl SetupEffects for Node<'_> {
+impl SetupEffects for HostHandle<'_> {
     fn is_installed(&self) -> bool {
         self.read(|world| world.hosts[self.id].disk.is_installed)
     }
@@ -317,13 +328,13 @@ impl SetupEffects for Node<'_> {
             match step {
                 SetupStep::WriteFiles => {}
                 SetupStep::WriteConfiguration => host.disk.is_configured = true,
-                _ if host.konsul == Process::Stopped => bail!("Konsul does not run"),
+                _ if host.konsul == ProcessState::Stopped => bail!("Konsul does not run"),
                 SetupStep::RecordInstallation => host.disk.is_installed = true,
-                SetupStep::EnterCluster => host.disk.is_member = true,
-                SetupStep::Begin => world.record.index = world.record.index.max(1),
+                SetupStep::FormOrJoinCluster => host.disk.is_member = true,
+                SetupStep::BeginMigration => world.record.index = world.record.index.max(1),
             }
             Ok(())
         };
-        self.effect(Event::Setup(step), take).await
+        self.run_effect(Event::Setup(step), take).await
     }
 }

@@ -8,10 +8,10 @@ mod world;
 
 use crate::migration::{
     loss::LossKind,
-    record::{AcceptedLosses, Progress, Report, State, Step},
+    record::{AcceptedLosses, HostReport, MigrationState, Step, StepProgress},
     seam::{Effect, Marker},
 };
-use effects::{Event, Fault, Node, Simulation};
+use effects::{Event, Fault, HostHandle, Simulation};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -30,10 +30,10 @@ const FAULTS: [(Fault, Duration); 6] = [
     (Fault::Kill, Duration::ZERO),
     (Fault::PowerCut, SHORT_OUTAGE_TIME),
     (Fault::PowerCut, LONG_OUTAGE_TIME),
-    (Fault::Blackout, SHORT_OUTAGE_TIME),
+    (Fault::PowerCutOnAllHosts, SHORT_OUTAGE_TIME),
 ];
 
-type Outcome<T = ()> = Result<T, &'static str>;
+type InvariantResult<T = ()> = Result<T, &'static str>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Command {
@@ -44,11 +44,11 @@ enum Command {
 
 #[derive(Debug, Clone, Copy)]
 struct Scenario {
-    servers: usize,
+    server_count: usize,
     /// The command that gets the fault.
     command: Command,
     /// Whether it is refused at its end, so that faults also meet the return of the hosts.
-    is_refused: bool,
+    is_refused_at_end: bool,
     omitted_effects: Option<fn(Event) -> bool>,
 }
 
@@ -73,8 +73,8 @@ impl Simulation {
 
     /// Prepares the host after the one before it, and keeps its service running.
     async fn run_host(&self, id: usize, outage: Duration) {
-        let node = Node { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
-        let report = Report { is_server: self.world.borrow().hosts[id].is_server, ..Report::default() };
+        let node = HostHandle { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
+        let report = HostReport { is_server: self.world.borrow().hosts[id].is_server, ..HostReport::default() };
         let is_prepared = |id: usize| self.world.borrow().hosts[id].disk.is_migration_enabled;
         loop {
             let process = async {
@@ -86,28 +86,28 @@ impl Simulation {
             };
             tokio::select! {
                 biased;
-                () = self.crashes[id].notified() => {}
+                () = self.crash_signals[id].notified() => {}
                 () = Box::pin(process) => {}
             }
             self.world.borrow_mut().hosts[id].end_relay();
             sleep(RESTART_DELAY).await;
-            if self.world.borrow().hosts[id].is_off {
+            if self.world.borrow().hosts[id].is_powered_off {
                 sleep(outage).await;
                 self.world.borrow_mut().hosts[id].boot();
-                self.world.borrow_mut().advance();
+                self.world.borrow_mut().step_and_check_invariants();
             }
         }
     }
 
     /// Waits until all hosts have completed a lasting step, and returns it.
-    async fn wait_until_settled(&self) -> Outcome<Step> {
+    async fn wait_until_settled(&self) -> InvariantResult<Step> {
         let end = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < end {
             sleep(POLL_INTERVAL).await;
             let world = self.world.borrow();
             world.violation.map_or(Ok(()), Err)?;
             let state = &world.record.state;
-            let done = world.reports.values().filter(|report| *report.progress_in(state) == Progress::Done);
+            let done = world.reports.values().filter(|report| *report.progress_in(state) == StepProgress::Done);
             let system = if state.step == Step::Switched { System::Konsul } else { System::Consul };
             if !state.step.is_transient() && done.count() == world.hosts.len() && world.is_served_by(system) {
                 return Ok(state.step);
@@ -117,49 +117,54 @@ impl Simulation {
     }
 
     /// Requests an attempt towards `goal`, unless the move is there. Returns the step afterwards.
-    async fn attempt(&self, goal: Step, accepted: &[LossKind]) -> Outcome<Step> {
+    async fn request_attempt(&self, goal: Step, accepted: &[LossKind]) -> InvariantResult<Step> {
         if self.world.borrow().record.state.step != goal {
             let world = &mut *self.world.borrow_mut();
             let first = if goal == Step::Switched { Step::Copying } else { Step::StartingConsul };
-            world.record.state = State {
+            world.record.state = MigrationState {
                 has_one_server: world.servers(System::Consul).count() == 1,
                 consent: AcceptedLosses { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
-                ..world.record.state.next_attempt(first, &world.hosts[world.leader].name)
+                ..world.record.state.next_attempt(first, &world.hosts[world.consul_leader].name)
             };
             world.record.index += 1;
-            self.record_changes.notify_waiters();
+            self.record_change_signal.notify_waiters();
         }
         self.wait_until_settled().await
     }
 
     /// Returns the hosts as the commands before that of the scenario leave them.
     fn world_before(scenario: Scenario) -> World {
-        let simulation = Self::new(World::new(scenario.servers));
+        let simulation = Self::new(World::new(scenario.server_count));
         simulation.omitted_effects.set(scenario.omitted_effects);
         simulation.run(Duration::ZERO, async {
             if scenario.command != Command::Prepare {
                 simulation.wait_until_settled().await.unwrap();
             }
             if scenario.command == Command::Back {
-                assert_eq!(simulation.attempt(Step::Switched, &[]).await, Ok(Step::Switched));
+                assert_eq!(simulation.request_attempt(Step::Switched, &[]).await, Ok(Step::Switched));
             }
         });
         simulation.world.take()
     }
 
     /// Runs the command of the scenario with a fault, and repeats it. Returns whether the fault has happened.
-    async fn run_scenario(&self, scenario: Scenario, countdown: (Fault, usize)) -> Outcome<bool> {
+    async fn run_scenario(&self, scenario: Scenario, countdown: (Fault, usize)) -> InvariantResult<bool> {
         self.fault_countdown.set(Some(countdown));
-        self.has_late_loss.set(scenario.is_refused);
-        self.attempt(if scenario.command == Command::Switch { Step::Switched } else { Step::Prepared }, &[]).await?;
+        self.last_pass_finds_loss.set(scenario.is_refused_at_end);
+        self.request_attempt(if scenario.command == Command::Switch { Step::Switched } else { Step::Prepared }, &[])
+            .await?;
         let has_happened = self.fault_countdown.take().is_none();
         let goal = if scenario.command == Command::Back { Step::Prepared } else { Step::Switched };
-        if self.attempt(goal, &[]).await? == goal { Ok(has_happened) } else { Err("the repeated command fails") }
+        if self.request_attempt(goal, &[]).await? == goal {
+            Ok(has_happened)
+        } else {
+            Err("the repeated command fails")
+        }
     }
 }
 
 /// Returns the broken rules, each with the first run that broke it for one kind of fault.
-fn explore(scenario: Scenario) -> impl Iterator<Item = String> {
+fn find_violations(scenario: Scenario) -> impl Iterator<Item = String> {
     let world = Simulation::world_before(scenario);
     FAULTS.into_iter().filter_map(move |(fault, outage)| {
         let mut effects = 0;
@@ -181,9 +186,10 @@ fn explore(scenario: Scenario) -> impl Iterator<Item = String> {
     })
 }
 
-fn assert_survives(command: Command, is_refused: bool) {
-    let scenarios = [1, 3].map(|servers| Scenario { servers, command, is_refused, omitted_effects: None });
-    let broken: Vec<String> = scenarios.into_iter().flat_map(explore).collect();
+fn assert_survives(command: Command, is_refused_at_end: bool) {
+    let scenarios =
+        [1, 3].map(|server_count| Scenario { server_count, command, is_refused_at_end, omitted_effects: None });
+    let broken: Vec<String> = scenarios.into_iter().flat_map(find_violations).collect();
     assert!(broken.is_empty(), "{}", broken.join("\n\n"));
 }
 
@@ -215,13 +221,27 @@ fn a_refused_way_back_survives_a_fault_at_each_effect() {
 #[test]
 fn planted_bugs_are_caught() {
     let assert_caught = |command, omits: fn(Event) -> bool, rule: &str| {
-        let found = explore(Scenario { servers: 1, command, is_refused: false, omitted_effects: Some(omits) }).next();
+        let found = find_violations(Scenario {
+            server_count: 1,
+            command,
+            is_refused_at_end: false,
+            omitted_effects: Some(omits),
+        })
+        .next();
         assert!(found.as_ref().is_some_and(|found| found.starts_with(rule)), "{rule}: {found:?}");
     };
-    assert_caught(Command::Switch, |it| it == Event::LastPass, "an acknowledged write is lost");
-    assert_caught(Command::Back, |it| it == Event::Host(Effect::Clear(Marker::KonsulServes)), "both systems accept");
+    assert_caught(Command::Switch, |it| it == Event::LastCopyPass, "an acknowledged write is lost");
+    assert_caught(
+        Command::Back,
+        |it| it == Event::Host(Effect::Clear(Marker::KonsulServesOnSidePorts)),
+        "both systems accept",
+    );
     // These two do no harm without a fault.
-    assert_caught(Command::Switch, |it| it == Event::Host(Effect::Set(Marker::ConsulGuarded)), "both systems accept");
+    assert_caught(
+        Command::Switch,
+        |it| it == Event::Host(Effect::Set(Marker::ConsulObeysBlock)),
+        "both systems accept",
+    );
     let is_restart_marker = |it| matches!(it, Event::Host(Effect::Set(Marker::KonsulRestarting { .. })));
     assert_caught(Command::Switch, is_restart_marker, "no system serves");
 }
@@ -229,13 +249,13 @@ fn planted_bugs_are_caught() {
 #[test]
 fn a_loss_stops_the_switch_unless_its_own_kind_is_accepted() {
     let simulation = Simulation::new(World::new(1));
-    simulation.has_late_loss.set(true);
+    simulation.last_pass_finds_loss.set(true);
     simulation.run(Duration::ZERO, async {
         simulation.wait_until_settled().await.unwrap();
-        assert_eq!(simulation.attempt(Step::Switched, &[LossKind::Mesh]).await, Ok(Step::Prepared));
+        assert_eq!(simulation.request_attempt(Step::Switched, &[LossKind::Mesh]).await, Ok(Step::Prepared));
         let failure = simulation.world.borrow().record.state.failure.clone().unwrap();
         assert!(failure.ends_with("--accept-losses=keys"), "{failure}");
-        simulation.has_late_loss.set(true);
-        assert_eq!(simulation.attempt(Step::Switched, &[LossKind::Keys]).await, Ok(Step::Switched));
+        simulation.last_pass_finds_loss.set(true);
+        assert_eq!(simulation.request_attempt(Step::Switched, &[LossKind::Keys]).await, Ok(Step::Switched));
     });
 }

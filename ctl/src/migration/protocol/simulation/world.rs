@@ -3,8 +3,8 @@
 //! It leaves out how the data is copied, and elections take no time. The tests on real hosts cover both.
 
 use crate::migration::{
-    record::{Record, Reports},
-    seam::{Effect, Marker, RelayAction, Target, UnitAction},
+    record::{ReportsByHost, StoredState},
+    seam::{Effect, Marker, PortTarget, RelayAction, UnitAction},
 };
 use anyhow::ensure;
 use std::collections::BTreeSet;
@@ -16,18 +16,18 @@ pub(super) enum System {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Process {
+pub(super) enum ProcessState {
     #[default]
     Stopped,
     OnOwnPorts,
-    Aside,
+    OnSidePorts,
 }
 
 /// What survives a power cut.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) markers: BTreeSet<Marker>,
-    pub(super) blocked_by: Option<u64>,
+    pub(super) attempt_blocking_consul: Option<u64>,
     pub(super) is_consul_disabled: bool,
     pub(super) is_konsul_enabled: bool,
     pub(super) is_migration_enabled: bool,
@@ -42,25 +42,25 @@ pub(super) struct Disk {
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) is_server: bool,
-    pub(super) is_off: bool,
+    pub(super) is_powered_off: bool,
     pub(super) disk: Disk,
     /// The drop-ins that systemd has read.
     loaded_drop_ins: BTreeSet<Marker>,
-    pub(super) consul: Process,
-    pub(super) konsul: Process,
+    pub(super) consul: ProcessState,
+    pub(super) konsul: ProcessState,
     pub(super) is_relay_open: bool,
     /// `None`: the relay lets requests wait.
-    relay_target: Option<Target>,
+    relay_target: Option<PortTarget>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct World {
     /// The servers come first.
     pub(super) hosts: Vec<Host>,
-    pub(super) record: Record,
-    pub(super) reports: Reports,
+    pub(super) record: StoredState,
+    pub(super) reports: ReportsByHost,
     /// The leader of Consul. It keeps that role without a majority.
-    pub(super) leader: usize,
+    pub(super) consul_leader: usize,
     pub(super) term: u64,
     /// The number of acknowledged writes, and how many of them each system has.
     acked_writes: u64,
@@ -72,25 +72,26 @@ pub(super) struct World {
 
 impl Host {
     fn are_ports_free(&self) -> bool {
-        !self.is_relay_open && self.consul != Process::OnOwnPorts && self.konsul != Process::OnOwnPorts
+        !self.is_relay_open && self.consul != ProcessState::OnOwnPorts && self.konsul != ProcessState::OnOwnPorts
     }
 
     fn start_consul(&mut self) {
-        let is_blocked = self.loaded_drop_ins.contains(&Marker::ConsulGuarded) && self.disk.blocked_by.is_some();
-        if self.consul == Process::Stopped && self.loaded_drop_ins.contains(&Marker::ConsulAside) {
-            self.consul = Process::Aside;
-        } else if self.consul == Process::Stopped && !is_blocked && self.are_ports_free() {
-            self.consul = Process::OnOwnPorts;
+        let is_blocked =
+            self.loaded_drop_ins.contains(&Marker::ConsulObeysBlock) && self.disk.attempt_blocking_consul.is_some();
+        if self.consul == ProcessState::Stopped && self.loaded_drop_ins.contains(&Marker::ConsulOnSidePorts) {
+            self.consul = ProcessState::OnSidePorts;
+        } else if self.consul == ProcessState::Stopped && !is_blocked && self.are_ports_free() {
+            self.consul = ProcessState::OnOwnPorts;
         }
     }
 
     /// A request to one of its sockets starts the service, so the two are one here.
     fn start_konsul(&mut self) -> anyhow::Result<()> {
-        if self.konsul == Process::Stopped && self.loaded_drop_ins.contains(&Marker::KonsulAside) {
-            self.konsul = Process::Aside;
-        } else if self.konsul == Process::Stopped {
+        if self.konsul == ProcessState::Stopped && self.loaded_drop_ins.contains(&Marker::KonsulOnSidePorts) {
+            self.konsul = ProcessState::OnSidePorts;
+        } else if self.konsul == ProcessState::Stopped {
             ensure!(self.are_ports_free(), "the ports are in use");
-            self.konsul = Process::OnOwnPorts;
+            self.konsul = ProcessState::OnOwnPorts;
         }
         Ok(())
     }
@@ -101,12 +102,12 @@ impl Host {
 
     pub(super) fn cut_power(&mut self) {
         self.end_relay();
-        (self.is_off, self.consul, self.konsul) = (true, Process::Stopped, Process::Stopped);
-        self.disk.markers.retain(|marker| !matches!(marker, Marker::ConsulAside | Marker::ConsulStaysKilled));
+        (self.is_powered_off, self.consul, self.konsul) = (true, ProcessState::Stopped, ProcessState::Stopped);
+        self.disk.markers.retain(|marker| !matches!(marker, Marker::ConsulOnSidePorts | Marker::ConsulAutoRestartOff));
     }
 
     pub(super) fn boot(&mut self) {
-        self.is_off = false;
+        self.is_powered_off = false;
         self.loaded_drop_ins = self.disk.markers.clone();
         if self.disk.is_konsul_enabled || self.disk.is_configured {
             self.start_konsul().unwrap();
@@ -118,35 +119,35 @@ impl Host {
 
     pub(super) fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
         // A client registers at the last moment.
-        if effect == Effect::Clear(Marker::KonsulServes) && self.reaches(System::Konsul) {
+        if effect == Effect::Clear(Marker::KonsulServesOnSidePorts) && self.client_can_reach(System::Konsul) {
             self.disk.has_queued_registration = true;
         }
         match effect {
             Effect::Set(marker) => drop(self.disk.markers.insert(marker)),
             Effect::Clear(marker) => drop(self.disk.markers.remove(&marker)),
-            Effect::BlockConsul { attempt } => self.disk.blocked_by = Some(attempt),
-            Effect::UnblockConsul => self.disk.blocked_by = None,
-            Effect::Systemd(action) => self.systemd(action)?,
-            Effect::Relay(RelayAction::Open) => {
+            Effect::BlockConsul { attempt } => self.disk.attempt_blocking_consul = Some(attempt),
+            Effect::UnblockConsul => self.disk.attempt_blocking_consul = None,
+            Effect::Systemd(action) => self.run_unit_action(action)?,
+            Effect::Relay(RelayAction::BindPorts) => {
                 ensure!(self.is_relay_open || self.are_ports_free(), "the ports are in use");
                 self.is_relay_open = true;
             }
             Effect::Relay(RelayAction::Forward(target)) => self.relay_target = Some(target),
-            Effect::Relay(RelayAction::Pause | RelayAction::Freeze) => self.relay_target = None,
-            Effect::Relay(RelayAction::CloseStreams | RelayAction::Close) => self.is_relay_open = false,
-            Effect::Relay(RelayAction::Drain) | Effect::StartProbe => {}
+            Effect::Relay(RelayAction::Pause | RelayAction::PauseHttpAndDisconnect) => self.relay_target = None,
+            Effect::Relay(RelayAction::CloseTcpListeners | RelayAction::Close) => self.is_relay_open = false,
+            Effect::Relay(RelayAction::Drain) | Effect::StartDowntimeProbe => {}
         }
         Ok(())
     }
 
-    fn systemd(&mut self, action: UnitAction) -> anyhow::Result<()> {
+    fn run_unit_action(&mut self, action: UnitAction) -> anyhow::Result<()> {
         match action {
-            UnitAction::Reload => self.loaded_drop_ins = self.disk.markers.clone(),
-            UnitAction::KillConsul | UnitAction::StopConsul => self.consul = Process::Stopped,
+            UnitAction::DaemonReload => self.loaded_drop_ins = self.disk.markers.clone(),
+            UnitAction::KillConsul | UnitAction::StopConsul => self.consul = ProcessState::Stopped,
             UnitAction::StartConsul => self.start_consul(),
             UnitAction::EnableConsul => self.disk.is_consul_disabled = false,
             UnitAction::DisableConsul => self.disk.is_consul_disabled = true,
-            UnitAction::StopKonsul => self.konsul = Process::Stopped,
+            UnitAction::StopKonsul => self.konsul = ProcessState::Stopped,
             UnitAction::OpenKonsulSockets | UnitAction::StartKonsul => self.start_konsul()?,
             UnitAction::EnableKonsul => {
                 self.disk.is_konsul_enabled = true;
@@ -161,16 +162,18 @@ impl Host {
     }
 
     /// Returns whether a client reaches this system. It also tries the side port of Konsul, but does not know that of Consul.
-    fn reaches(&self, system: System) -> bool {
+    fn client_can_reach(&self, system: System) -> bool {
         match (system, self.process(system)) {
-            (_, Process::Stopped) => false,
-            (_, Process::OnOwnPorts) => true,
-            (System::Consul, Process::Aside) => self.is_relay_open && self.relay_target == Some(Target::ConsulAside),
-            (System::Konsul, Process::Aside) => self.disk.markers.contains(&Marker::KonsulServes),
+            (_, ProcessState::Stopped) => false,
+            (_, ProcessState::OnOwnPorts) => true,
+            (System::Consul, ProcessState::OnSidePorts) => {
+                self.is_relay_open && self.relay_target == Some(PortTarget::ConsulSidePort)
+            }
+            (System::Konsul, ProcessState::OnSidePorts) => self.disk.markers.contains(&Marker::KonsulServesOnSidePorts),
         }
     }
 
-    fn process(&self, system: System) -> Process {
+    fn process(&self, system: System) -> ProcessState {
         if system == System::Consul { self.consul } else { self.konsul }
     }
 }
@@ -178,9 +181,13 @@ impl Host {
 impl World {
     /// Returns a Consul with these servers and one client.
     pub(super) fn new(servers: usize) -> Self {
-        let host =
-            |n| Host { name: format!("n{n}"), is_server: n < servers, consul: Process::OnOwnPorts, ..Host::default() };
-        Self { hosts: (0..=servers).map(host).collect(), leader: servers / 2, ..Self::default() }
+        let host = |n| Host {
+            name: format!("n{n}"),
+            is_server: n < servers,
+            consul: ProcessState::OnOwnPorts,
+            ..Host::default()
+        };
+        Self { hosts: (0..=servers).map(host).collect(), consul_leader: servers / 2, ..Self::default() }
     }
 
     pub(super) fn servers(&self, system: System) -> impl Iterator<Item = &Host> {
@@ -188,7 +195,7 @@ impl World {
     }
 
     pub(super) fn has_majority(&self, system: System) -> bool {
-        2 * self.servers(system).filter(|host| host.process(system) != Process::Stopped).count()
+        2 * self.servers(system).filter(|host| host.process(system) != ProcessState::Stopped).count()
             > self.servers(system).count()
     }
 
@@ -197,24 +204,24 @@ impl World {
         let is_konsul = system == System::Konsul;
         self.hosts.iter().all(|host| {
             let disk = &host.disk;
-            let lasts =
-                [disk.is_consul_disabled, disk.blocked_by.is_some(), disk.are_watches_enabled] == [is_konsul; 3];
-            let is_clean = !host.loaded_drop_ins.contains(&Marker::ConsulAside)
-                && !host.loaded_drop_ins.contains(&Marker::ConsulStaysKilled);
-            host.process(system) == Process::OnOwnPorts
+            let lasts = [disk.is_consul_disabled, disk.attempt_blocking_consul.is_some(), disk.are_watches_enabled]
+                == [is_konsul; 3];
+            let is_clean = !host.loaded_drop_ins.contains(&Marker::ConsulOnSidePorts)
+                && !host.loaded_drop_ins.contains(&Marker::ConsulAutoRestartOff);
+            host.process(system) == ProcessState::OnOwnPorts
                 && lasts
                 && is_clean
-                && (!is_konsul || host.consul == Process::Stopped)
+                && (!is_konsul || host.consul == ProcessState::Stopped)
         })
     }
 
     /// Lets Consul elect and the clients write, and checks the invariants. This follows each change.
-    pub(super) fn advance(&mut self) {
-        if self.hosts[self.leader].consul == Process::Stopped && self.has_majority(System::Consul) {
-            self.leader = self.hosts.iter().position(|host| host.consul != Process::Stopped).unwrap();
+    pub(super) fn step_and_check_invariants(&mut self) {
+        if self.hosts[self.consul_leader].consul == ProcessState::Stopped && self.has_majority(System::Consul) {
+            self.consul_leader = self.hosts.iter().position(|host| host.consul != ProcessState::Stopped).unwrap();
             self.term += 1;
         }
-        let accepts = |system| self.has_majority(system) && self.hosts.iter().any(|host| host.reaches(system));
+        let accepts = |system| self.has_majority(system) && self.hosts.iter().any(|host| host.client_can_reach(system));
         let stored = match [System::Consul, System::Konsul].map(accepts) {
             [false, false] => return,
             [true, false] => &mut self.consul_writes,
