@@ -4,8 +4,10 @@
 //! knows whether repeating it is harmless. This module does not interpret or print the responses.
 
 mod error;
+mod response;
 
 pub(crate) use error::{ClientError, is_no_leader_message, is_transient};
+pub(crate) use response::ApiResponse;
 
 use crate::{
     bearer,
@@ -17,16 +19,15 @@ use crate::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use error::{CallInfo, io_reason};
-use futures_util::TryStreamExt as _;
-use http_body_util::{BodyDataStream, BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
+use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     Method, StatusCode,
-    body::{Frame, Incoming},
+    body::Frame,
     client::conn::http1::SendRequest,
     header::{self, HeaderValue},
 };
 use indicatif::ProgressBar;
-use konsul_api::{cluster::ErrorResponse, error::root_cause_text, headers, number::to_u64, sync::lock};
+use konsul_api::{error::root_cause_text, headers, number::to_u64, sync::lock};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::HashMap,
@@ -36,7 +37,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 use tokio::{io::AsyncReadExt as _, time};
 
@@ -502,123 +503,4 @@ async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientErro
         }
     });
     Ok(StreamBody::new(chunks).boxed_unsync())
-}
-
-/// A response whose body has not been read yet.
-pub(crate) struct ApiResponse<'a> {
-    pub(crate) status: StatusCode,
-    pub(crate) call: CallInfo,
-    head: hyper::http::response::Parts,
-    body: BodyDataStream<Incoming>,
-    connection: Connection,
-    client: &'a Client,
-}
-
-impl ApiResponse<'_> {
-    /// Returns the index for the next blocking query.
-    pub(crate) fn index(&self) -> Option<u64> {
-        self.head.headers.get(headers::INDEX)?.to_str().ok()?.parse().ok()
-    }
-
-    /// Returns a header of the response.
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.head.headers.get(name)?.to_str().ok()
-    }
-
-    /// Returns whether the response omits entries that the client's token may not read.
-    pub(crate) fn is_acl_filtered(&self) -> bool {
-        self.header(headers::FILTERED_BY_ACLS) == Some("true")
-    }
-
-    /// Fails if the response omits entries that the client's token may not read. For commands that act on missing entries.
-    pub(crate) fn require_unfiltered(self) -> Result<Self, ClientError> {
-        if self.is_acl_filtered() {
-            return Err(ClientError::AclFiltered(self.call));
-        }
-        Ok(self)
-    }
-
-    /// Returns the server's time, in whole seconds.
-    pub(crate) fn date(&self) -> Option<SystemTime> {
-        httpdate::parse_http_date(self.head.headers.get(header::DATE)?.to_str().ok()?).ok()
-    }
-
-    /// Returns the length of the body, if the server announced it.
-    pub(crate) fn length(&self) -> Option<u64> {
-        self.head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
-    }
-
-    /// Returns the next piece of the body, or `None` at its end.
-    pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
-        match time::timeout(self.client.timeout, self.body.try_next()).await {
-            Err(_) => Err(ClientError::Timeout { call: self.call.clone(), waited: self.client.timeout }),
-            Ok(chunk) => {
-                chunk.map_err(|e| ClientError::ConnectionLost { call: self.call.clone(), reason: root_cause_text(&e) })
-            }
-        }
-    }
-
-    /// Reads the whole body.
-    pub(crate) async fn bytes(mut self) -> Result<Vec<u8>, ClientError> {
-        let mut all = Vec::new();
-        while let Some(chunk) = self.chunk().await? {
-            all.extend_from_slice(&chunk);
-        }
-        lock(&self.client.idle_connections).push(self.connection);
-        Ok(all)
-    }
-
-    /// Reads and decodes the whole body.
-    pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, ClientError> {
-        let call = self.call.clone();
-        let bytes = self.bytes().await?;
-        serde_json::from_slice(&bytes).map_err(|source| ClientError::Decode { call, source })
-    }
-
-    /// Reads and decodes a list. Status 404 means an empty one.
-    pub(crate) async fn list<T: DeserializeOwned>(self) -> Result<Vec<T>, ClientError> {
-        if self.status == StatusCode::NOT_FOUND {
-            self.bytes().await?;
-            return Ok(Vec::new());
-        }
-        self.json().await
-    }
-
-    /// Turns the response into an error with the server's message.
-    pub(crate) async fn into_error(self) -> ClientError {
-        const PERMISSION_REMEDY: &str =
-            "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
-        let (call, status) = (self.call.clone(), self.status);
-        let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-        let (client, at) = (self.client, self.connection.server_index);
-        let missing = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
-        let bytes = match self.bytes().await {
-            Ok(bytes) => bytes,
-            Err(e) => return e,
-        };
-        let text = match serde_json::from_slice(&bytes) {
-            Ok(ErrorResponse { error }) => error,
-            Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(at).await => {
-                return ClientError::ServerIsConsul {
-                    server: call.server,
-                    address_source: client.source,
-                    is_write_withheld: false,
-                };
-            }
-            Err(_) => String::from_utf8_lossy(&bytes).trim().to_owned(),
-        };
-        let text = match moved {
-            Some(to) if text.is_empty() => format!("it moved to {to}"),
-            Some(_) | None => text,
-        };
-        let text = match missing {
-            Some(missing) if !text.contains(&missing) => format!("{text}: this needs {missing}; {PERMISSION_REMEDY}"),
-            Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
-            _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {
-                format!("{text}: the token of KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN is unknown, or it has expired")
-            }
-            _ => text,
-        };
-        ClientError::ErrorStatus { call, status, text }
-    }
 }

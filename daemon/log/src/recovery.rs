@@ -102,19 +102,8 @@ impl<D: Disk> OpenedLog<D> {
         found: LogFiles,
         mut progress: impl FnMut(u64),
     ) -> Result<OpenedLog<D>, OpenError> {
-        let LogFiles { segment_numbers: names, recyclable_names } = found;
-        let mut files = BTreeMap::new();
-        for number in names {
-            let file = disk.open(&segment_name(number)).map_err(disk_error("open a segment"))?;
-            if !mutant::is_active(Mutant::TrustsPageCache) {
-                // An earlier process may have left data that was never flushed, or whose flush failed: what is read from here
-                // on must be on the disk.
-                file.sync().map_err(disk_error("flush a segment"))?;
-                file.drop_cache().map_err(disk_error("drop the cache of a segment"))?;
-            }
-            let length = file.length().map_err(disk_error("measure a segment"))?;
-            files.insert(number, Segment::new(&disk, number, file, length));
-        }
+        let LogFiles { segment_numbers, recyclable_names } = found;
+        let mut files = open_segments(&disk, segment_numbers)?;
 
         // Names that an earlier process gave may not be durable either, and the next entries may go into such a file.
         disk.sync().map_err(disk_error("flush the names"))?;
@@ -169,6 +158,22 @@ impl<D: Disk> OpenedLog<D> {
         let preparer = SegmentPreparer::new(shared.clone());
         Ok(OpenedLog { log: Log::new(shared, write_cursor), reader, preparer, state, had_torn_tail })
     }
+}
+
+fn open_segments<D: Disk>(disk: &D, numbers: Vec<u64>) -> Result<BTreeMap<u64, Segment<D::File>>, OpenError> {
+    let mut files = BTreeMap::new();
+    for number in numbers {
+        let file = disk.open(&segment_name(number)).map_err(disk_error("open a segment"))?;
+        if !mutant::is_active(Mutant::TrustsPageCache) {
+            // An earlier process may have left data that was never flushed, or whose flush failed: what is read from here
+            // on must be on the disk.
+            file.sync().map_err(disk_error("flush a segment"))?;
+            file.drop_cache().map_err(disk_error("drop the cache of a segment"))?;
+        }
+        let length = file.length().map_err(disk_error("measure a segment"))?;
+        files.insert(number, Segment::new(disk, number, file, length));
+    }
+    Ok(files)
 }
 
 /// Everything in a log but its entries, read while another process may write it. Nothing is changed, and an end that is being

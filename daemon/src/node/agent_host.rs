@@ -171,13 +171,8 @@ impl JoinedAgent {
             self;
         let configured = Box::new(loaded_config.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        supervise::monitor_runtimes(
-            &tasks,
-            http_runtime,
-            &metrics.supervision,
-            supervise::AGENT_LAG_PROBE_INTERVAL,
-            &stop,
-        );
+        let probe_interval = supervise::AGENT_LAG_PROBE_INTERVAL;
+        supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, probe_interval, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
         let host = build::api_host(&config, &limits, &metrics, clock, ports.listen_addresses)?;
         let reloads = metrics.supervision.reload.clone();
@@ -192,8 +187,8 @@ impl JoinedAgent {
         let [https, issuers] = [ports.https, ports.issuer_https].map(|port| listeners_if_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let datacenter = host.datacenter.clone();
-        let (pending_changes, is_leaving) =
-            (build::load_pending_changes(&config, &host_checks), Arc::<AtomicBool>::default());
+        let pending_changes = build::load_pending_changes(&config, &host_checks);
+        let is_leaving = Arc::<AtomicBool>::default();
         let (entry_handle, join_requests) = entry_requests::init_or_join_channel();
         entry_handle.set_activity("using a cluster through its agent", true);
         let parts = AgentResources {
@@ -218,18 +213,14 @@ impl JoinedAgent {
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
         let (seen, waiting) = (upstream.clone(), pending_changes.clone());
         supervisor.set_status_provider(move || waiting_description(status_line(&seen, &waiting)));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
-        let address = host_address::keep_address_current(catalog.clone(), upstream.clone(), config.node.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(address));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
+        spawn_upkeep(&config, &catalog, &upstream, connected, &tasks, &stop);
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let departure_handler =
-            MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter }.spawn(&tasks, &stop);
+        let membership = MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter };
         Ok(RunningAgent {
             upstream,
             pending_changes,
-            departure_handler,
+            departure_handler: membership.spawn(&tasks, &stop),
             tasks,
             stop,
             http: HttpServer { task, stop: stop_http },
@@ -239,6 +230,21 @@ impl JoinedAgent {
             _data_dir_lock: data_dir_lock,
         })
     }
+}
+
+/// Starts the tasks that report readiness, keep the address of the host current, and choose its server.
+fn spawn_upkeep(
+    config: &Config,
+    catalog: &Arc<RemoteCatalog>,
+    upstream: &Upstream,
+    connected: ReadyCondition,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
+    let address = host_address::keep_address_current(catalog.clone(), upstream.clone(), config.node.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(address));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
 }
 
 /// The parts that keep a host in its cluster.

@@ -89,7 +89,7 @@ struct StartingMember {
     audit: Audit,
     ca: Option<ClusterCa>,
     issuer: Issuer,
-    agent_liveness: AgentLiveness,
+    liveness: AgentLiveness,
 }
 
 impl Node {
@@ -305,19 +305,8 @@ impl Node {
         }
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
-        let agent_liveness = AgentLiveness::new(clock);
-        Ok(StartingMember {
-            config,
-            clock,
-            metrics,
-            transport,
-            supervisor,
-            consensus,
-            audit,
-            ca,
-            issuer,
-            agent_liveness,
-        })
+        let liveness = AgentLiveness::new(clock);
+        Ok(StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness })
     }
 }
 
@@ -346,7 +335,7 @@ async fn restrict_admin(consensus: &Consensus, is_hosts_only: bool) {
 impl StartingMember {
     /// Starts the services for other members, and admits joining nodes.
     async fn start_admitting_nodes(&self, open: &ListeningNode, work: &TaskContext, stop: &CancellationToken) {
-        let StartingMember { config, clock, metrics, consensus, audit, ca, issuer, agent_liveness, .. } = self;
+        let StartingMember { config, clock, metrics, consensus, audit, ca, issuer, liveness, .. } = self;
         let parts = EnrollerDeps {
             consensus: consensus.clone(),
             ca: ca.clone(),
@@ -355,10 +344,10 @@ impl StartingMember {
             bootstrap_token: open.peer_handler.join_token().map(|token| Token::clone(&token)),
             rate_limit: config.cluster.join_rate.clone(),
             epoch: consensus.identity().epoch,
-            agent_liveness: agent_liveness.clone(),
+            agent_liveness: liveness.clone(),
             datacenter: config.http.datacenter.clone(),
         };
-        let duties = build::leader_deps(config, &parts, metrics, issuer, agent_liveness);
+        let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();
         duties::spawn_all(duties, config, &work.tasks, &work.stop_peers);
         if consensus.identity().epoch > 0 {
@@ -371,7 +360,7 @@ impl StartingMember {
         let services = PeerServices {
             ca: ca.clone(),
             issuer: issuer.clone(),
-            agent_liveness: agent_liveness.clone(),
+            agent_liveness: liveness.clone(),
             acl_refusals: open.acl.refusals().clone(),
             address_resolver,
             clock: *clock,
@@ -395,24 +384,14 @@ impl StartingMember {
         (join_request, caught_up): (Option<InitOrJoinRequest>, ReadyCondition),
         stop: &CancellationToken,
     ) -> Result<RunningNode, NodeError> {
-        let StartingMember {
-            config,
-            clock,
-            metrics,
-            transport,
-            supervisor,
-            consensus,
-            audit,
-            ca,
-            issuer,
-            agent_liveness,
-        } = self;
+        let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness } =
+            self;
         let ListeningNode {
             acl,
             peer_pool,
             peer_port,
             entry_handle,
-            entry_requests: wishes,
+            entry_requests,
             http,
             joined_sender,
             dns_state_sender,
@@ -426,7 +405,7 @@ impl StartingMember {
             ca: ca.clone(),
             data_dir,
             clock,
-            join_requests: Mutex::new(wishes),
+            join_requests: Mutex::new(entry_requests),
         };
         let join_setup = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
         let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
@@ -442,7 +421,7 @@ impl StartingMember {
             audit,
             issuer,
             certificates,
-            liveness: agent_liveness,
+            liveness,
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
             pending_changes: build::load_pending_changes(&config, &agent),

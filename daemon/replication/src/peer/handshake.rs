@@ -4,6 +4,10 @@
 //! the intended node, the certificate carries the claimed name and, if it has one, the claimed node id, the id was not removed
 //! from the cluster, and no node connects to itself (openraft panics on that).
 
+mod accept;
+
+pub(super) use accept::server_handshake;
+
 use super::disk_state::DiskState;
 use super::disks::DiskStates;
 use super::frame::{self, Frame, FrameError};
@@ -493,127 +497,4 @@ async fn send_frame(
     frame::encode_into(&mut out, kind, 0, |out| frame::with_writer(out, payload))
         .expect("a handshake message is short");
     wire.send(&out).await.map_err(HandshakeError::Send)
-}
-
-/// Performs the server's side of the handshake. If it refuses the client, it sends the reason.
-pub(super) async fn server_handshake(
-    wire: &mut FramedConnection,
-    (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
-    known: impl Fn(u64) -> NodeIdStatus,
-) -> Result<(ConnectionPurpose, PeerIdentity), HandshakeError> {
-    let admitted = read_hello(wire).await.and_then(|hello| {
-        let version = check_hello(&hello, wire.cert_identity.as_ref(), local)?;
-        check_id_status(
-            &hello,
-            certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id),
-            &known,
-        )?;
-        Ok((hello, version))
-    });
-    let (hello, version) = match admitted {
-        Ok(admitted) => admitted,
-        Err(error) => {
-            send_refusal(wire, &error).await?;
-            return Err(error);
-        }
-    };
-    let welcome = Welcome {
-        version,
-        cluster_id: local.cluster_id.unwrap_or_default(),
-        node_id: local.node_id,
-        name: local.name.clone(),
-        epoch: local.epoch,
-        greeting: greet(hello.node_id),
-    };
-    send_frame(wire, FrameKind::Welcome, |out| welcome.encode(out)).await?;
-    wire.set_frame_bytes_max(FRAME_BYTES_MAX);
-    let Hello { purpose, node_id, name, cluster_id, greeting, .. } = hello;
-    Ok((purpose, peer_identity(wire, (node_id, name, cluster_id), greeting)))
-}
-
-async fn read_hello(wire: &mut FramedConnection) -> Result<Hello, HandshakeError> {
-    let frame = wire.next().await.map_err(HandshakeError::Receive)?;
-    if frame.kind != FrameKind::Hello {
-        return Err(unexpected_frame_error(&frame, "Hello"));
-    }
-    Hello::decode(&frame.payload).map_err(HandshakeError::Malformed)
-}
-
-async fn send_refusal(wire: &mut FramedConnection, error: &HandshakeError) -> Result<(), HandshakeError> {
-    let refused = match error {
-        HandshakeError::RefusedLocally { code, text } => HandshakeRefusal { code: *code, text: text.clone() },
-        HandshakeError::Malformed(_) | HandshakeError::UnexpectedFrame { .. } => {
-            HandshakeRefusal { code: RefusedCode::Malformed, text: error.to_string() }
-        }
-        // The client already refused, or cannot be reached.
-        HandshakeError::Receive(_) | HandshakeError::Send(_) | HandshakeError::RefusedByPeer { .. } => return Ok(()),
-    };
-    send_frame(wire, FrameKind::Refused, |out| refused.encode(out)).await?;
-    wire.close().await.map_err(HandshakeError::Send)
-}
-
-fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Result<u8, HandshakeError> {
-    let version = hello.common_version().ok_or_else(|| {
-        let (low, high) = (hello.version_min, hello.version_max);
-        let text = format!(
-            "the connecting node supports protocol versions {low} to {high}, this node {VERSION_MIN} to {VERSION_MAX}; \
-             upgrade the older one"
-        );
-        local_refusal(RefusedCode::NoCommonVersion, text)
-    })?;
-    check_certified_name(certified, Some(&hello.name))?;
-    check_certified_member(certified, hello.cluster_id, hello.node_id)?;
-    if hello.name == local.name || (hello.node_id == local.node_id && hello.node_id != 0) {
-        let text = format!(
-            "both sides are node {:?} (node {}): the address is the node's own, or two nodes have the same name",
-            local.name, local.node_id
-        );
-        return Err(local_refusal(RefusedCode::SameIdentity, text));
-    }
-    // Nodes that are in no cluster may only agree on which of them forms one.
-    if local.cluster_id.is_none() && hello.purpose != ConnectionPurpose::Join {
-        let text = format!("node {:?} is not a member of a cluster yet", local.name);
-        return Err(local_refusal(RefusedCode::ServerNotMember, text));
-    }
-    let newcomer = hello.cluster_id == [0; 16];
-    if newcomer && hello.purpose != ConnectionPurpose::Join {
-        let text = "the connecting node is not in a cluster, so it may only join one".to_owned();
-        return Err(local_refusal(RefusedCode::WrongCluster, text));
-    }
-    if !newcomer {
-        check_same_cluster(local.cluster_id, hello.cluster_id)?;
-    }
-    if !newcomer && local.cluster_id.is_some() {
-        check_epoch(local.epoch, hello.epoch)?;
-    }
-    if !newcomer && hello.node_id == 0 {
-        return Err(local_refusal(RefusedCode::WrongNodeId, "a member has a node id".to_owned()));
-    }
-    if hello.expected_node_id != 0 && hello.expected_node_id != local.node_id {
-        let text = format!("the connection is for node {}, but this is node {}", hello.expected_node_id, local.node_id);
-        return Err(local_refusal(RefusedCode::WrongNodeId, text));
-    }
-    Ok(version)
-}
-
-/// Checks the claimed identity against the replicated state.
-fn check_id_status(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> NodeIdStatus) -> Result<(), HandshakeError> {
-    if hello.node_id == 0 {
-        return Ok(());
-    }
-    match known(hello.node_id) {
-        NodeIdStatus::Retired => {
-            let text = format!(
-                "node {} was removed from the cluster; to join again, start it with an empty data directory",
-                hello.node_id
-            );
-            Err(local_refusal(RefusedCode::NodeIdRetired, text))
-        }
-        // A node that has proven its id may have been renamed since.
-        NodeIdStatus::Member { name } if name != hello.name && !is_proven => {
-            let text = format!("node {} of this cluster is called {name:?}, not {:?}", hello.node_id, hello.name);
-            Err(local_refusal(RefusedCode::WrongName, text))
-        }
-        NodeIdStatus::Member { .. } | NodeIdStatus::Unknown => Ok(()),
-    }
 }

@@ -3,27 +3,28 @@
 //! A proposal is repeated only while it is certainly in no log: no leader is known, a new leader is not acknowledged yet, or a connection
 //! could not be made. Once the command may have been appended, the only correct responses are "committed" and "unknown".
 
+mod attempt;
 mod budget;
 mod divided;
 mod group;
 mod traced;
 
+pub(super) use attempt::AttemptResult;
+
 use super::messages::{Committed, NotCommitted, PeerResponse, PeerResult, Refusal, Request, TRACES_MAX};
 use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
-use crate::metrics::ProposalFailure;
 use crate::peer::CallError;
-use crate::raft_types::{EncodedCommand as LogPayload, LogId, TypeConfig};
+use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
 use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
+use attempt::{committed_result, failure_label, result_of_raft_error};
 use budget::{BudgetReservation, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use group::{GROUP_OVERLAP_DELAY, Grouper, Submission};
 use konsul_api::time::millis;
-use konsul_state::{
-    AclMode, GroupPart, Index, NotApplied, Outcome, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check,
-};
-use openraft::error::{ClientWriteError, RaftError};
+use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
+use openraft::error::RaftError;
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,26 +39,6 @@ pub enum ProposeError {
     /// The command is in the log but was refused, or the cluster version is too old for it.
     #[error(transparent)]
     NotApplied(#[from] NotApplied),
-}
-
-/// The result of one attempt.
-#[derive(Debug, Clone)]
-pub(super) enum AttemptResult {
-    Done(Result<Committed, NotCommitted>),
-    /// The command is certainly in no log.
-    NotAppended,
-}
-
-impl AttemptResult {
-    /// Returns the description of a failure for traces, or `None` if the command was committed.
-    fn failure_description(&self) -> Option<&'static str> {
-        match self {
-            AttemptResult::Done(Ok(_)) => None,
-            AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { .. })) => Some("outcome unknown"),
-            AttemptResult::Done(Err(_)) => Some("not committed"),
-            AttemptResult::NotAppended => Some("not appended"),
-        }
-    }
 }
 
 /// Upper bound of the commands that are grouped. Copying a larger command costs more than grouping saves.
@@ -569,36 +550,5 @@ impl Proposer {
             }
         }
         None
-    }
-}
-
-/// Returns the result for a command that was applied at this position in the log.
-fn committed_result(log_id: LogId, outcome: Outcome) -> AttemptResult {
-    AttemptResult::Done(Ok(Committed { index: Index::new(log_id.index), outcome }))
-}
-
-/// Converts an error of the raft core. The outcome is unknown, unless the entry was certainly not appended.
-fn result_of_raft_error(
-    error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
-    started: Instant,
-) -> AttemptResult {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => return AttemptResult::NotAppended,
-        RaftError::APIError(error) => {
-            tracing::warn!(%error, "a write was interrupted by a change of leader; its outcome is unknown");
-        }
-        RaftError::Fatal(error) => tracing::error!(%error, "the raft core has stopped"),
-    }
-    AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }))
-}
-
-fn failure_label(error: &NotCommitted) -> ProposalFailure {
-    match error {
-        NotCommitted::NoLeader { .. } => ProposalFailure::NoLeader,
-        NotCommitted::OutcomeUnknown { .. } => ProposalFailure::Timeout,
-        NotCommitted::Busy { .. } => ProposalFailure::Busy,
-        NotCommitted::ReadOnly { .. } => ProposalFailure::ReadOnly,
-        NotCommitted::TooLarge { .. } => ProposalFailure::TooLarge,
-        NotCommitted::Stopping => ProposalFailure::Stopping,
     }
 }
