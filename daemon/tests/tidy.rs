@@ -7,6 +7,8 @@
 
 #[path = "tidy/konsulctl.rs"]
 mod konsulctl;
+#[path = "tidy/names.rs"]
+mod names;
 #[path = "tidy/shape.rs"]
 mod shape;
 #[path = "tidy/wings.rs"]

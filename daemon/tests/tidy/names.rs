@@ -1,0 +1,43 @@
+//! Checks that names say their role, and that the code uses the words of the manual.
+
+use super::{line_of, root, sources, words};
+use std::fs;
+
+/// The name of a `Duration` constant has one of these words, and says what it applies to.
+const ROLES: &str = "AGE BACKOFF DELAY DURATION INTERVAL JITTER LAG LIFETIME MARGIN PERIOD RETENTION SKEW THRESHOLD TIME TIMEOUT \
+                     TTL VALIDITY WAIT WINDOW";
+const UNITS: [&str; 6] = ["SECOND", "MINUTE", "HOUR", "DAY", "WEEK", "YEAR"];
+
+/// Returns the `Duration` constants that hide their role, each with its line.
+fn unclear_durations(code: &str) -> Vec<(usize, &str)> {
+    let durations = words(code, "const").filter_map(|at| {
+        let (name, rest) = code[at + "const".len()..].lines().next()?.split_once(':')?;
+        let kind = rest.split_once('=')?.0.trim();
+        kind.ends_with("Duration").then(|| (line_of(code, at), name.trim()))
+    });
+    let has_role = |name: &str| name.contains('_') && name.split('_').any(|word| ROLES.split(' ').any(|it| it == word));
+    durations.filter(|(_, name)| !has_role(name) && !UNITS.contains(name)).collect()
+}
+
+#[test]
+fn each_duration_constant_names_its_role() {
+    let planted = "const LOOK: Duration = A;\nconst TIMEOUT: time::Duration = A;\nconst JOIN_TIMEOUT: Duration = A;\nconst N: u8 = 1;";
+    assert_eq!(unclear_durations(planted), [(1, "LOOK"), (2, "TIMEOUT")]);
+    let mut wrong = Vec::new();
+    for source in sources().iter().filter(|it| it.path.contains("/src/") && !it.path.contains("/test")) {
+        let found = unclear_durations(&source.non_test_code).into_iter();
+        wrong.extend(found.map(|(line, name)| format!("{}:{line}: {name}", source.path)));
+    }
+    assert!(wrong.is_empty(), "name them like JOIN_TIMEOUT, with one of {ROLES}:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn each_term_of_the_glossary_occurs_in_a_name() {
+    let product = sources().into_iter().filter(|source| source.path.contains("/src/"));
+    let names: String = product.map(|source| source.non_test_code.to_lowercase().replace('_', "")).collect();
+    let glossary = fs::read_to_string(root().join("daemon/docs/glossary.md")).unwrap();
+    let rows = glossary.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
+    let terms: Vec<&str> = rows.map(|(term, _)| term).collect();
+    let missing: Vec<_> = terms.iter().filter(|term| !names.contains(&term.to_lowercase().replace(' ', ""))).collect();
+    assert!(terms.len() > 30 && missing.is_empty(), "the code has other words for {missing:?}");
+}
