@@ -1,6 +1,6 @@
 //! Shows how two values differ.
 
-use konsul_api::text::{escape_name, hex};
+use konsul_api::text::{escape_single_line, hex};
 use sha2::{Digest as _, Sha256};
 use similar::{Algorithm, DiffTag, capture_diff_slices, group_diff_ops};
 
@@ -41,7 +41,7 @@ pub(crate) fn diff_lines(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
 /// Escapes one line for a terminal. Also escapes combining accents, because `é` and `e` with an accent look the same.
 pub(crate) fn escape_line(line: &[u8]) -> String {
     let is_accent = |c: char| ('\u{300}'..='\u{36f}').contains(&c);
-    let shown = escape_name(line);
+    let shown = escape_single_line(line);
     if !shown.contains(is_accent) {
         return shown;
     }

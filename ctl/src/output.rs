@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use comfy_table::{Color, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
 use konsul_api::{
-    text::{escape_name, escape_text},
+    text::{escape_multiline, escape_single_line},
     time::parse_rfc3339,
 };
 use serde::Serialize;
@@ -107,16 +107,16 @@ impl Output {
     /// Prints a note to stderr. Control characters from a server or a key are escaped.
     pub(crate) fn note(self, text: &str) {
         if journal::is_connected() {
-            tracing::info!("{}", escape_text(text.as_bytes()));
+            tracing::info!("{}", escape_multiline(text.as_bytes()));
         } else if !self.json {
             // If stderr is closed, the error cannot be reported anywhere.
-            let _ = writeln!(io::stderr(), "{}", escape_text(text.as_bytes()));
+            let _ = writeln!(io::stderr(), "{}", escape_multiline(text.as_bytes()));
         }
     }
 
     /// Prints a note about a failure after which the command continues.
     pub(crate) fn warn(self, text: &str) {
-        if journal::is_connected() { tracing::warn!("{}", escape_text(text.as_bytes())) } else { self.note(text) }
+        if journal::is_connected() { tracing::warn!("{}", escape_multiline(text.as_bytes())) } else { self.note(text) }
     }
 
     /// Prints what the program is waiting for. Only at a terminal.
@@ -135,7 +135,7 @@ impl Output {
     #[expect(clippy::unused_self, reason = "only the holder of an Output prints")]
     pub(crate) fn prompt(self, question: &str) -> anyhow::Result<()> {
         let mut err = io::stderr();
-        write!(err, "{}", escape_text(question.as_bytes())).and_then(|()| err.flush()).context("ask on stderr")
+        write!(err, "{}", escape_multiline(question.as_bytes())).and_then(|()| err.flush()).context("ask on stderr")
     }
 
     /// Prints the reason of a failure. Control characters are escaped.
@@ -144,7 +144,7 @@ impl Output {
             serde_json::to_string(&konsul_api::cluster::ErrorResponse { error: text.to_owned() })
                 .unwrap_or_else(|_| text.to_owned())
         } else {
-            format!("{}: {}", error_prefix(std::env::args_os().next()), escape_text(text.as_bytes()))
+            format!("{}: {}", error_prefix(std::env::args_os().next()), escape_multiline(text.as_bytes()))
         };
         if journal::is_connected() {
             tracing::error!("{line}");
@@ -318,7 +318,7 @@ fn render_table(
     table.set_header(header);
     // A line break in a name would look like another row.
     let shown = |cell: Cell| {
-        let shown = comfy_table::Cell::new(escape_name(cell.text.as_bytes()));
+        let shown = comfy_table::Cell::new(escape_single_line(cell.text.as_bytes()));
         if cell.is_problem { shown.fg(Color::Red) } else { shown }
     };
     let rows: Vec<Vec<_>> = rows.into_iter().map(|row| row.into_iter().map(shown).collect()).collect();
@@ -395,7 +395,7 @@ pub(crate) fn format_fields<V: ToCell>(pairs: &[(&str, V)]) -> String {
     let has_colour = TableLayout::current().has_colour;
     let line = |(name, value): &(&str, V)| {
         let Cell { text, is_problem } = value.cell();
-        let text = escape_text(text.as_bytes()).replace('\n', &format!("\n{:width$}  ", ""));
+        let text = escape_multiline(text.as_bytes()).replace('\n', &format!("\n{:width$}  ", ""));
         let text = if is_problem && has_colour { format!("\x1b[31m{text}\x1b[0m") } else { text };
         format!("{name:<width$}  {text}").trim_end().to_owned()
     };

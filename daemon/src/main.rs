@@ -96,7 +96,7 @@ fn run_without_node(args: &Args) -> ExitCode {
         Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };
     for warning in warnings {
-        telemetry::print_early(&format!("warning: {warning}"));
+        telemetry::print_before_logging(&format!("warning: {warning}"));
     }
     match io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()) {
         // A reader that closes the pipe early, such as `head`, has all the output that it needs.
@@ -200,6 +200,6 @@ fn start_again(stop: &CancellationToken) -> ExitCode {
 
 /// Prints an error with all its causes.
 fn report_failure(error: &(dyn Error + 'static), code: u8) -> ExitCode {
-    telemetry::print_early(&telemetry::chain(error));
+    telemetry::print_before_logging(&telemetry::chain(error));
     ExitCode::from(code)
 }

@@ -105,7 +105,7 @@ async fn require_permissions(permissions: &[PermissionCheck], context: &Context)
         let request = ApiRequest::post("/v1/internal/acl/authorize").json(&chunk)?;
         let decisions: Vec<PermissionCheck> = context.client.send_for_json(&request).await?;
         if let Some(missing) = decisions.iter().find(|decision| !decision.allow) {
-            let name = text::escape_name(missing.segment.as_bytes());
+            let name = text::escape_single_line(missing.segment.as_bytes());
             bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);
         }
     }

@@ -118,7 +118,7 @@ impl Directory {
         let single = self.unscoped_keys().count();
         let shown = |prefix: &String| match prefix.as_bytes() {
             [] => "all keys".to_owned(),
-            prefix => text::escape_name(prefix),
+            prefix => text::escape_single_line(prefix),
         };
         let mut parts: Vec<String> = self.scope.prefixes().iter().take(LISTED_PREFIXES_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     fn key_names(directory: &Directory) -> Vec<String> {
-        directory.keys.keys().map(|key| text::escape_name(key)).collect()
+        directory.keys.keys().map(|key| text::escape_single_line(key)).collect()
     }
 
     #[test]

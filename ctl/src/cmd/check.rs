@@ -13,8 +13,8 @@ use futures_util::future;
 use hyper::StatusCode;
 use konsul_api::{
     cluster::{ClusterStatus, Leader},
-    problems::{ProblemKind, Problems, Reason},
-    text::escape_name,
+    problems::{ProblemKind, ProblemReason, Problems},
+    text::escape_single_line,
 };
 use serde::Serialize;
 use std::{
@@ -230,9 +230,12 @@ async fn check_voters(client: &Client) -> Option<Finding> {
     let found = client.get::<Problems>("/v1/cluster/problems").await.map(|found| found.problems).unwrap_or_default();
     let of_servers = found.into_iter().find(|found| matches!(found.kind, ProblemKind::Member | ProblemKind::Quorum));
     // Without the permission to read it, or while the health has just changed, only autopilot knows more.
-    let runbook = of_servers.as_ref().and_then(|found| found.reason).unwrap_or(Reason::MemberUnhealthy).runbook();
-    let what = of_servers
-        .map_or_else(|| "a server is not healthy".to_owned(), |found| escape_name(found.explanation.title.as_bytes()));
+    let runbook =
+        of_servers.as_ref().and_then(|found| found.reason).unwrap_or(ProblemReason::MemberUnhealthy).runbook();
+    let what = of_servers.map_or_else(
+        || "a server is not healthy".to_owned(),
+        |found| escape_single_line(found.explanation.title.as_bytes()),
+    );
     Some(bad_finding(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
 }
 

@@ -7,7 +7,7 @@ use crate::{
     journal,
     notification::{self, settings::Settings},
 };
-use konsul_api::text::escape_text;
+use konsul_api::text::escape_multiline;
 
 /// `konsulctl notify`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
     };
     if args.test {
         let response = notification::send_test_message(&settings, context).await?;
-        context.output.print_line(escape_text(response.as_bytes()))?;
+        context.output.print_line(escape_multiline(response.as_bytes()))?;
         return Ok(Exit::Done);
     }
     match notification::serve(&settings, &conf, context).await? {}

@@ -10,7 +10,7 @@ use crate::{
 use anyhow::bail;
 use konsul_api::{
     session::{HeldLock, SessionPage, SessionStatus},
-    text::escape_name,
+    text::escape_single_line,
 };
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ async fn end_session(session: &SessionStatus, context: &Context) -> anyhow::Resu
     let _done: bool = context.client.send_for_json(&request).await?;
     context.output.print_result(session, || match session.locks.len() {
         0 => format!("ended: {}", session.id),
-        1 => format!("ended: {}; it held {}", session.id, escape_name(session.locks[0].key.as_bytes())),
+        1 => format!("ended: {}; it held {}", session.id, escape_single_line(session.locks[0].key.as_bytes())),
         keys if keys < LISTED_LOCKS_MAX => format!("ended: {}; it held {keys} keys", session.id),
         keys => format!("ended: {}; it held {keys} keys or more", session.id),
     })

@@ -55,7 +55,7 @@ fn format_results(results: &[TxnResult]) -> String {
     }
     let row = |TxnResult { kv }: &TxnResult| {
         output::row(&[
-            &text::escape_name(kv.name()),
+            &text::escape_single_line(kv.name()),
             &kv.modify_index,
             &kv.flags,
             &display::value_as_table_cell(&kv.value),
@@ -65,7 +65,7 @@ fn format_results(results: &[TxnResult]) -> String {
 }
 
 fn format_failures(errors: &[TxnError]) -> String {
-    let row = |e: &TxnError| output::row(&[&e.op_index, &text::escape_name(e.what.as_bytes())]);
+    let row = |e: &TxnError| output::row(&[&e.op_index, &text::escape_single_line(e.what.as_bytes())]);
     output::table(&["OPERATION", "FAILURE"], errors.iter().map(row))
 }
 

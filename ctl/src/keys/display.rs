@@ -24,7 +24,7 @@ pub(crate) fn format_time(ms: Option<u64>) -> String {
 
 /// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
 pub(crate) fn describe_writer(writer: &ChangeAuthor) -> String {
-    let name = text::escape_name(writer.name.as_bytes());
+    let name = text::escape_single_line(writer.name.as_bytes());
     match writer.kind {
         AuthorKind::Token if name.is_empty() => format!("token {}", writer.id),
         AuthorKind::User if name.is_empty() => format!("user {}", writer.id),

@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use indicatif::HumanDuration;
 use konsul_api::{
     problems::{Explanation, Problem, Severity},
-    text::escape_name,
+    text::escape_single_line,
     time::rfc3339,
 };
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ pub(super) enum ProblemResolution {
 
 /// Returns the text on one line, without control characters. A longer one loses its middle, because the end of an output gives the reason.
 pub(super) fn one_line(text: &str) -> String {
-    let line = escape_name(text.trim().as_bytes());
+    let line = escape_single_line(text.trim().as_bytes());
     let chars = line.chars().count();
     if chars <= LINE_CHARS_MAX {
         return line;
@@ -179,7 +179,7 @@ impl ProblemEntry {
         let after = self.since.map(|since| Duration::from_millis(end_ms.saturating_sub(since)));
         let after = after.map(|after| format!(" after {}", HumanDuration(after))).unwrap_or_default();
         let (kind, name) = self.id.split_once('/').unwrap_or_default();
-        let name = escape_name(name.as_bytes());
+        let name = escape_single_line(name.as_bytes());
         match (self.ending.unwrap_or(ProblemResolution::Unknown), kind) {
             (ProblemResolution::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
             (ProblemResolution::Recovered, _) => format!("ended{after}: {}", self.summary()),

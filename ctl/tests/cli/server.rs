@@ -12,7 +12,7 @@ use konsul_api::{
     archive::{ArchiveInfo, BackupOperation, BackupReport, BackupStatus, CompletedBackup},
     audit::AuditRow,
     batch::{BatchOp, BatchRequest, BatchResponse},
-    ca::OwnCertificate,
+    ca::NodeCertificateInfo,
     cluster::{AgentCounts, ClusterStatus, Leader, Member, MemberState, NodeStatus, Role},
     kv::KvEntry,
     txn::{TxnError, TxnOp, TxnResponse, TxnResult},
@@ -521,7 +521,7 @@ fn status(state: &State, address: SocketAddr) -> ClusterStatus {
             last_contact_ms: None,
             read_only: None,
             fenced: None,
-            certificate: Some(OwnCertificate {
+            certificate: Some(NodeCertificateInfo {
                 not_before: "2026-01-01T00:00:00.000Z".to_owned(),
                 not_after: "2026-01-04T00:00:00.000Z".to_owned(),
                 expires_in_s: 259_200,

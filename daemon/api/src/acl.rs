@@ -334,7 +334,7 @@ pub struct PermissionCheck {
 
 /// `GET /v1/internal/agent/rights`: the permissions of a client, which the agent of its host checks by itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentPermissions {
+pub struct AgentEnforcedPermissions {
     /// Whether every request is allowed.
     pub open: bool,
     /// Whether missing permissions are recorded in spite of that. Otherwise the other fields have no meaning then.
@@ -347,12 +347,12 @@ pub struct AgentPermissions {
     /// Whether a list of keys requires the level `list`.
     pub lists_apart: bool,
     /// The merged rules of all policies that apply to the token.
-    pub rules: Vec<AgentRule>,
+    pub rules: Vec<AgentEnforcedRule>,
 }
 
-/// A rule in [`AgentPermissions`].
+/// A rule in [`AgentEnforcedPermissions`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentRule {
+pub struct AgentEnforcedRule {
     /// The kind of resource, as policies spell it.
     pub resource: String,
     /// The exact name, or the prefix of the names. Empty for resources without names.

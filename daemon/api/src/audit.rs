@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deleted_prefixes_are_read_back_with_any_bytes() {
+    fn deleted_prefixes_with_arbitrary_bytes_round_trip_through_the_audit_text() {
         let prefixes: [&[u8]; 4] = [b"a\"b/", b"c\\", b"d\xff\n/", b"app/"];
         let written = DeletedPrefixes::new(&prefixes);
         let read = DeletedPrefixes::decode(&format!("{}: about 7", written.encode()));

@@ -67,7 +67,7 @@ pub struct CaRotation {
 
 /// The certificate of the answering node, as a part of its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnCertificate {
+pub struct NodeCertificateInfo {
     /// The start of its validity.
     pub not_before: String,
     /// The end of its validity.

@@ -1,6 +1,6 @@
 //! `/v1/cluster`: endpoints that Consul's API does not have.
 
-use crate::ca::OwnCertificate;
+use crate::ca::NodeCertificateInfo;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -95,7 +95,7 @@ pub struct NodeStatus {
     pub fenced: Option<String>,
     /// The node's certificate for connections to other nodes; `null`: it has none.
     #[serde(default)]
-    pub certificate: Option<OwnCertificate>,
+    pub certificate: Option<NodeCertificateInfo>,
     /// Problems that will stop the node unless an operator acts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -11,12 +11,12 @@ pub fn format_like_go(duration: Duration) -> String {
         1..1_000 => return format!("{nanos}ns"),
         1_000..1_000_000 => ("µs", 1_000),
         1_000_000..1_000_000_000 => ("ms", 1_000_000),
-        _ => return format_hours_to_seconds(duration),
+        _ => return format_hours_minutes_seconds(duration),
     };
     format!("{}{unit}", format_decimal(nanos / scale, nanos % scale, scale))
 }
 
-fn format_hours_to_seconds(duration: Duration) -> String {
+fn format_hours_minutes_seconds(duration: Duration) -> String {
     let whole = duration.as_secs();
     let seconds = format_decimal(u128::from(whole % 60), u128::from(duration.subsec_nanos()), 1_000_000_000);
     let (hours, minutes) = (whole / 3600, whole / 60 % 60);

@@ -137,7 +137,7 @@ impl Parser<'_> {
             return self.error("blocks are nested too deeply");
         }
         let is_quoted = self.rest().starts_with('"');
-        let name = if is_quoted { self.text()? } else { self.read_word().to_owned() };
+        let name = if is_quoted { self.parse_quoted_string()? } else { self.read_word().to_owned() };
         if name.is_empty() && !(is_quoted && self.is_lenient) {
             return self.error("a name is expected");
         }
@@ -168,7 +168,7 @@ impl Parser<'_> {
         } else if self.eat("[") {
             ValueKind::List(self.parse_list_elements(offset, depth + 1)?)
         } else if self.rest().starts_with('"') {
-            ValueKind::Text(self.text()?)
+            ValueKind::Text(self.parse_quoted_string()?)
         } else if self.rest().starts_with("<<") {
             ValueKind::Text(self.parse_heredoc()?)
         } else {
@@ -221,7 +221,7 @@ impl Parser<'_> {
     }
 
     /// Reads a quoted string. `${…}` stays as it is, with the quotes inside it, because scripts use it.
-    fn text(&mut self) -> Result<String, SyntaxError> {
+    fn parse_quoted_string(&mut self) -> Result<String, SyntaxError> {
         let begin = self.offset;
         let endless = || SyntaxError { offset: begin, reason: "a text is not closed: \" is missing" };
         self.offset += 1;

@@ -17,12 +17,12 @@ pub const TOKEN: &str = "X-Consul-Token";
 /// `true` on a list from which the node omitted entries that the client may not read.
 pub const FILTERED_BY_ACLS: &str = "X-Consul-Results-Filtered-By-ACLs";
 /// The number of refusals that the node has dropped from its list, because there were too many.
-pub const DROPPED_REFUSALS: &str = "X-Konsul-Forgotten";
+pub const DROPPED_DENIAL_COUNT: &str = "X-Konsul-Forgotten";
 /// The names of the servers whose refusals a list lacks; empty if all answered. Absent up to version 0.3, where a server lists only its own.
 pub const UNREACHED_SERVERS: &str = "X-Konsul-Unreached";
 /// The time since which all servers that answered have recorded refusals. Absent if one of them has a version up to 0.4.
-pub const REFUSALS_RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
+pub const DENIALS_RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 /// The permission that a client lacks, on 403.
 pub const MISSING_PERMISSION: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.
-pub const CHANGE_PENDING: &str = "X-Konsul-Pending";
+pub const REGISTRATION_PENDING: &str = "X-Konsul-Pending";

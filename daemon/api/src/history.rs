@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_value_differs_from_one_that_is_left_out() {
+    fn history_json_distinguishes_an_empty_value_from_an_omitted_one() {
         let writer = ChangeAuthor { kind: AuthorKind::User, id: "0".to_owned(), name: String::new() };
         let old = OldValue { index: 7, time: None, writer, flags: 0, size: 0, value: Some(Vec::new()) };
         let text = serde_json::to_string(&old).unwrap();

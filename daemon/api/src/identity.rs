@@ -62,7 +62,7 @@ pub struct KeyRotationRequest {
 
 /// A program that gets tokens from a tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Client {
+pub struct TenantClient {
     /// The name of the client. It is the subject of its tokens.
     pub id: String,
     /// The programs that accept its tokens. The first one is the default for requests without an audience.
@@ -83,7 +83,7 @@ pub struct Client {
 /// The settings of a client in a request. Absent settings are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct ClientRequest {
+pub struct TenantClientRequest {
     /// The programs that accept its tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audiences: Option<Vec<String>>,

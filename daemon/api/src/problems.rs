@@ -4,7 +4,7 @@ use crate::acl::Mode;
 use crate::history::KeyChange;
 use serde::{Deserialize, Serialize};
 
-pub use crate::reason::{NextStep, ProblemKind, Reason};
+pub use crate::reason::{NextStep, ProblemKind, ProblemReason};
 
 /// The response. It contains only what the client may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Problems {
     pub planned: Vec<Problem>,
     /// What the client may not see, so that its problems are missing here.
     #[serde(default)]
-    pub hidden: Vec<HiddenScope>,
+    pub hidden: Vec<HiddenByAcl>,
     /// What no node knows at the moment, each in one sentence.
     #[serde(default)]
     pub unknown: Vec<String>,
@@ -34,7 +34,7 @@ pub struct Problems {
 
 /// Something that the client may not see.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HiddenScope {
+pub struct HiddenByAcl {
     /// In words: "services", "some hosts".
     pub what: String,
     /// The missing permission, such as `service:read`.
@@ -49,8 +49,8 @@ pub struct Problem {
     /// The kind of thing that fails.
     pub kind: ProblemKind,
     /// Why it is a problem; `None`: the server is older and sends no reason, or it is newer and sends an unknown one.
-    #[serde(default, deserialize_with = "Reason::deserialize_known")]
-    pub reason: Option<Reason>,
+    #[serde(default, deserialize_with = "ProblemReason::deserialize_known")]
+    pub reason: Option<ProblemReason>,
     /// How bad it is.
     pub severity: Severity,
     /// The name of the service, host or member; empty: the problem concerns the whole cluster.
@@ -94,7 +94,7 @@ pub struct Explanation {
 
 impl Problem {
     /// Creates a problem that concerns the whole cluster.
-    pub fn new(id: String, reason: Reason, severity: Severity, text: String) -> Problem {
+    pub fn new(id: String, reason: ProblemReason, severity: Severity, text: String) -> Problem {
         Problem {
             id,
             kind: reason.kind(),

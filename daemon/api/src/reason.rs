@@ -7,7 +7,7 @@ use std::fmt;
 /// Why something is a problem. Later versions add reasons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reason {
+pub enum ProblemReason {
     /// The node reaches no leader.
     NoLeader,
     /// The cluster survives fewer failures than intended, because a member does not work.
@@ -117,7 +117,7 @@ impl fmt::Display for NextStep {
     }
 }
 
-/// A row of the table in [`Reason::remedy`].
+/// A row of the table in [`ProblemReason::remedy`].
 struct Remedy {
     kind: ProblemKind,
     runbook: &'static str,
@@ -137,81 +137,81 @@ impl Remedy {
 }
 
 /// Returns a row whose command runs on any server.
-fn server_remedy(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+fn on_any_server(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
     Remedy { kind, runbook, command, advice: "", runs_on_affected_host: false }
 }
 
 /// Returns a row whose command runs on the host that has the problem.
-fn host_remedy(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
-    Remedy { runs_on_affected_host: true, ..server_remedy(kind, runbook, command) }
+fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+    Remedy { runs_on_affected_host: true, ..on_any_server(kind, runbook, command) }
 }
 
-impl Reason {
+impl ProblemReason {
     fn remedy(self) -> Remedy {
         use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
         match self {
-            Self::NoLeader => server_remedy(Quorum, "no-leader.md", "sudo konsulctl cluster status")
+            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster status")
                 .advice("start the nodes that are down, or repair the network; to find them"),
-            Self::ToleranceReduced => server_remedy(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::TwoVoters => server_remedy(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
+            Self::ToleranceReduced => on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::TwoVoters => on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
                 .advice("add a third voter"),
             Self::SplitBrain => {
-                server_remedy(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+                on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
                     .advice("send all clients to one side, and create a token there; on each server of the other side")
             }
-            Self::StateFull => server_remedy(Quorum, "disk-full.md", "konsulctl health --ready")
+            Self::StateFull => on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
                 .advice("delete keys, or raise storage.map_size on every node, then check"),
-            Self::ServiceFailing => server_remedy(Service, "services-failing.md", "konsulctl services NAME"),
-            Self::MemberDown => host_remedy(Member, "node-down.md", "systemctl status konsul"),
-            Self::MemberUnhealthy => server_remedy(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::NoProgress => host_remedy(Member, "replication-lag.md", "sudo konsulctl doctor"),
+            Self::ServiceFailing => on_any_server(Service, "services-failing.md", "konsulctl services NAME"),
+            Self::MemberDown => on_its_host(Member, "node-down.md", "systemctl status konsul"),
+            Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::NoProgress => on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
             Self::DiskFull => {
-                host_remedy(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
+                on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
             }
-            Self::DiskReadOnly => host_remedy(Member, "disk-full.md", "sudo journalctl --dmesg"),
-            Self::DiskStalled => host_remedy(Member, "slow-disk.md", "sudo journalctl --dmesg"),
-            Self::HostSilent => server_remedy(Host, "agent-silent.md", "konsulctl nodes NAME"),
-            Self::HostCheckFailing => server_remedy(Host, "services-failing.md", "konsulctl nodes NAME"),
-            Self::DefinitionsIgnored => host_remedy(Host, "services-failing.md", "sudo konsuld --check-config"),
-            Self::DatacenterDiffers => host_remedy(Host, "dns-failing.md", "sudo systemctl restart konsul")
+            Self::DiskReadOnly => on_its_host(Member, "disk-full.md", "sudo journalctl --dmesg"),
+            Self::DiskStalled => on_its_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
+            Self::HostSilent => on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME"),
+            Self::HostCheckFailing => on_any_server(Host, "services-failing.md", "konsulctl nodes NAME"),
+            Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsuld --check-config"),
+            Self::DatacenterDiffers => on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
-            Self::CertificateExpiring => host_remedy(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
-            Self::CaExpiring => server_remedy(Certificate, "certificates.md", "sudo konsulctl ca status"),
+            Self::CertificateExpiring => on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
+            Self::CaExpiring => on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status"),
             Self::BackupOverdue | Self::BackupUntested => {
-                server_remedy(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
+                on_any_server(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
             }
-            Self::BackupFailed => host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
+            Self::BackupFailed => on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
                 .advice("correct the cause; then there and on the leader"),
             Self::BackupTestFailed => {
-                server_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+                on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
                     .advice("correct the cause; then on each server")
             }
             Self::LogNotArchived => {
-                host_remedy(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive")
+                on_its_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive")
             }
             Self::BackupSettingsWrong => {
-                host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
+                on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("correct the file, then run")
             }
             Self::BackupSettingsDiffer => {
-                host_remedy(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                on_its_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run")
             }
             Self::BackupSettingsOutdated => {
-                host_remedy(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
+                on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
             }
             Self::ReceiverDiffers => {
-                host_remedy(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                on_its_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run")
             }
             Self::HostMaintenance => {
-                host_remedy(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
+                on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
             }
             Self::ServiceMaintenance => {
-                host_remedy(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
+                on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
             }
             Self::NotificationsRefused => {
-                server_remedy(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
+                on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
             }
         }
     }
@@ -241,9 +241,9 @@ impl Reason {
     }
 
     /// Deserializes a reason. One that only a newer version knows becomes `None`.
-    pub fn deserialize_known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Reason>, D::Error> {
+    pub fn deserialize_known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ProblemReason>, D::Error> {
         let word = Option::<String>::deserialize(deserializer)?;
-        Ok(word.and_then(|word| Reason::deserialize(StrDeserializer::<ValueError>::new(&word)).ok()))
+        Ok(word.and_then(|word| ProblemReason::deserialize(StrDeserializer::<ValueError>::new(&word)).ok()))
     }
 }
 
@@ -255,9 +255,9 @@ mod tests {
 
     #[test]
     fn each_reason_has_a_runbook_that_exists_and_a_command_without_prose() {
-        let by_number = |number| Reason::deserialize(U32Deserializer::<ValueError>::new(number)).ok();
-        let all: Vec<Reason> = (0..u32::MAX).map_while(by_number).collect();
-        assert!(all.contains(&Reason::NotificationsRefused));
+        let by_number = |number| ProblemReason::deserialize(U32Deserializer::<ValueError>::new(number)).ok();
+        let all: Vec<ProblemReason> = (0..u32::MAX).map_while(by_number).collect();
+        assert!(all.contains(&ProblemReason::NotificationsRefused));
         for reason in all {
             let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../runbooks").join(reason.runbook());
             assert!(runbook.is_file(), "{reason:?}");
@@ -267,8 +267,8 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_of_a_newer_version_is_no_error() {
-        let parsed = |word: &str| Reason::deserialize_known(serde_json::json!(word)).unwrap();
-        assert_eq!([parsed("disk_full"), parsed("solar_storm")], [Some(Reason::DiskFull), None]);
+    fn an_unknown_reason_from_a_newer_version_is_parsed_without_an_error() {
+        let parsed = |word: &str| ProblemReason::deserialize_known(serde_json::json!(word)).unwrap();
+        assert_eq!([parsed("disk_full"), parsed("solar_storm")], [Some(ProblemReason::DiskFull), None]);
     }
 }

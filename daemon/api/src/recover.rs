@@ -62,7 +62,7 @@ pub struct RecoverPlan {
 
 /// The replies that a member collects from the other members before a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberSurvey {
+pub struct PreRecoverySurvey {
     /// The data directory of the asking node.
     pub data_dir: String,
     /// The id of its cluster, a UUID.
@@ -88,13 +88,13 @@ pub struct SurveyedMember {
     /// Whether it votes, as far as the asking node knows.
     pub voter: bool,
     /// Its reply.
-    pub reply: MemberReply,
+    pub reply: SurveyReply,
 }
 
 /// The reply of a member, or the reason why there is none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MemberReply {
+pub enum SurveyReply {
     /// It runs in the epoch of the asking node, and its log ends here.
     Runs(LogPosition),
     /// It runs in a newer epoch, or in that of another take-over, so the cluster was recovered already.

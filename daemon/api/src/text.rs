@@ -174,12 +174,12 @@ fn escape_control_chars(bytes: &[u8], keep: &[char]) -> String {
 }
 
 /// Escapes a name from another program or user for a terminal. The result is always one line.
-pub fn escape_name(bytes: &[u8]) -> String {
+pub fn escape_single_line(bytes: &[u8]) -> String {
     escape_control_chars(bytes, &[])
 }
 
 /// Escapes text from another program or user for a terminal, and keeps its lines.
-pub fn escape_text(bytes: &[u8]) -> String {
+pub fn escape_multiline(bytes: &[u8]) -> String {
     escape_control_chars(bytes, &['\n', '\t']).replace("\\r\n", "\n")
 }
 
@@ -258,7 +258,7 @@ mod tests {
             (b"caf\xe9", "caf\\xe9", "caf\\xe9"),
         ];
         for (bytes, name, text) in table {
-            assert_eq!((escape_name(bytes).as_str(), escape_text(bytes).as_str()), (name, text));
+            assert_eq!((escape_single_line(bytes).as_str(), escape_multiline(bytes).as_str()), (name, text));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A batch: the records that are written and flushed together.
 
 use crate::format::{RecordKind, put_record};
-use crate::state::Position;
+use crate::state::EntryPosition;
 
 /// Records for one write and one flush. All of it becomes durable, or nothing.
 #[derive(Debug, Default)]
@@ -21,13 +21,13 @@ impl Batch {
     }
 
     /// Replaces the value with this number, 0 to 7.
-    pub fn set_value(&mut self, number: u8, bytes: &[u8]) {
+    pub fn set_value_slot(&mut self, number: u8, bytes: &[u8]) {
         assert!(number < 8, "a log holds 8 values, numbered from 0");
         put_record(&mut self.records, RecordKind::SetValue, number.into(), |out| out.extend_from_slice(bytes));
     }
 
     /// Says up to where entries are committed. The last of them is in the log, with this batch at the latest.
-    pub fn mark_committed(&mut self, upto: &Position) {
+    pub fn mark_committed(&mut self, upto: &EntryPosition) {
         put_record(&mut self.records, RecordKind::Committed, upto.index, |out| out.extend_from_slice(&upto.id));
     }
 
@@ -37,7 +37,7 @@ impl Batch {
     }
 
     /// Removes the entries up to this index. The log goes on behind it, even if it ended before.
-    pub fn purge(&mut self, upto: &Position) {
+    pub fn purge(&mut self, upto: &EntryPosition) {
         put_record(&mut self.records, RecordKind::Purge, upto.index, |out| out.extend_from_slice(&upto.id));
     }
 

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_a_byte_of_its_own() {
+    fn record_kinds_round_trip_and_unknown_kind_bytes_are_refused() {
         for kind in RecordKind::ALL {
             assert_eq!(RecordKind::from_byte(kind.to_byte()), Some(kind));
         }

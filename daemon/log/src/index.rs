@@ -1,11 +1,11 @@
 //! Where each entry is, and the newest values: what a log is in memory.
 //!
-//! Recovery and the writer both change it by the records of valid batches, in [`Index::apply`], and by nothing else.
+//! Recovery and the writer both change it by the records of valid batches, in [`SegmentIndex::apply`], and by nothing else.
 
 use crate::format::{Record, RecordKind, UnknownRecord, ValidBatch, record_length};
 use crate::number::to_u64;
 use crate::segment::Segment;
-use crate::state::{Position, State};
+use crate::state::{EntryPosition, LogMetadata};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ const SEEK_POINT_SPACING_BYTES: u64 = 16 << 10;
 
 /// A log in memory.
 #[derive(Debug)]
-pub(crate) struct Index<F> {
-    pub(crate) state: State,
+pub(crate) struct SegmentIndex<F> {
+    pub(crate) state: LogMetadata,
     /// Oldest first; the last one is written.
     segments: VecDeque<Arc<Segment<F>>>,
     /// Oldest first, without a gap between them.
@@ -68,10 +68,10 @@ pub(crate) enum ApplyError {
     SegmentStateMismatch { segment: u64 },
 }
 
-impl<F> Index<F> {
-    pub(crate) fn new() -> Index<F> {
-        Index {
-            state: State::default(),
+impl<F> SegmentIndex<F> {
+    pub(crate) fn new() -> SegmentIndex<F> {
+        SegmentIndex {
+            state: LogMetadata::default(),
             segments: VecDeque::new(),
             runs: VecDeque::new(),
             is_last_run_truncated: false,
@@ -89,7 +89,7 @@ impl<F> Index<F> {
             match record.kind {
                 RecordKind::Entry => self.add_entry(segment, &record, batch.end_offset())?,
                 RecordKind::SetValue => {
-                    if !self.state.set_value(record.index, record.body) {
+                    if !self.state.set_value_slot(record.index, record.body) {
                         return Err(UnknownRecord { offset: record.offset }.into());
                     }
                 }
@@ -100,7 +100,7 @@ impl<F> Index<F> {
                 RecordKind::Truncate => self.truncate(record.index)?,
                 RecordKind::Purge => self.purge(position_from_record(&record)),
                 RecordKind::LogState => {
-                    let state = State::decode_record(record.index, record.body);
+                    let state = LogMetadata::decode_record(record.index, record.body);
                     let state = state.ok_or(UnknownRecord { offset: record.offset })?;
                     if !is_first && state != self.state {
                         return Err(ApplyError::SegmentStateMismatch { segment: segment.number });
@@ -171,7 +171,7 @@ impl<F> Index<F> {
         Ok(())
     }
 
-    fn purge(&mut self, upto: Position) {
+    fn purge(&mut self, upto: EntryPosition) {
         if upto.index < self.state.first_index() {
             return;
         }
@@ -240,6 +240,6 @@ impl<F> Index<F> {
     }
 }
 
-fn position_from_record(record: &Record<'_>) -> Position {
-    Position { index: record.index, id: record.body.to_owned() }
+fn position_from_record(record: &Record<'_>) -> EntryPosition {
+    EntryPosition { index: record.index, id: record.body.to_owned() }
 }

@@ -13,13 +13,13 @@
 #![warn(missing_docs)]
 
 mod batch;
-mod blocks;
 mod disk;
 mod format;
 mod index;
 mod log;
 mod mutant;
 mod number;
+mod prefill;
 mod preparer;
 mod reader;
 mod recovery;
@@ -35,7 +35,7 @@ pub use log::{DiskUsage, Log, WriteError};
 pub use preparer::{NextStep, SegmentPreparer};
 pub use reader::{ReadError, Reader};
 pub use recovery::{OpenError, OpenedLog, peek_state};
-pub use state::{Position, State};
+pub use state::{EntryPosition, LogMetadata};
 
 /// How a log is laid out.
 #[derive(Debug, Clone, Copy)]

@@ -4,11 +4,11 @@ use crate::Options;
 use crate::batch::Batch;
 use crate::disk::{Disk, DiskFile};
 use crate::format::{BATCH_HEADER_BYTES, BLOCK_BYTES, BatchPosition, SEGMENT_HEADER_BYTES, SegmentHeader, ValidBatch};
-use crate::index::Index;
+use crate::index::SegmentIndex;
 use crate::mutant::{self, Mutant};
 use crate::number::to_u64;
-use crate::segment::{Segment, SpaceError, SpareSegments};
-use crate::state::State;
+use crate::segment::{AllocationError, Segment, SpareSegments};
+use crate::state::LogMetadata;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 pub(crate) struct SharedLog<D: Disk> {
     pub(crate) disk: D,
     pub(crate) options: Options,
-    index: Mutex<Index<D::File>>,
+    index: Mutex<SegmentIndex<D::File>>,
     spares: Mutex<SpareSegments<D::File>>,
     /// The preparer may have something to do.
     pub(crate) wake_preparer: Condvar,
@@ -31,7 +31,7 @@ impl<D: Disk> SharedLog<D> {
     pub(crate) fn new(
         disk: D,
         options: Options,
-        index: Index<D::File>,
+        index: SegmentIndex<D::File>,
         spares: SpareSegments<D::File>,
     ) -> SharedLog<D> {
         SharedLog {
@@ -56,7 +56,7 @@ impl<D: Disk> SharedLog<D> {
     }
 
     /// Held for look-ups in memory only.
-    pub(crate) fn index(&self) -> MutexGuard<'_, Index<D::File>> {
+    pub(crate) fn index(&self) -> MutexGuard<'_, SegmentIndex<D::File>> {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -145,7 +145,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Everything in the log but its entries, as of the last write.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> LogMetadata {
         self.shared.index().state.clone()
     }
 
@@ -158,11 +158,11 @@ impl<D: Disk> Log<D> {
             let next = self.choose_write_target(batch.size_bytes())?;
             match self.write_records(&next, batch.records()) {
                 Ok(()) => {}
-                Err(SpaceError::DiskFull(source)) => {
+                Err(AllocationError::DiskFull(source)) => {
                     self.return_segment_to_spares(next);
                     return Err(WriteError::DiskFull { source });
                 }
-                Err(SpaceError::Io(source)) => {
+                Err(AllocationError::Io(source)) => {
                     // Even if a second flush succeeded, the data of the first one could be lost.
                     self.has_write_failed = true;
                     return Err(WriteError::OutcomeUnknown { source });
@@ -192,9 +192,9 @@ impl<D: Disk> Log<D> {
         let taken = self.shared.spares().take(&self.shared.disk, segment_bytes);
         self.shared.wake_preparer.notify_one();
         let segment = taken.map_err(|error| match error {
-            SpaceError::DiskFull(source) => WriteError::DiskFull { source },
+            AllocationError::DiskFull(source) => WriteError::DiskFull { source },
             // Nothing is lost by it, but a disk with errors is left to the next start, which looks at what it holds.
-            SpaceError::Io(source) => WriteError::OutcomeUnknown { source },
+            AllocationError::Io(source) => WriteError::OutcomeUnknown { source },
         })?;
         assert!(
             segment.number == header.segment_number,
@@ -213,7 +213,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    fn write_records(&mut self, next: &WriteTarget<D::File>, records: &[u8]) -> Result<(), SpaceError> {
+    fn write_records(&mut self, next: &WriteTarget<D::File>, records: &[u8]) -> Result<(), AllocationError> {
         let is_new = !next.segment_preamble.is_empty();
         // The buffer begins at the begin of a block. The last block of the old segment is kept until the new one is in use.
         let mut buffer = if is_new { Vec::new() } else { std::mem::take(&mut self.write_cursor.partial_block) };
@@ -235,7 +235,7 @@ impl<D: Disk> Log<D> {
         let end = buffer.len();
         buffer.resize(end.next_multiple_of(BLOCK_BYTES), 0);
 
-        next.segment.prefill_until(block + to_u64(buffer.len())).map_err(SpaceError::Io)?;
+        next.segment.prefill_until(block + to_u64(buffer.len())).map_err(AllocationError::Io)?;
         // A copy-on-write file system needs space for each write, and takes whole blocks. A batch that did not fit lacks its last
         // block. So it is not valid, as after a power cut, and the next batch replaces it.
         if let Err(error) = next.segment.file.write_at(block, &buffer) {
@@ -243,10 +243,10 @@ impl<D: Disk> Log<D> {
                 buffer.truncate(of_batch);
                 self.write_cursor.partial_block = buffer;
             }
-            return Err(SpaceError::from_io_error(error));
+            return Err(AllocationError::from_io_error(error));
         }
         if !mutant::is_active(Mutant::AcksBeforeFlush) {
-            next.segment.file.sync().map_err(SpaceError::Io)?;
+            next.segment.file.sync().map_err(AllocationError::Io)?;
         }
 
         let batch =

@@ -1,8 +1,8 @@
 //! Makes segments ahead of time, and puts purged ones away.
 
-use crate::blocks;
 use crate::disk::{Disk, DiskFile};
 use crate::log::SharedLog;
+use crate::prefill;
 use crate::segment::Segment;
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Written at a time. Larger steps delay the flushes of the log: 1 MiB by 2 ms, a whole segment by 100 ms.
 const PREFILL_STEP_BYTES: u64 = 64 << 10;
 /// Size of a step when the log will need the file soon: without it the writer would have to prepare the file itself.
-const URGENT_STEP_BYTES: u64 = 1 << 20;
+const URGENT_PREFILL_STEP_BYTES: u64 = 1 << 20;
 /// Between two steps: about 20 MB/s.
 const PREFILL_STEP_DELAY: Duration = Duration::from_millis(3);
 /// After an error, which is a full disk most of the time.
@@ -134,9 +134,9 @@ impl<D: Disk> SegmentPreparer<D> {
         };
         if partial.prefilled_bytes < length {
             let is_behind = partial.is_slower_than_log(self.shared.appended_bytes(), length);
-            let step = if is_behind { URGENT_STEP_BYTES } else { PREFILL_STEP_BYTES };
+            let step = if is_behind { URGENT_PREFILL_STEP_BYTES } else { PREFILL_STEP_BYTES };
             let end = (partial.prefilled_bytes + step).min(length);
-            blocks::prefill_and_verify(&partial.file, partial.prefilled_bytes..end)?;
+            prefill::prefill_and_verify(&partial.file, partial.prefilled_bytes..end)?;
             partial.prefilled_bytes = end;
             self.partial_segment = Some(partial);
             return Ok(if is_behind { NextStep::Immediately } else { NextStep::AfterPause });
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_is_urgent_when_the_log_fills_faster_than_it_is_prepared() {
+    fn segment_preparation_is_urgent_when_the_log_fills_faster_than_the_segment_is_prefilled() {
         // A file of 200 bytes, begun when the log had appended 100 bytes and had space for 1000 more.
         for (prefilled_bytes, appended, expected) in [
             (0, 100, false),

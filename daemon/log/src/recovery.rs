@@ -1,20 +1,20 @@
 //! Opens a log: finds its end, and distinguishes a torn write from damage. Never needs free space.
 
 use crate::Options;
-use crate::blocks;
 use crate::disk::{Disk, DiskFile};
 use crate::format::{
     ALIGNMENT, BATCH_HEADER_BYTES, BLOCK_BYTES, BatchPosition, ParsedHeader, SEGMENT_HEADER_BYTES, SegmentHeader,
     VERSION, parse_batch_header,
 };
-use crate::index::Index;
+use crate::index::SegmentIndex;
 use crate::log::{Log, SharedLog, WriteCursor};
 use crate::mutant::{self, Mutant};
 use crate::number::{to_u64, to_usize};
+use crate::prefill;
 use crate::preparer::SegmentPreparer;
 use crate::reader::Reader;
 use crate::segment::{FileKind, Segment, SpareSegments, segment_name};
-use crate::state::State;
+use crate::state::LogMetadata;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub struct OpenedLog<D: Disk> {
     /// Makes its segments; to be run by a thread of its own.
     pub preparer: SegmentPreparer<D>,
     /// Everything in it but the entries.
-    pub state: State,
+    pub state: LogMetadata,
     /// An incomplete batch at the end was cut off. It was never acknowledged.
     pub had_torn_tail: bool,
 }
@@ -120,7 +120,7 @@ impl<D: Disk> OpenedLog<D> {
         }
         let in_use = files.split_off(&oldest);
 
-        let mut replay = Replay { index: Index::new(), write_cursor: None };
+        let mut replay = Replay { index: SegmentIndex::new(), write_cursor: None };
         let mut content = Vec::new();
         for segment in in_use.into_values() {
             progress(segment.capacity_bytes);
@@ -178,7 +178,7 @@ fn open_segments<D: Disk>(disk: &D, numbers: Vec<u64>) -> Result<BTreeMap<u64, S
 
 /// Everything in a log but its entries, read while another process may write it. Nothing is changed, and an end that is being
 /// written is passed over. `None`: there is no log.
-pub fn peek_state<D: Disk>(disk: &D) -> Result<Option<State>, OpenError> {
+pub fn peek_state<D: Disk>(disk: &D) -> Result<Option<LogMetadata>, OpenError> {
     let names = disk.list_files().map_err(disk_error("list the files"))?;
     let mut files = BTreeMap::new();
     for number in names.iter().filter_map(|name| FileKind::parse(name).segment_number()) {
@@ -193,14 +193,14 @@ pub fn peek_state<D: Disk>(disk: &D) -> Result<Option<State>, OpenError> {
     let newest = newest_written_segment(&files)?;
     let segment = files.remove(&newest).expect("it was found there");
     let content = read_segment(&segment)?;
-    let mut replay = Replay { index: Index::new(), write_cursor: None };
+    let mut replay = Replay { index: SegmentIndex::new(), write_cursor: None };
     replay.apply_segment(Arc::new(segment), &content)?;
     Ok(Some(replay.index.state))
 }
 
 /// The log, as far as its segments were read.
 struct Replay<F> {
-    index: Index<F>,
+    index: SegmentIndex<F>,
     write_cursor: Option<WriteCursor<F>>,
 }
 
@@ -233,7 +233,7 @@ impl<F: DiskFile> Replay<F> {
             offset = batch.end_offset();
             next_batch_number += 1;
         }
-        segment.set_prefilled_bytes(blocks::prefilled_end_offset(content, offset));
+        segment.set_prefilled_bytes(prefill::prefilled_end_offset(content, offset));
         let at = to_usize(offset);
         let partial_block = content[at - at % BLOCK_BYTES..at].to_vec();
         self.write_cursor = Some(WriteCursor { segment, offset, partial_block, next_batch_number, salt: header.salt });
@@ -273,7 +273,7 @@ fn has_torn_tail<F: DiskFile>(
     for segment_number in above.values() {
         let content = read_segment(segment_number)?;
         search(segment_number.number, &content, 0)?;
-        segment_number.set_prefilled_bytes(blocks::prefilled_end_offset(&content, 0));
+        segment_number.set_prefilled_bytes(prefill::prefilled_end_offset(&content, 0));
         torn |= matches!(SegmentHeader::decode(&content), ParsedHeader::Valid(header) if header.segment_number == segment_number.number);
     }
     Ok(torn)
@@ -311,12 +311,12 @@ fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> Resul
         let file = disk.create(TEMP_FILE)?;
         file.allocate(options.segment_bytes)?;
         if disk.overwrites_in_place() {
-            blocks::prefill_and_verify(&file, 0..options.segment_bytes)?;
+            prefill::prefill_and_verify(&file, 0..options.segment_bytes)?;
         }
         let header = SegmentHeader { segment_number: 1, salt, first_batch_number: 1, previous_segment_end: 0 };
         let mut first = header.encode().to_vec();
         first.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
-        State::default().encode_record(&mut first);
+        LogMetadata::default().encode_record(&mut first);
         BatchPosition { salt, segment_number: 1, offset: to_u64(SEGMENT_HEADER_BYTES) }
             .write_batch_header(&mut first[SEGMENT_HEADER_BYTES..], 1);
         file.write_at(0, &first)?;

@@ -1,8 +1,8 @@
 //! Segment files by name and number, and those that are not in use yet.
 
-use crate::blocks;
 use crate::disk::{Disk, DiskFile};
 use crate::mutant::{self, Mutant};
+use crate::prefill;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const ON_DEMAND_PREFILL_BYTES: u64 = 1 << 20;
 const READY_SEGMENTS_MIN: usize = 1;
 const READY_SEGMENTS_MAX: usize = 4;
 /// After so many segments that were ready in time, one less is kept ready.
-const STREAK_TO_LOWER_TARGET: u32 = 32;
+const READY_TARGET_DECREASE_STREAK: u32 = 32;
 
 /// The kind of a file of the log, by its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(crate) struct Segment<F> {
     pub(crate) file: F,
     /// Capacity of the file in bytes.
     pub(crate) capacity_bytes: u64,
-    /// Its blocks up to here were written before, so that a batch needs one flush; see `blocks`.
+    /// Its blocks up to here were written before, so that a batch needs one flush; see `prefill`.
     prefilled_bytes: AtomicU64,
 }
 
@@ -84,7 +84,7 @@ impl<F: DiskFile> Segment<F> {
             return Ok(());
         }
         let end = end.max(filled + ON_DEMAND_PREFILL_BYTES).min(self.capacity_bytes);
-        blocks::prefill_and_verify(&self.file, filled..end)?;
+        prefill::prefill_and_verify(&self.file, filled..end)?;
         self.set_prefilled_bytes(end);
         Ok(())
     }
@@ -149,7 +149,7 @@ impl<F: DiskFile> SpareSegments<F> {
         self.on_time_streak = if ran_out { 0 } else { self.on_time_streak + 1 };
         if ran_out {
             self.ready_count_target = (self.ready_count_target + 1).min(READY_SEGMENTS_MAX);
-        } else if self.on_time_streak == STREAK_TO_LOWER_TARGET {
+        } else if self.on_time_streak == READY_TARGET_DECREASE_STREAK {
             self.ready_count_target = (self.ready_count_target - 1).max(READY_SEGMENTS_MIN);
             self.on_time_streak = 0;
         }
@@ -161,14 +161,14 @@ impl<F: DiskFile> SpareSegments<F> {
 
     /// The segment after the one in use, with space for `length` bytes. Without one that is ready, it is made here and only
     /// allocated: the writer fills it part by part.
-    pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, SpaceError> {
+    pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, AllocationError> {
         let ran_out = self.ready.is_empty();
-        if ran_out && !self.recycle_next(disk).map_err(SpaceError::from_io_error)? {
+        if ran_out && !self.recycle_next(disk).map_err(AllocationError::from_io_error)? {
             self.create_on_demand(disk, length)?;
         }
         let first = self.ready.front_mut().expect("one was there or was made");
         if first.capacity_bytes < length {
-            first.file.allocate(length).map_err(SpaceError::from_io_error)?;
+            first.file.allocate(length).map_err(AllocationError::from_io_error)?;
             first.capacity_bytes = length;
         }
         self.adapt_ready_target(ran_out);
@@ -180,17 +180,17 @@ impl<F: DiskFile> SpareSegments<F> {
         self.ready.push_front(segment);
     }
 
-    fn create_on_demand<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<(), SpaceError> {
+    fn create_on_demand<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<(), AllocationError> {
         let name = format!("late{TEMP_SUFFIX}");
-        let file = disk.create(&name).map_err(SpaceError::from_io_error)?;
+        let file = disk.create(&name).map_err(AllocationError::from_io_error)?;
         if let Err(error) = file.allocate(length) {
             // The log needs the file's space now. If the removal fails, the next start removes the file.
             drop(disk.remove(&name));
-            return Err(SpaceError::from_io_error(error));
+            return Err(AllocationError::from_io_error(error));
         }
-        file.sync().map_err(SpaceError::Io)?;
+        file.sync().map_err(AllocationError::Io)?;
         let segment = Segment::new(disk, self.next_number, file, length);
-        self.name(disk, &name, segment).map_err(SpaceError::from_io_error)?;
+        self.name(disk, &name, segment).map_err(AllocationError::from_io_error)?;
         self.prepared_late_count += 1;
         Ok(())
     }
@@ -250,22 +250,22 @@ impl<F: DiskFile> SpareSegments<F> {
 
 /// Reasons why the log did not get the space for a batch.
 #[derive(Debug)]
-pub(crate) enum SpaceError {
+pub(crate) enum AllocationError {
     /// The disk is full or read-only. Nothing has changed.
     DiskFull(io::Error),
     /// The disk has errors.
     Io(io::Error),
 }
 
-impl SpaceError {
+impl AllocationError {
     /// Converts the error of a call that reserves space, changes a name or writes. In a flush, missing space is another error.
-    pub(crate) fn from_io_error(error: io::Error) -> SpaceError {
+    pub(crate) fn from_io_error(error: io::Error) -> AllocationError {
         match error.kind() {
             // A file system that an error made read-only refuses writes in the same way.
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem => {
-                SpaceError::DiskFull(error)
+                AllocationError::DiskFull(error)
             }
-            _ => SpaceError::Io(error),
+            _ => AllocationError::Io(error),
         }
     }
 }

@@ -8,7 +8,7 @@ const VALUE_SLOT_COUNT: usize = 8;
 
 /// An index, and what the owner of the log keeps with it: the id of the entry there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Position {
+pub struct EntryPosition {
     /// The index.
     pub index: u64,
     /// The owner's bytes.
@@ -17,23 +17,23 @@ pub struct Position {
 
 /// The log without its entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct State {
+pub struct LogMetadata {
     /// Up to here entries are committed. They are in the log, or purged.
-    pub committed: Option<Position>,
+    pub committed: Option<EntryPosition>,
     /// Up to here entries are purged.
-    pub purged: Option<Position>,
+    pub purged: Option<EntryPosition>,
     /// The index of the next entry.
     pub next_index: u64,
     value_slots: [Option<Vec<u8>>; VALUE_SLOT_COUNT],
 }
 
-impl State {
+impl LogMetadata {
     /// The value with this number.
-    pub fn value(&self, number: u8) -> Option<&[u8]> {
+    pub fn value_slot(&self, number: u8) -> Option<&[u8]> {
         self.value_slots.get(usize::from(number))?.as_deref()
     }
 
-    pub(crate) fn set_value(&mut self, number: u64, bytes: &[u8]) -> bool {
+    pub(crate) fn set_value_slot(&mut self, number: u64, bytes: &[u8]) -> bool {
         match usize::try_from(number).ok().and_then(|number| self.value_slots.get_mut(number)) {
             Some(value) => *value = Some(bytes.to_owned()),
             None => return false,
@@ -60,13 +60,13 @@ impl State {
     }
 
     /// The state in the body of such a record.
-    pub(crate) fn decode_record(next_index: u64, mut body: &[u8]) -> Option<State> {
+    pub(crate) fn decode_record(next_index: u64, mut body: &[u8]) -> Option<LogMetadata> {
         let [committed, purged] = [read_position(&mut body)?, read_position(&mut body)?];
         let mut value_slots = [const { None }; VALUE_SLOT_COUNT];
         for value in &mut value_slots {
             *value = read_optional(&mut body)?.map(<[u8]>::to_owned);
         }
-        body.is_empty().then_some(State { committed, purged, next_index, value_slots })
+        body.is_empty().then_some(LogMetadata { committed, purged, next_index, value_slots })
     }
 }
 
@@ -87,10 +87,10 @@ fn read_optional<'b>(from: &mut &'b [u8]) -> Option<Option<&'b [u8]>> {
     Some(Some(value))
 }
 
-fn read_position(from: &mut &[u8]) -> Option<Option<Position>> {
+fn read_position(from: &mut &[u8]) -> Option<Option<EntryPosition>> {
     let id = read_optional(from)?.map(<[u8]>::to_owned);
     let index = read_u64(from)?;
-    Some(id.map(|id| Position { index, id }))
+    Some(id.map(|id| EntryPosition { index, id }))
 }
 
 fn read_u64(from: &mut &[u8]) -> Option<u64> {
@@ -105,18 +105,24 @@ mod tests {
     use crate::format::{RECORD_HEADER_BYTES, parse_record_header};
 
     #[test]
-    fn a_state_survives_encoding_and_a_shorter_one_is_refused() {
-        let mut state =
-            State { next_index: 12, purged: Some(Position { index: 4, id: b"id".to_vec() }), ..State::default() };
-        assert!(state.set_value(0, b"") && state.set_value(7, b"vote") && !state.set_value(8, b"none"));
+    fn a_log_state_record_round_trips_and_a_truncated_one_is_refused() {
+        let mut state = LogMetadata {
+            next_index: 12,
+            purged: Some(EntryPosition { index: 4, id: b"id".to_vec() }),
+            ..LogMetadata::default()
+        };
+        assert!(state.set_value_slot(0, b"") && state.set_value_slot(7, b"vote") && !state.set_value_slot(8, b"none"));
         let mut out = Vec::new();
         state.encode_record(&mut out);
         let (kind, next, length) = parse_record_header(&out).unwrap();
         let body = &out[RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length];
-        assert_eq!((kind, State::decode_record(next, body)), (RecordKind::LogState, Some(state.clone())));
-        assert_eq!((state.value(0), state.value(1), state.value(7)), (Some(&b""[..]), None, Some(&b"vote"[..])));
+        assert_eq!((kind, LogMetadata::decode_record(next, body)), (RecordKind::LogState, Some(state.clone())));
+        assert_eq!(
+            (state.value_slot(0), state.value_slot(1), state.value_slot(7)),
+            (Some(&b""[..]), None, Some(&b"vote"[..]))
+        );
         for length in 0..body.len() {
-            assert_eq!(State::decode_record(next, &body[..length]), None, "{length} bytes");
+            assert_eq!(LogMetadata::decode_record(next, &body[..length]), None, "{length} bytes");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use konsul_log::{Batch, Directory, OpenedLog, Options, Position};
+use konsul_log::{Batch, Directory, EntryPosition, OpenedLog, Options};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::thread;
@@ -44,7 +44,7 @@ fn entries_are_written_read_purged_and_found_again() {
     for index in 0..ENTRIES {
         batch.append_entry(index, |out| out.extend_from_slice(&body(index)));
         if index > RETAINED_ENTRIES && index % 100 == 99 {
-            batch.purge(&Position { index: index - RETAINED_ENTRIES, id: vec![1] });
+            batch.purge(&EntryPosition { index: index - RETAINED_ENTRIES, id: vec![1] });
         }
         log.write(&mut batch).unwrap();
     }

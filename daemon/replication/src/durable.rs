@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_file_of_a_crash_is_replaced() {
+    fn a_temporary_file_left_by_a_crash_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meta");
         fs::write(dir.path().join(".meta.tmp"), b"half of something that was much longer").unwrap();

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_a_peer_port_has_an_address_all_the_same() {
+    fn the_address_of_a_node_without_a_peer_port_falls_back_to_its_http_address() {
         let info = |rpc: &str, http: &str| NodeInfo {
             peer_address: rpc.to_owned(),
             http_url: http.to_owned(),

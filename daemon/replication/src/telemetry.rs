@@ -5,15 +5,15 @@
 
 pub mod events;
 mod journal;
+mod journal_writer;
 mod line;
-mod relay;
 pub mod trace;
 
+pub use journal_writer::dropped_lines;
 pub use konsul_api::error::chain;
-pub use relay::dropped_lines;
 
 use journal::JournalLayer;
-use relay::JournalRelay;
+use journal_writer::JournalWriter;
 use std::backtrace::Backtrace;
 use std::fmt;
 use std::io::{self, IsTerminal, Write as _};
@@ -84,7 +84,7 @@ pub struct FilterReloadError {
     source: reload::Error,
 }
 /// The relay of this process, if it logs to the journal.
-static JOURNAL_RELAY: OnceLock<JournalRelay> = OnceLock::new();
+static JOURNAL_WRITER: OnceLock<JournalWriter> = OnceLock::new();
 /// Time limit for sending pending lines when the process ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -162,13 +162,13 @@ pub fn set_filter(filter: &LogFilter) -> Result<(), FilterReloadError> {
 }
 
 /// Prints a message to stderr before logging starts. A closed stderr is not an error.
-pub fn print_early(text: &str) {
+pub fn print_before_logging(text: &str) {
     drop(writeln!(io::stderr(), "konsuld: {text}"));
 }
 
 /// Waits until the journal has received the logged lines, but not longer than `FLUSH_TIMEOUT`. Called before the process ends.
 pub fn flush() {
-    if let Some(relay) = JOURNAL_RELAY.get() {
+    if let Some(relay) = JOURNAL_WRITER.get() {
         relay.flush(FLUSH_TIMEOUT);
     }
 }
@@ -181,7 +181,7 @@ fn output_layer(config: &LogConfig) -> Result<Box<dyn Layer<Registry> + Send + S
     }
     match JournalLayer::open(&config.node) {
         Ok((journal, relay)) => {
-            JOURNAL_RELAY.get_or_init(|| relay);
+            JOURNAL_WRITER.get_or_init(|| relay);
             Ok(journal.boxed())
         }
         // The journal was only detected and not configured, so stderr is used instead.

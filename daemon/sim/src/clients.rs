@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
 use crate::mutant::Mutant;
-use crate::network::Node;
+use crate::network::AttachedNode;
 use crate::types::sleep;
 use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{Command, KvWrite};
@@ -125,7 +125,7 @@ impl Clients {
 
     /// Waits until this node has applied everything that was committed at the time of the call. Returns whether it succeeded.
     pub(crate) async fn catch_up_for_read(&self, node: &RunningNode, by_lease: bool) -> bool {
-        if node.peer_disk_states.is_own_rolled_back() {
+        if node.peer_disk_states.is_own_disk_rolled_back() {
             return false;
         }
         let policy = if by_lease { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
@@ -137,7 +137,7 @@ impl Clients {
             return node.raft.ensure_linearizable(option).await.is_ok();
         }
         let Some(leader) = node.leader() else { return false };
-        let ask = |there: Node| async move {
+        let ask = |there: AttachedNode| async move {
             let requested = there.raft.get_read_linearizer(option).await.map_err(|error| error.to_string())?;
             Ok(requested.read_log_id().index())
         };

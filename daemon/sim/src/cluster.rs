@@ -2,14 +2,14 @@
 
 use crate::disk::Disk;
 use crate::event::Event;
-use crate::machine::{Machine, Raft};
 use crate::mutant::Mutant;
-use crate::network::{Network, Node, Sender};
+use crate::network::{AttachedNode, Network, RpcSender};
 use crate::oracle::Oracle;
 use crate::sessions;
+use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::{now, sleep, spawn};
 use futures_util::future::{join, join_all};
-use konsul_replication::peer::DiskStates;
+use konsul_replication::peer::DiskStateTracker;
 use konsul_replication::raft::{QuorumContact, RaftConfig, Timing};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::{Config, ServerState};
@@ -28,8 +28,8 @@ pub(crate) struct RunningNode {
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
     pub(crate) raft: Raft,
-    pub(crate) state_machine: Machine,
-    pub(crate) peer_disk_states: DiskStates,
+    pub(crate) state_machine: SimStateMachine,
+    pub(crate) peer_disk_states: DiskStateTracker,
 }
 
 impl RunningNode {
@@ -148,13 +148,13 @@ impl Cluster {
         }
         let disk = self.disk(id);
         let (log, incarnation) = disk.power_cycle();
-        let disks = DiskStates::default();
+        let disks = DiskStateTracker::default();
         let own = disk.clone();
         disks.set_own_state_reader(move || Some(own.state()));
-        let state_machine = Machine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
+        let state_machine = SimStateMachine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
             .map_err(|error| format!("node {id}: {error}"))?;
         let election_grace = log.election_grace.clone();
-        let sender = Sender {
+        let sender = RpcSender {
             network: self.network.clone(),
             id,
             incarnation,
@@ -164,8 +164,8 @@ impl Cluster {
         let raft = Raft::build(id, Arc::clone(&self.config), sender, log, state_machine.clone()).await;
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
-        spawn(gate_heartbeats(raft.clone(), self.mutant));
-        let node = Node {
+        spawn(stop_heartbeats_without_quorum(raft.clone(), self.mutant));
+        let node = AttachedNode {
             raft: raft.clone(),
             incarnation,
             may_vote_after: now() + LEASE_DURATION,
@@ -189,7 +189,7 @@ impl Cluster {
                 );
                 // A lease that the node may have granted before its start has expired then.
                 join(heard, sleep(LEASE_DURATION)).await;
-                campaigner.runtime_config().elect(!disks.is_own_rolled_back());
+                campaigner.runtime_config().elect(!disks.is_own_disk_rolled_back());
                 drop(disks.until_own_rollback().await);
                 campaigner.runtime_config().elect(false);
             });
@@ -242,7 +242,7 @@ async fn report_leadership(node: u64, raft: &Raft, oracle: &Oracle) {
 }
 
 /// Silences this node while it leads without contact to a majority, as konsuld does. Ends with its Raft core.
-async fn gate_heartbeats(raft: Raft, mutant: Mutant) {
+async fn stop_heartbeats_without_quorum(raft: Raft, mutant: Mutant) {
     let mut contact = QuorumContact::new(LEASE_DURATION);
     loop {
         sleep(LEASE_DURATION / 8).await;
@@ -254,7 +254,7 @@ async fn gate_heartbeats(raft: Raft, mutant: Mutant) {
         let acked = metrics.last_quorum_acked.map(|at| *at);
         if leads {
             let seen = acked.filter(|_| mutant == Mutant::SilentWithoutLease).unwrap_or_else(now);
-            contact.observe(metrics.current_term, acked, seen);
+            contact.record_quorum_ack(metrics.current_term, acked, seen);
         }
         raft.runtime_config().heartbeat(!leads || contact.sends_heartbeats(now()));
     }

@@ -2,7 +2,7 @@
 
 use crate::clients::Clients;
 use crate::event::Event;
-use crate::lockers::{has_stopped, propose_encoded};
+use crate::lock_clients::{has_stopped, propose_encoded};
 use crate::mutant::Mutant;
 use crate::types::sleep;
 use futures_util::future::join_all;

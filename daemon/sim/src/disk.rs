@@ -100,13 +100,17 @@ impl Disk {
 
     /// Simulates a power cut: only the content on the disk remains. Returns the log for the next incarnation of the node, and the number
     /// of that incarnation.
-    pub(crate) fn power_cycle(&self) -> (Log, u64) {
+    pub(crate) fn power_cycle(&self) -> (SimLogStore, u64) {
         let mut inner = self.lock();
         inner.incarnation += 1;
         inner.visible_to_raft = inner.on_disk.clone();
         inner.last_flush_period = None;
         (
-            Log { disk: self.clone(), incarnation: inner.incarnation, election_grace: ElectionGrace::default() },
+            SimLogStore {
+                disk: self.clone(),
+                incarnation: inner.incarnation,
+                election_grace: ElectionGrace::default(),
+            },
             inner.incarnation,
         )
     }
@@ -160,13 +164,13 @@ impl Disk {
 
 /// The log of one incarnation of a node.
 #[derive(Debug, Clone)]
-pub(crate) struct Log {
+pub(crate) struct SimLogStore {
     disk: Disk,
     incarnation: u64,
     pub(crate) election_grace: ElectionGrace,
 }
 
-impl Log {
+impl SimLogStore {
     fn lock_if_alive(&self) -> io::Result<MutexGuard<'_, Inner>> {
         let inner = self.disk.lock();
         if inner.incarnation == self.incarnation { Ok(inner) } else { Err(io::Error::other("the power is gone")) }
@@ -199,8 +203,8 @@ impl Log {
     }
 }
 
-impl RaftLogStorage<SimTypes> for Log {
-    type LogReader = Log;
+impl RaftLogStorage<SimTypes> for SimLogStore {
+    type LogReader = SimLogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<SimTypes>, io::Error> {
         let inner = self.lock_if_alive()?;
@@ -211,7 +215,7 @@ impl RaftLogStorage<SimTypes> for Log {
         })
     }
 
-    async fn get_log_reader(&mut self) -> Log {
+    async fn get_log_reader(&mut self) -> SimLogStore {
         self.clone()
     }
 
@@ -262,7 +266,7 @@ impl RaftLogStorage<SimTypes> for Log {
     }
 }
 
-impl RaftLogReader<SimTypes> for Log {
+impl RaftLogReader<SimTypes> for SimLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,

@@ -6,7 +6,7 @@
 
 use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
-use crate::newcomers;
+use crate::new_member_reads;
 use crate::types::{now, sleep, spawn};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::ChangeMembers;
@@ -38,7 +38,7 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Strin
     cluster.oracle.record(Event::Fault(format!("the disk of node {id} is put back to an older state")));
     cluster.start(id).await?;
     sleep(LEASE_DURATION * 2).await;
-    let is_fenced = cluster.node(id).is_some_and(|node| node.peer_disk_states.is_own_rolled_back());
+    let is_fenced = cluster.node(id).is_some_and(|node| node.peer_disk_states.is_own_disk_rolled_back());
     // Only nodes without the newest entries remain.
     for up_to_date in others.into_iter().chain([leader.id]) {
         cluster.kill(up_to_date).await;
@@ -78,7 +78,7 @@ async fn heal(cluster: &Cluster) -> Result<Option<RunningNode>, String> {
 /// The leader admits the node under another id, and it becomes a voter again.
 async fn join_again(cluster: &Cluster, id: u64) -> Result<(), String> {
     let fresh = cluster.replace_node(id).await?;
-    spawn(newcomers::read_until_served(cluster.clone(), fresh));
+    spawn(new_member_reads::read_until_served(cluster.clone(), fresh));
     let until = now() + RECOVERY_TIMEOUT;
     while now() < until && !cluster.oracle.is_violated() {
         let Some(leader) = heal(cluster).await? else { break };

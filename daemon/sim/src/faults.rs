@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::disk_rollback;
-use crate::distance;
+use crate::distant_voters;
 use crate::event::Event;
 use crate::slow_disks;
 use crate::types::{now, sleep};
@@ -19,7 +19,7 @@ const RETAINED_ENTRIES: u64 = 5;
 
 /// The types of faults in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub enum Faults {
+pub enum FaultScenario {
     /// All of them, by chance.
     #[default]
     All,
@@ -39,26 +39,26 @@ pub enum Faults {
 pub(crate) async fn run(
     cluster: &Cluster,
     rng: &mut StdRng,
-    (faults, time): (Faults, Duration),
+    (faults, time): (FaultScenario, Duration),
     transfers: bool,
 ) -> Result<(), String> {
     let until = now() + time;
     while now() < until && !cluster.oracle.is_violated() {
         sleep(Duration::from_millis(rng.random_range(FAULT_PAUSE_MS))).await;
         match faults {
-            Faults::All => inject_one(cluster, rng, transfers).await?,
-            Faults::LonelyLeaders => isolate_leader(cluster).await,
-            Faults::AllOnSlowDisks => {
+            FaultScenario::All => inject_one(cluster, rng, transfers).await?,
+            FaultScenario::LonelyLeaders => isolate_leader(cluster).await,
+            FaultScenario::AllOnSlowDisks => {
                 let flush = slow_disks::slow_down(cluster, rng, &[100, 360, 1_000]);
                 sleep(flush * rng.random_range(0..8)).await;
                 inject_one(cluster, rng, transfers).await?;
             }
-            Faults::AllAtDistance => {
-                distance::set_random_round_trip(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
+            FaultScenario::AllAtDistance => {
+                distant_voters::set_random_round_trip(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
                 inject_one(cluster, rng, transfers).await?;
             }
-            Faults::Distance => distance::replace_leader(cluster, rng).await?,
-            Faults::SlowDisks => slow_disks::replace_leader(cluster, rng, transfers).await,
+            FaultScenario::Distance => distant_voters::check_leader_failover(cluster, rng).await?,
+            FaultScenario::SlowDisks => slow_disks::check_leader_failover(cluster, rng, transfers).await,
         }
         for id in cluster.ids() {
             if cluster.node(id).is_none() && rng.random_bool(0.4) {

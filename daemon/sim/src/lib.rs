@@ -14,23 +14,23 @@ mod cluster;
 mod contending_writers;
 mod disk;
 mod disk_rollback;
-mod distance;
+mod distant_voters;
 mod event;
 mod faults;
 mod invariants;
 mod liveness;
-mod lockers;
-mod machine;
+mod lock_clients;
 mod mutant;
 mod network;
-mod newcomers;
+mod new_member_reads;
 mod oracle;
 mod sessions;
 mod slow_disks;
+mod state_machine;
 mod token_clients;
 mod types;
 
-pub use faults::Faults;
+pub use faults::FaultScenario;
 pub use mutant::Mutant;
 pub use oracle::{Report, Violation};
 
@@ -54,7 +54,7 @@ pub struct Options {
     /// How long faults are injected, in simulated time.
     pub fault_duration: Duration,
     /// The types of faults.
-    pub faults: Faults,
+    pub faults: FaultScenario,
     /// The deliberate defect.
     pub mutant: Mutant,
 }
@@ -72,7 +72,7 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     let cluster = Cluster::new(nodes, Network::new(rng.random(), mutant), oracle.clone(), mutant)?;
     cluster.form().await?;
     // Each write would also renew the lease.
-    let is_idle = faults == Faults::Distance;
+    let is_idle = faults == FaultScenario::Distance;
     let client_count = if is_idle { 0 } else { CLIENT_COUNT };
     let clients = Clients::new(cluster.clone(), client_count, !transfers);
     for client in 0..client_count {
@@ -82,7 +82,7 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     let lockers =
         if !is_idle && matches!(mutant, Mutant::None | Mutant::RenewsUnasked) { LOCK_CLIENT_COUNT } else { 0 };
     for _ in 0..lockers {
-        types::spawn(lockers::run(clients.clone(), rng.random()));
+        types::spawn(lock_clients::run(clients.clone(), rng.random()));
     }
     if !is_idle && matches!(mutant, Mutant::None | Mutant::JudgesOnce | Mutant::TrustsOff) {
         types::spawn(token_clients::run(clients.clone(), rng.random()));

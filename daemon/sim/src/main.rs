@@ -1,7 +1,7 @@
 //! Simulates clusters with one seed after another, until an invariant is violated.
 
 use clap::Parser;
-use konsul_sim::{Faults, Mutant, Options, run};
+use konsul_sim::{FaultScenario, Mutant, Options, run};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ struct Args {
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Faults to inject
-    #[arg(long, value_enum, default_value_t = Faults::All)]
-    faults: Faults,
+    #[arg(long, value_enum, default_value_t = FaultScenario::All)]
+    faults: FaultScenario,
     /// Defect to insert on purpose
     #[arg(long, value_enum, default_value_t = Mutant::None)]
     mutant: Mutant,

@@ -1,10 +1,10 @@
 //! The network between the nodes, which delays or loses messages.
 
 use crate::disk::Disk;
-use crate::machine::Raft;
 use crate::mutant::Mutant;
+use crate::state_machine::Raft;
 use crate::types::{ElectionGrace, Records, SimTypes, Vote, now, sleep};
-use konsul_replication::peer::{DiskState, DiskStates};
+use konsul_replication::peer::{DiskState, DiskStateTracker};
 use konsul_replication::raft::slow_flush;
 use konsul_replication::raft_types::{FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
 use openraft::OptionalSend;
@@ -30,28 +30,28 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// One incarnation of a node, as other nodes reach it.
 #[derive(Clone)]
-pub(crate) struct Node {
+pub(crate) struct AttachedNode {
     pub(crate) raft: Raft,
     pub(crate) incarnation: u64,
     /// As in konsuld, a restarted voter gives no vote before this time, because it has forgotten the lease that it granted to a
     /// leader.
     pub(crate) may_vote_after: SimInstant,
     /// The node's memory of the disks of all nodes.
-    pub(crate) known_disk_states: DiskStates,
+    pub(crate) known_disk_states: DiskStateTracker,
     pub(crate) disk: Disk,
     pub(crate) election_grace: ElectionGrace,
 }
 
-impl Node {
+impl AttachedNode {
     /// Returns an error if the disk of the node was reset. Such a node gives no vote and acknowledges nothing.
     fn check_no_rollback(&self) -> Result<(), String> {
-        if self.known_disk_states.is_own_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
+        if self.known_disk_states.is_own_disk_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
     }
 }
 
 struct Inner {
     rng: StdRng,
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<u64, AttachedNode>,
     cut_links: BTreeSet<(u64, u64)>,
     slow_links: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
@@ -88,7 +88,7 @@ impl Network {
         self.inner.lock().expect("nothing panics while it holds the lock")
     }
 
-    pub(crate) fn attach(&self, id: u64, node: Node) {
+    pub(crate) fn attach(&self, id: u64, node: AttachedNode) {
         self.lock().nodes.insert(id, node);
     }
 
@@ -135,7 +135,7 @@ impl Network {
         self.lock().nodes.get(&id).is_some_and(|node| node.incarnation == life)
     }
 
-    fn node(&self, id: u64) -> Option<Node> {
+    fn node(&self, id: u64) -> Option<AttachedNode> {
         self.lock().nodes.get(&id).cloned()
     }
 
@@ -163,7 +163,7 @@ impl Network {
         serve: F,
     ) -> Result<R, String>
     where
-        F: FnOnce(Node) -> Fut,
+        F: FnOnce(AttachedNode) -> Fut,
         Fut: Future<Output = Result<R, String>>,
     {
         let began = now();
@@ -193,49 +193,49 @@ impl Network {
 
 /// The sender of one incarnation of a node.
 #[derive(Clone)]
-pub(crate) struct Sender {
+pub(crate) struct RpcSender {
     pub(crate) network: Network,
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
-    pub(crate) known_disk_states: DiskStates,
+    pub(crate) known_disk_states: DiskStateTracker,
     pub(crate) election_grace: ElectionGrace,
 }
 
-pub(crate) struct Client {
-    sender: Sender,
+pub(crate) struct RpcClient {
+    sender: RpcSender,
     target_id: u64,
 }
 
-impl RaftNetworkFactory<SimTypes> for Sender {
-    type Network = Client;
+impl RaftNetworkFactory<SimTypes> for RpcSender {
+    type Network = RpcClient;
 
-    async fn new_client(&mut self, target_id: u64, _: &NodeInfo) -> Client {
-        Client { sender: self.clone(), target_id }
+    async fn new_client(&mut self, target_id: u64, _: &NodeInfo) -> RpcClient {
+        RpcClient { sender: self.clone(), target_id }
     }
 }
 
 type RpcError = RPCError<SimTypes>;
 
-fn unreachable_node(text: String) -> RpcError {
+fn unreachable_error(text: String) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
-impl Client {
+impl RpcClient {
     /// `slow`: how long the receiver may take, if that is longer than openraft allows. The limits are those of konsuld.
     async fn call<F, R, Fut>(&self, option: &RPCOption, slow: Duration, serve: F) -> Result<R, RpcError>
     where
-        F: FnOnce(Node) -> Fut + Send,
+        F: FnOnce(AttachedNode) -> Fut + Send,
         R: Send,
         Fut: Future<Output = Result<R, String>> + Send,
     {
-        let Sender { network, id, incarnation, .. } = &self.sender;
+        let RpcSender { network, id, incarnation, .. } = &self.sender;
         let requested = network.call((*id, *incarnation), self.target_id, option.soft_ttl(), serve);
         let response = SimRuntime::timeout(option.soft_ttl().max(slow), requested).await;
-        response.unwrap_or_else(|_| Err(format!("node {} is too slow", self.target_id))).map_err(unreachable_node)
+        response.unwrap_or_else(|_| Err(format!("node {} is too slow", self.target_id))).map_err(unreachable_error)
     }
 }
 
-fn check_may_vote(rpc: &VoteRequest<SimTypes>, node: &Node) -> Result<(), String> {
+fn check_may_vote(rpc: &VoteRequest<SimTypes>, node: &AttachedNode) -> Result<(), String> {
     node.check_no_rollback()?;
     if rpc.leadership_transfer || now() >= node.may_vote_after {
         return Ok(());
@@ -243,7 +243,7 @@ fn check_may_vote(rpc: &VoteRequest<SimTypes>, node: &Node) -> Result<(), String
     Err("restarted less than a lease ago".to_owned())
 }
 
-impl RaftNetworkV2<SimTypes> for Client {
+impl RaftNetworkV2<SimTypes> for RpcClient {
     type SnapshotData = Arc<Records>;
 
     async fn append_entries(
@@ -257,7 +257,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         let late = if drops_late { Duration::ZERO } else { RESPONSE_TIMEOUT_MIN };
         let slow = if rpc.entries.is_empty() { late } else { FLUSH_TIME_MAX };
         let responses_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
-        let serve = |node: Node| async move {
+        let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
             slow_flush::handle_append_entries(&node.raft, &node.election_grace, rpc, || responses_early)
                 .await
@@ -280,7 +280,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
-        let serve = |node: Node| async move {
+        let serve = |node: AttachedNode| async move {
             check_may_vote(&rpc, &node)?;
             node.raft.vote(rpc).await.map_err(|e| e.to_string())
         };
@@ -296,8 +296,8 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
-        self.sender.election_grace.check_pre_vote_allowed().map_err(|why| unreachable_node(why.to_owned()))?;
-        let serve = |node: Node| async move {
+        self.sender.election_grace.check_pre_vote_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
+        let serve = |node: AttachedNode| async move {
             check_may_vote(&rpc, &node)?;
             node.election_grace.check_pre_vote_allowed()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
@@ -310,7 +310,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: TransferLeaderRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<SimTypes>, RpcError> {
-        let serve = |node: Node| async move {
+        let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
             slow_flush::handle_leader_transfer(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
                 .await
@@ -328,7 +328,7 @@ impl RaftNetworkV2<SimTypes> for Client {
         option: RPCOption,
     ) -> Result<SnapshotResponse<SimTypes>, StreamingError<SimTypes>> {
         let last_log_id = snapshot.meta.last_log_id;
-        let serve = |node: Node| async move {
+        let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
             node.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
         };

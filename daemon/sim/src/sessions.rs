@@ -1,7 +1,7 @@
 //! Ends sessions that were not renewed in time, on the leader as in konsuld.
 
-use crate::machine::{Machine, Raft};
 use crate::network::Network;
+use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::sleep;
 use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{ExpireSessions, Proposal as _};
@@ -16,7 +16,7 @@ const SESSIONS_PER_BATCH_MAX: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs as long as this incarnation of the node.
-pub(crate) async fn run_expiry(network: Network, (id, life): (u64, u64), raft: Raft, machine: Machine) {
+pub(crate) async fn run_expiry(network: Network, (id, life): (u64, u64), raft: Raft, machine: SimStateMachine) {
     while network.is_running(id, life) {
         sleep(POLL_INTERVAL).await;
         let Ok(expired) = machine.expired_sessions(leading_term(&raft), SESSIONS_PER_BATCH_MAX) else { return };

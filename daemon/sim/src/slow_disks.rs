@@ -28,7 +28,7 @@ pub(crate) fn slow_down(cluster: &Cluster, rng: &mut StdRng, factors: &[u32]) ->
 }
 
 /// Slows down the disks to flushes of 0.25, 0.7 or 2 s, watches the leader, and then kills it or lets it hand over.
-pub(crate) async fn replace_leader(cluster: &Cluster, rng: &mut StdRng, transfers: bool) {
+pub(crate) async fn check_leader_failover(cluster: &Cluster, rng: &mut StdRng, transfers: bool) {
     let stuck = |what| cluster.oracle.record(Event::Stuck(what));
     for id in cluster.ids() {
         cluster.disk(id).slow_down(1);

@@ -4,9 +4,9 @@
 use crate::clients::Clients;
 use crate::cluster::RunningNode;
 use crate::event::Event;
-use crate::lockers::{has_stopped, propose, propose_encoded};
-use crate::machine::ANONYMOUS_WRITE_KEY;
+use crate::lock_clients::{has_stopped, propose, propose_encoded};
 use crate::mutant::Mutant;
+use crate::state_machine::ANONYMOUS_WRITE_KEY;
 use crate::types::{now, sleep};
 use konsul_state::{
     AclChecked, AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT_POLICY_ID, Outcome, Proposal as _,
@@ -117,14 +117,16 @@ async fn write_anonymously(clients: Clients, seed: u64) {
         else {
             continue;
         };
-        let (Ok(AclMode::Off), Ok(known_revocation)) = (view.acl_mode(), view.revocation_index()) else { continue };
+        let (Ok(AclMode::Off), Ok(known_revocation_index)) = (view.acl_mode(), view.revocation_index()) else {
+            continue;
+        };
         drop(view);
         let set = KvWrite::Set { key: ANONYMOUS_WRITE_KEY, value: b"", flags: rng.random() };
         let mut command = Vec::new();
         if clients.cluster.mutant == Mutant::TrustsOff {
             Command::Kv(set).encode(&mut command);
         } else {
-            AclChecked { known_revocation, attribution: None, proposal: &set }.encode(&mut command);
+            AclChecked { known_revocation_index, attribution: None, proposal: &set }.encode(&mut command);
         }
         propose_encoded(&clients, &command).await;
     }
@@ -134,18 +136,18 @@ async fn write_anonymously(clients: Clients, seed: u64) {
 /// Writes as konsuld does: the command carries the index up to which the node knew the permissions.
 async fn write_with_token(clients: &Clients, node: &RunningNode, token: u64) -> bool {
     let Ok(view) = node.state_machine.view() else { return false };
-    let holder = view.acl_resolve(Some(&secret(token)), "dc1").ok().flatten();
+    let holder = view.resolve_acl_token(Some(&secret(token)), "dc1").ok().flatten();
     if !holder.is_some_and(|holder| holder.permissions.allows(Resource::Key, b"guarded", Level::Write)) {
         return false;
     }
-    let Ok(known_revocation) = view.revocation_index() else { return false };
+    let Ok(known_revocation_index) = view.revocation_index() else { return false };
     drop(view);
     let set = KvWrite::Set { key: b"guarded", value: b"", flags: token };
     let mut command = Vec::new();
     if clients.cluster.mutant == Mutant::JudgesOnce {
         Command::Kv(set).encode(&mut command);
     } else {
-        AclChecked { known_revocation, attribution: None, proposal: &set }.encode(&mut command);
+        AclChecked { known_revocation_index, attribution: None, proposal: &set }.encode(&mut command);
     }
     propose_encoded(clients, &command).await == Some(Outcome::Written(true))
 }

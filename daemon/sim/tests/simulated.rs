@@ -2,13 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use konsul_sim::{Faults, Mutant, Options, Report, run};
+use konsul_sim::{FaultScenario, Mutant, Options, Report, run};
 use std::time::Duration;
 
 const SEEDS: u64 = 12;
 
 fn simulated(seed: u64, mutant: Mutant) -> Report {
-    run(seed, Options { fault_duration: Duration::from_secs(20), faults: Faults::All, mutant }).unwrap()
+    run(seed, Options { fault_duration: Duration::from_secs(20), faults: FaultScenario::All, mutant }).unwrap()
 }
 
 /// Returns the first invariant that a mutant violates, from the first seed with a violation.
@@ -50,14 +50,14 @@ fn the_invariants_hold_under_all_faults() {
     assert!(writes > 100 * SEEDS && leaders > 5 * SEEDS, "{writes} writes, {leaders} leaders: too little happened");
 }
 
-fn on_slow_disks(seed: u64, faults: Faults, mutant: Mutant) -> Report {
+fn on_slow_disks(seed: u64, faults: FaultScenario, mutant: Mutant) -> Report {
     run(seed, Options { fault_duration: Duration::from_secs(30), faults, mutant }).unwrap()
 }
 
 #[test]
 fn a_cluster_on_slow_disks_keeps_its_leader_and_replaces_it_in_time() {
     for seed in 1..=SEEDS / 3 {
-        let report = on_slow_disks(seed, Faults::SlowDisks, Mutant::None);
+        let report = on_slow_disks(seed, FaultScenario::SlowDisks, Mutant::None);
         assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.last_events.join("\n"));
     }
 }
@@ -65,29 +65,29 @@ fn a_cluster_on_slow_disks_keeps_its_leader_and_replaces_it_in_time() {
 #[test]
 fn the_invariants_hold_under_all_faults_on_slow_disks() {
     for seed in 1..=SEEDS / 3 {
-        let report = on_slow_disks(seed, Faults::AllOnSlowDisks, Mutant::None);
+        let report = on_slow_disks(seed, FaultScenario::AllOnSlowDisks, Mutant::None);
         assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.last_events.join("\n"));
     }
 }
 
 #[test]
-fn a_node_that_takes_a_slow_disk_for_a_failure_is_caught() {
+fn a_node_that_treats_a_slow_disk_as_a_failure_is_caught() {
     for (mutant, expected) in [
         (Mutant::Impatient, "a leader is replaced on slow disks"),
         (Mutant::HeartbeatsWait, "a leader keeps its lease on slow disks"),
     ] {
-        let found = (1..=SEEDS).find_map(|seed| on_slow_disks(seed, Faults::SlowDisks, mutant).violation);
+        let found = (1..=SEEDS).find_map(|seed| on_slow_disks(seed, FaultScenario::SlowDisks, mutant).violation);
         assert_eq!(found.map(|violation| violation.description).as_deref(), Some(expected), "{mutant:?}");
     }
 }
 
-fn at_distance(seed: u64, faults: Faults, mutant: Mutant) -> Report {
+fn at_distance(seed: u64, faults: FaultScenario, mutant: Mutant) -> Report {
     run(seed, Options { fault_duration: Duration::from_secs(40), faults, mutant }).unwrap()
 }
 
 #[test]
 fn distant_voters_keep_their_leader_and_late_responses_do_not_weaken_the_lease() {
-    for faults in [Faults::Distance, Faults::AllAtDistance] {
+    for faults in [FaultScenario::Distance, FaultScenario::AllAtDistance] {
         for seed in 1..=SEEDS / 2 {
             let report = at_distance(seed, faults, Mutant::None);
             assert!(
@@ -98,14 +98,15 @@ fn distant_voters_keep_their_leader_and_late_responses_do_not_weaken_the_lease()
             );
         }
     }
-    let found = (1..=SEEDS).find_map(|seed| at_distance(seed, Faults::AllAtDistance, Mutant::ReadsUnasked).violation);
+    let found =
+        (1..=SEEDS).find_map(|seed| at_distance(seed, FaultScenario::AllAtDistance, Mutant::ReadsUnasked).violation);
     assert_eq!(found.map(|violation| violation.invariant), Some("reads_are_linearizable"), "a lease without an end");
 }
 
 #[test]
-fn a_leader_that_takes_distance_for_a_failure_is_caught() {
+fn a_leader_that_treats_network_latency_as_a_failure_is_caught() {
     for mutant in [Mutant::DropsLateHeartbeats, Mutant::SilentWithoutLease] {
-        let found = (1..=SEEDS).find_map(|seed| at_distance(seed, Faults::Distance, mutant).violation);
+        let found = (1..=SEEDS).find_map(|seed| at_distance(seed, FaultScenario::Distance, mutant).violation);
         assert_eq!(
             found.map(|violation| violation.description).as_deref(),
             Some("a distant leader stays"),
@@ -127,7 +128,7 @@ fn a_log_that_confirms_before_the_flush_is_caught() {
 }
 
 #[test]
-fn a_vote_that_is_forgotten_is_caught() {
+fn a_node_that_forgets_its_vote_is_caught() {
     // openraft detects some of these cases itself, and stops.
     let nets = ["leader_completeness", "log_matching", "acked_write_survives", "reads_are_linearizable", "liveness"];
     assert!(nets.contains(&violated_invariant(Mutant::ForgetsVotes)));
@@ -148,12 +149,12 @@ fn a_leader_that_reads_without_confirming_leadership_is_caught() {
 #[test]
 fn a_leader_that_renews_sessions_without_confirming_leadership_is_caught() {
     let lonely = |mutant, seed| {
-        run(seed, Options { fault_duration: Duration::from_secs(12), faults: Faults::LonelyLeaders, mutant })
+        run(seed, Options { fault_duration: Duration::from_secs(12), faults: FaultScenario::LonelyLeaders, mutant })
             .unwrap()
             .violation
     };
     let found = (1..=SEEDS).find_map(|seed| lonely(Mutant::RenewsUnasked, seed));
-    assert_eq!(found.map(|violation| violation.invariant), Some("one_holder"));
+    assert_eq!(found.map(|violation| violation.invariant), Some("one_lock_holder"));
     assert!(
         (1..=3).all(|seed| lonely(Mutant::None, seed).is_none()),
         "a node with pre-vote does not depose the leader"
@@ -162,22 +163,22 @@ fn a_leader_that_renews_sessions_without_confirming_leadership_is_caught() {
 
 #[test]
 fn a_write_authorized_by_stale_permissions_is_caught() {
-    assert_eq!(violated_invariant(Mutant::JudgesOnce), "deleted_tokens_are_worth_nothing");
+    assert_eq!(violated_invariant(Mutant::JudgesOnce), "deleted_tokens_are_rejected");
 }
 
 #[test]
-fn a_newcomer_that_answers_before_it_has_the_state_is_caught() {
-    assert_eq!(violated_invariant(Mutant::AnswersAtOnce), "newcomers_know_enough");
+fn a_new_member_that_serves_requests_before_it_has_the_state_is_caught() {
+    assert_eq!(violated_invariant(Mutant::AnswersAtOnce), "new_members_catch_up_first");
 }
 
 #[test]
-fn a_write_that_trusts_that_access_control_is_off_is_caught() {
-    assert_eq!(violated_invariant(Mutant::TrustsOff), "guarded_writes_are_judged");
+fn a_write_that_wrongly_assumes_that_access_control_is_off_is_caught() {
+    assert_eq!(violated_invariant(Mutant::TrustsOff), "no_write_bypasses_acl");
 }
 
 #[test]
 fn a_group_in_which_two_writes_of_one_key_share_an_index_is_caught() {
-    assert_eq!(violated_invariant(Mutant::SharesIndexes), "writes_have_indexes_of_their_own");
+    assert_eq!(violated_invariant(Mutant::SharesIndexes), "writes_have_distinct_indexes");
 }
 
 #[test]

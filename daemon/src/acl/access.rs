@@ -163,7 +163,7 @@ impl AclResolver {
             Some(permissions) => {
                 Some(Arc::new(ResolvedToken { accessor: ANONYMOUS_ACCESSOR, permissions, expires_ms: 0 }))
             }
-            None => view.acl_resolve(secret, &self.0.datacenter)?.map(Arc::new),
+            None => view.resolve_acl_token(secret, &self.0.datacenter)?.map(Arc::new),
         };
         let mut known = known();
         if known.index < index || known.token_by_principal.len() >= CACHED_TOKENS_MAX {

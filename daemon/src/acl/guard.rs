@@ -2,7 +2,7 @@
 
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
-use konsul_api::acl::{AgentPermissions, AgentRule};
+use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
 use konsul_state::{Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -60,11 +60,11 @@ impl Guard {
     }
 
     /// Creates the same guard as that of the server which described these permissions.
-    pub fn from_agent_permissions(permissions: &AgentPermissions) -> Guard {
+    pub fn from_agent_permissions(permissions: &AgentEnforcedPermissions) -> Guard {
         if permissions.open {
             return Guard::ALLOW_ALL;
         }
-        let rule = |rule: &AgentRule| {
+        let rule = |rule: &AgentEnforcedRule| {
             // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
             let resource = Resource::from_keyword(&rule.resource)?;
             let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
@@ -80,27 +80,28 @@ impl Guard {
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
-    pub fn for_agent_client(permissions: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
+    pub fn for_agent_client(permissions: &AgentEnforcedPermissions, refusals: &Refusals, clock: Clock) -> Guard {
         if !permissions.watched {
             return Guard::from_agent_permissions(permissions);
         }
-        let Guard(judging) = Guard::from_agent_permissions(&AgentPermissions { open: false, ..permissions.clone() });
+        let Guard(judging) =
+            Guard::from_agent_permissions(&AgentEnforcedPermissions { open: false, ..permissions.clone() });
         let watch_mode = Some(WatchMode { refusals: refusals.clone(), client_address: None, clock });
         Guard(judging.map(|judging| Enforcement { watch_mode, ..judging }))
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
-    pub fn agent_permissions(&self) -> AgentPermissions {
+    pub fn agent_permissions(&self) -> AgentEnforcedPermissions {
         let Some(Enforcement { token, watch_mode, .. }) = &self.0 else {
-            return AgentPermissions { open: true, ..AgentPermissions::default() };
+            return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
-        let rule = |rule: Rule| AgentRule {
+        let rule = |rule: Rule| AgentEnforcedRule {
             resource: rule.resource.keyword().to_owned(),
             name: rule.name,
             is_prefix: rule.is_prefix,
             level: rule.level.keyword().to_owned(),
         };
-        AgentPermissions {
+        AgentEnforcedPermissions {
             // Hosts of version 0.2.0 would refuse the requests otherwise.
             open: watch_mode.is_some(),
             watched: watch_mode.is_some(),
@@ -316,14 +317,14 @@ mod tests {
         assert_eq!(Guard::from_agent_permissions(&described).0.unwrap().token, holder);
         assert!(Guard::from_agent_permissions(&Guard::ALLOW_ALL.agent_permissions()).allows_all());
         let refusals = Refusals::default();
-        let watched = AgentPermissions { open: true, watched: true, ..described.clone() };
+        let watched = AgentEnforcedPermissions { open: true, watched: true, ..described.clone() };
         assert!(Guard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
         let guard = Guard::for_agent_client(&watched, &refusals, Clock::start());
         assert_eq!(guard.agent_permissions(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));
         assert_eq!(refusals.to_api()[0].missing, "service:write db");
-        let unknown = AgentRule { level: "grant".to_owned(), ..described.rules[0].clone() };
-        let guard = Guard::from_agent_permissions(&AgentPermissions { rules: vec![unknown], ..described });
+        let unknown = AgentEnforcedRule { level: "grant".to_owned(), ..described.rules[0].clone() };
+        let guard = Guard::from_agent_permissions(&AgentEnforcedPermissions { rules: vec![unknown], ..described });
         assert!(!guard.allows(Resource::Key, b"app/a", Level::Read));
     }
 }

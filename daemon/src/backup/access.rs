@@ -73,16 +73,16 @@ impl Encode for EncodedCommand {
 
 impl Proposal for EncodedCommand {
     type Outcome = ();
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = AclWrite::LABELS;
-    const SINCE: u32 = AclWrite::SINCE;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = AclWrite::METRIC_LABELS;
+    const CLUSTER_VERSION_MIN: u32 = AclWrite::CLUSTER_VERSION_MIN;
 
     /// The version of the format is already in front of the bytes.
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0);
     }
 
-    fn outcome(response: Outcome) -> Result<(), NotApplied> {
+    fn convert_outcome(response: Outcome) -> Result<(), NotApplied> {
         match response {
             Outcome::Written(_) | Outcome::Group(_) => Ok(()),
             other => Err(other.into()),
@@ -95,9 +95,12 @@ fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateEr
     let (mut rules, mut holders, mut begin) = (Vec::new(), Vec::new(), Vec::new());
     rules.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
     rules.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
-    rules.extend(archive.acl_methods()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::AuthMethod(row.value))));
-    holders
-        .extend(archive.acl_bindings()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::BindingRule(row.value))));
+    rules.extend(
+        archive.acl_auth_methods()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::AuthMethod(row.value))),
+    );
+    holders.extend(
+        archive.acl_binding_rules()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::BindingRule(row.value))),
+    );
     let mut anonymous = AclToken {
         accessor: ANONYMOUS_ACCESSOR,
         secret_hash: Sha256::digest(ANONYMOUS_SECRET).into(),

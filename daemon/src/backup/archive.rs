@@ -11,7 +11,7 @@ use crate::storage::records::{HashingWriter, RecordReader, RecordWriter};
 use crate::storage::{ScratchError, ScratchState};
 use konsul_api::archive::MAGIC;
 use konsul_api::number::to_u64;
-use konsul_state::{CommandTimes, DecodeError, Digest, Digester, Loader, StateError, Store, View};
+use konsul_state::{CommandTimes, DecodeError, Digest, Digester, RecordLoader, StateError, Store, View};
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -132,7 +132,7 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<NewArc
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
     let (mut lines, mut digester) = (RecordWriter::default(), Digester::default());
     let (mut record_count, mut uncompressed_bytes) = (0, 0);
-    view.records(|record| {
+    view.each_record(|record| {
         digester.add(&record);
         uncompressed_bytes += to_u64(lines.put(&record, &mut stream)?);
         record_count += 1;
@@ -321,7 +321,7 @@ impl Archive {
         // A few bytes can unpack to any amount. So no more is read than the length in the header, which was checked against the limit.
         let content = content.take(self.header.uncompressed_bytes.saturating_add(1));
         let mut records = RecordReader::new(BufReader::with_capacity(CHUNK_BYTES, content));
-        let mut loader = Loader::new(store).map_err(load)?;
+        let mut loader = RecordLoader::new(store).map_err(load)?;
         for _ in 0..self.header.record_count {
             loader.put(records.read().map_err(unpack_error)?).map_err(load)?;
         }

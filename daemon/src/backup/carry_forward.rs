@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::storage::ScratchState;
     use konsul_state::{
-        Behavior, FormCluster, LockWrite, Node, Registration, Session, SessionWrite, VERSION_OF_SESSIONS,
+        FormCluster, LockWrite, Node, Registration, Session, SessionBehavior, SessionWrite, VERSION_OF_SESSIONS,
     };
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
         let node = Node { name: "host", address: "10.0.0.1", ..Node::default() };
         let registration = Registration { node, ..Registration::default() };
         log.apply(&Command::Catalog(CatalogWrite::Register(registration))).unwrap();
-        for (key, behavior) in [("job", Behavior::Release), ("leader", Behavior::Delete)] {
+        for (key, behavior) in [("job", SessionBehavior::Release), ("leader", SessionBehavior::Delete)] {
             let id = *uuid::Uuid::new_v4().as_bytes();
             let session = Session { id, node: "host", behavior, ..Session::default() };
             log.apply(&Command::Session(SessionWrite::Create(session))).unwrap();

@@ -2,7 +2,7 @@
 
 use crate::raft::{Consensus, Consistency, ReadError};
 use konsul_api::number::to_u64;
-use konsul_state::{Behavior, Entry, StateError, View};
+use konsul_state::{Entry, SessionBehavior, StateError, View};
 use std::collections::BTreeSet;
 
 /// The keys of an archive that exist only while a session holds them (`"Behavior": "delete"`). They are not restored, because without that
@@ -19,7 +19,7 @@ impl EphemeralKeys {
         let (mut holder_sessions, mut count) = (BTreeSet::new(), 0);
         for session in archive.sessions_after(None)? {
             let session = session?.value;
-            if session.behavior == Behavior::Delete {
+            if session.behavior == SessionBehavior::Delete {
                 count += to_u64(archive.keys_of_session(session.id, usize::MAX)?.len());
                 holder_sessions.insert(session.id);
             }

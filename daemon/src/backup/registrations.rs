@@ -6,8 +6,9 @@ use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_state::{
-    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, Origin, PreparedQuery,
-    PreparedQueryWrite, Proposal, Registration, SERF_HEALTH, Service, StateError, Store, VERSION_OF_SESSIONS, View,
+    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
+    PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, SERF_HEALTH, Service, StateError, Store,
+    VERSION_OF_SESSIONS, View,
 };
 
 /// Hosts written concurrently, so that their log entries share flushes.
@@ -95,8 +96,8 @@ async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Res
 }
 
 /// Returns whether a registration is restored. Those that the leader makes for members are not: it makes them again itself.
-fn is_restorable(origin: Origin) -> bool {
-    origin != Origin::Cluster
+fn is_restorable(origin: RegistrationOrigin) -> bool {
+    origin != RegistrationOrigin::Cluster
 }
 
 /// Returns the registrations of an archived host that `now` lacks.

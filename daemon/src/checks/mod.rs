@@ -47,7 +47,8 @@ use files::lowercase_id;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
-    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
+    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration, RegistrationOrigin,
+    Row, Service,
 };
 use probe::truncated;
 use rows::{CatalogChecks, ChecksWithJobs, NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX, maintenance_check};
@@ -317,12 +318,12 @@ impl HostChecks {
             refuse_reserved(&known, &check.id)?;
         }
         let jobs = ChecksWithJobs::of(&definition.checks);
-        let mut checks = jobs.rows(&known, Origin::Agent);
+        let mut checks = jobs.rows(&known, RegistrationOrigin::Agent);
         if replace_checks {
             checks
                 .extend(known.0.get(&lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id))).cloned());
         }
-        let service = rows::service_row(definition, Origin::Agent);
+        let service = rows::service_row(definition, RegistrationOrigin::Agent);
         self.register(Some(service), checks, replace_checks, part).await?;
         self.reset_pre_reboot_statuses(&definition.checks).await
     }
@@ -349,7 +350,7 @@ impl HostChecks {
             }
         }
         let jobs = ChecksWithJobs::of([definition]);
-        self.register(None, jobs.rows(&known, Origin::Agent), false, part).await?;
+        self.register(None, jobs.rows(&known, RegistrationOrigin::Agent), false, part).await?;
         self.reset_pre_reboot_statuses(std::slice::from_ref(definition)).await
     }
 
@@ -508,13 +509,15 @@ impl AgentRows {
 }
 
 /// Returns whether this is a row with this id that the leader maintains.
-fn is_reserved_by_leader(origin: Origin, known: &str, id: &str) -> bool {
-    origin == Origin::Cluster && known.eq_ignore_ascii_case(id)
+fn is_reserved_by_leader(origin: RegistrationOrigin, known: &str, id: &str) -> bool {
+    origin == RegistrationOrigin::Cluster && known.eq_ignore_ascii_case(id)
 }
 
 fn refuse_reserved(known: &CatalogChecks<'_>, check_id: &str) -> Result<(), ChecksError> {
     match known.0.get(&lowercase_id(check_id)) {
-        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::ReservedId { id: check_id.to_owned() }),
+        Some(check) if check.origin == RegistrationOrigin::Cluster => {
+            Err(ChecksError::ReservedId { id: check_id.to_owned() })
+        }
         Some(_) | None => Ok(()),
     }
 }

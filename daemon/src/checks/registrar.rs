@@ -13,7 +13,9 @@ use super::rows::{CatalogChecks, ChecksWithJobs, definition_errors_check, servic
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
-use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
+use konsul_state::{
+    CatalogWrite, Check, Deregistration, HostRows, Node, Registration, RegistrationOrigin, Row, Service,
+};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use tokio::time::Instant;
 
@@ -239,7 +241,7 @@ impl Registrar {
         definition: &ServiceDefinition,
         found: &CatalogRows<'_>,
     ) -> Result<Outcome, ChecksError> {
-        let mut wanted = service_row(definition, Origin::ConfigFile);
+        let mut wanted = service_row(definition, RegistrationOrigin::ConfigFile);
         let before = found.services.get(&lowercase_id(&definition.id)).map(|row| &row.value);
         if definition.enable_tag_override
             && let Some(before) = before
@@ -247,7 +249,7 @@ impl Registrar {
             wanted.tags.clone_from(&before.tags);
         }
         let jobs = ChecksWithJobs::of(&definition.checks);
-        let checks = jobs.rows(&found.checks, Origin::ConfigFile);
+        let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if before == Some(&wanted) && checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
@@ -256,7 +258,7 @@ impl Registrar {
 
     async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
         let jobs = ChecksWithJobs::of([definition]);
-        let checks = jobs.rows(&found.checks, Origin::ConfigFile);
+        let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
@@ -283,12 +285,12 @@ impl Registrar {
                 || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
                 || of_service.is_some_and(|service| service.checks.iter().any(|check| lowercase_id(&check.id) == *id))
         };
-        let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::ConfigFile);
+        let services = found.services.iter().filter(|(_, row)| row.value.origin == RegistrationOrigin::ConfigFile);
         let gone_services: HashMap<&String, &str> = services
             .filter(|(id, _)| !definitions.services.contains_key(*id))
             .map(|(id, row)| (id, row.value.id))
             .collect();
-        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == Origin::ConfigFile);
+        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == RegistrationOrigin::ConfigFile);
         let gone_checks = checks.filter(|(id, check)| {
             !is_defined(id, check) && !gone_services.contains_key(&lowercase_id(check.service_id))
         });

@@ -3,7 +3,7 @@
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::files::lowercase_id;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
-use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Origin, Service};
+use konsul_state::{Check, CheckStatus, DecodeError, HostRows, RegistrationOrigin, Service};
 use std::collections::BTreeMap;
 
 /// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
@@ -16,11 +16,11 @@ pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
 }
 
 /// Returns whether the agent of the host maintains this row, because it was registered with that agent.
-pub(crate) fn is_agent_managed(origin: Origin) -> bool {
-    matches!(origin, Origin::Agent | Origin::ConfigFile)
+pub(crate) fn is_agent_managed(origin: RegistrationOrigin) -> bool {
+    matches!(origin, RegistrationOrigin::Agent | RegistrationOrigin::ConfigFile)
 }
 
-pub(super) fn service_row(definition: &ServiceDefinition, origin: Origin) -> Service<'_> {
+pub(super) fn service_row(definition: &ServiceDefinition, origin: RegistrationOrigin) -> Service<'_> {
     let addresses = definition.tagged_addresses.iter();
     Service {
         id: &definition.id,
@@ -47,7 +47,7 @@ impl<'d> ChecksWithJobs<'d> {
     }
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
-    pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: Origin) -> Vec<Check<'r>> {
+    pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: RegistrationOrigin) -> Vec<Check<'r>> {
         let row = |(definition, agent_run_spec): &'r (&'d CheckDefinition, String)| {
             let before = known.0.get(&lowercase_id(&definition.id));
             let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
@@ -115,7 +115,7 @@ pub(super) fn maintenance_check<'r>(id: &'r str, service_id: &'r str, reason: &'
         notes: if reason.is_empty() { usual } else { reason },
         service_id,
         kind: "maintenance",
-        origin: Origin::Agent,
+        origin: RegistrationOrigin::Agent,
         ..Check::default()
     }
 }
@@ -129,7 +129,7 @@ pub(super) fn definition_errors_check(output: &str) -> Check<'_> {
         status: CheckStatus::Passing,
         notes: "correct these files, then run `systemctl reload konsul`; `konsuld --check-config` on the host explains each mistake",
         output,
-        origin: Origin::ConfigFile,
+        origin: RegistrationOrigin::ConfigFile,
         ..Check::default()
     }
 }

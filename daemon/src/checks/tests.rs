@@ -75,7 +75,7 @@ impl Catalog for TestCatalog {
             let mut command = Vec::new();
             write.encode(&mut command);
             let (outcome, index) = self.apply(&command);
-            let row_existed = CatalogWrite::outcome(outcome)?;
+            let row_existed = CatalogWrite::convert_outcome(outcome)?;
             Ok(WriteOutcome { row_existed, index })
         })
     }
@@ -390,7 +390,7 @@ async fn checks_that_hang_do_not_delay_others() {
 
 /// Writes the check by which the leader reports whether the host is alive.
 async fn report_host(state: &TestCatalog, status: CheckStatus) {
-    let serf = Check { id: SERF_HEALTH, name: "s", status, origin: Origin::Cluster, ..Check::default() };
+    let serf = Check { id: SERF_HEALTH, name: "s", status, origin: RegistrationOrigin::Cluster, ..Check::default() };
     let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
     let registration = Registration { node, checks: vec![serf], ..Registration::default() };
     state.write(&CatalogWrite::Register(registration)).await.unwrap();

@@ -2,7 +2,7 @@
 
 use super::{Config, Problem, TlsMode};
 use crate::checks::{Definitions, ScriptChecks};
-use crate::tls::{ClientTls, Tls, TlsError, skipped_cert_warning};
+use crate::tls::{ApiServerTls, PeerTls, TlsError, skipped_cert_warning};
 use konsul_api::error::chain;
 use std::io::ErrorKind;
 
@@ -54,7 +54,7 @@ fn peer_tls_error(config: &Config) -> Option<TlsError> {
     let is_used = !config.has_own_ca() && config.tls.mode != TlsMode::Off;
     let files = config.tls.files.clone().filter(|_| is_used)?;
     // Other nodes make the same checks as a reload.
-    let opened = Tls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
+    let opened = PeerTls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
     match opened {
         Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::WrongNodeName {
             path: files.cert_file,
@@ -68,7 +68,7 @@ fn peer_tls_error(config: &Config) -> Option<TlsError> {
 fn client_tls_error(config: &Config) -> Option<TlsError> {
     let https = &config.http.https;
     let is_served = !https.listen.is_empty() || !https.issuer_listen.is_empty();
-    is_served.then(|| ClientTls::open(https.tls.clone(), None).err()).flatten()
+    is_served.then(|| ApiServerTls::open(https.tls.clone(), None).err()).flatten()
 }
 
 /// Returns whether the service may be able to read a file that this process cannot read.

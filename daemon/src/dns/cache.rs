@@ -1,7 +1,7 @@
 //! A cache of answers. An answer is valid until something that it depends on changes.
 
 use super::records::Reply;
-use crate::watch::{LastChange, Watch};
+use crate::watch::{LastChangeTracker, Watch};
 use hickory_proto::op::Query;
 use konsul_state::Index;
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ struct Answer {
     reply: Reply,
     entry_order: Vec<u32>,
     read_at_index: Index,
-    last_change: LastChange,
+    last_change: LastChangeTracker,
     reuse_until: Option<Instant>,
     /// Subscribes to changes as long as it exists.
     _watch: Watch,

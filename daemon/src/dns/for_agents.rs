@@ -11,7 +11,7 @@ use super::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
 use crate::acl::AclResolver;
 use crate::raft::{Consensus, ReadError, ReadPermit};
 use crate::telemetry::chain;
-use crate::watch::LastChange;
+use crate::watch::LastChangeTracker;
 use bytes::Bytes;
 use hickory_proto::op::Query;
 use konsul_api::time::millis;
@@ -232,7 +232,7 @@ struct Subscription<'s> {
 /// A question of the host.
 struct SubscribedQuestion {
     question: Query,
-    last_change: LastChange,
+    last_change: LastChangeTracker,
     delivery: AnswerDelivery,
 }
 

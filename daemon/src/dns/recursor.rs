@@ -6,7 +6,7 @@
 use super::config::{DnsConfig, Recursion};
 use super::message;
 use super::zone::{NameCategory, Zone};
-use crate::clock::rate::client_prefix;
+use crate::clock::rate::client_ip_prefix;
 use crate::clock::slots::{ClientSlot, ClientSlots};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::open_files;
@@ -129,7 +129,7 @@ impl Recursor {
             dnssec_ok: Message::from_vec(query).ok()?.edns.is_some_and(|edns| edns.flags().dnssec_ok),
             checking_disabled: local_reply.metadata.checking_disabled,
         };
-        if is_allowed && let Some(permit) = self.permits.try_acquire(client_prefix(client)) {
+        if is_allowed && let Some(permit) = self.permits.try_acquire(client_ip_prefix(client)) {
             return Some(PendingReply { recursor: Rc::clone(self), local_reply, question, _permit: permit });
         }
         if is_error && is_allowed {

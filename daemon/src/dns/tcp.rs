@@ -3,7 +3,7 @@
 use super::config::TcpLimits;
 use super::message::with_length_prefix;
 use super::responder::{Client, QueryAdmission, Responder};
-use crate::clock::rate::client_prefix;
+use crate::clock::rate::client_ip_prefix;
 use crate::clock::slots::ClientSlots;
 use crate::metrics::DnsMetrics;
 use futures_util::StreamExt as _;
@@ -90,7 +90,7 @@ pub(super) async fn serve<A: QueryHandler>(
                 responder.metrics().refused_connections.inc();
                 tracing::debug!(%client, "too many DNS connections for the limit of open files");
             }
-            Ok((stream, client)) => match connections.slots.try_acquire(client_prefix(client.ip().to_canonical())) {
+            Ok((stream, client)) => match connections.slots.try_acquire(client_ip_prefix(client.ip().to_canonical())) {
                 Some(place) => {
                     let responder = Rc::clone(&responder);
                     let stop = stop.clone();

@@ -114,7 +114,7 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     }
     // Writes of keys are answered before the state is committed.
     let watches = context.cluster.consensus.watches();
-    watches.until_acked_applied().await;
+    watches.until_acked_writes_visible().await;
     // Counted before, because a follower applies the deletion only after its client has the response.
     let found = count_keys(context, prefixes).unwrap_or(0);
     if found == 0 {
@@ -126,7 +126,7 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     let mut attempt =
         AuditedOperation::begin(context, request, event::KV_DELETE_PREFIX, describe_deletion(prefixes, None));
     let proposed = proposed.await;
-    watches.until_acked_applied().await;
+    watches.until_acked_writes_visible().await;
     let difference = before.saturating_sub(keys());
     let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
     attempt.set_description(describe_deletion(prefixes, Some(gone)));

@@ -343,7 +343,7 @@ impl ClientProposer {
         };
         // Deletions must free space when it is short.
         let is_short =
-            self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_history_space();
+            self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_space_for_key_history();
         Some(Attribution { author, keep_history: if is_short { KeepHistory::Never } else { self.keep_history } })
     }
 
@@ -390,7 +390,7 @@ impl ClientProposer {
             }
             let Authorization { revocation_index, accessor } = judged?;
             let checked = AclChecked {
-                known_revocation: revocation_index,
+                known_revocation_index: revocation_index,
                 attribution: self.history_attribution(accessor),
                 proposal,
             };

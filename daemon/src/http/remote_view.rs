@@ -17,7 +17,7 @@ use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::acl::{AdminAccess, AgentPermissions, ModeResponse};
+use konsul_api::acl::{AdminAccess, AgentEnforcedPermissions, ModeResponse};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::cluster::{ErrorResponse, MembershipRequest};
 use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
@@ -112,7 +112,7 @@ impl AgentNode {
         &self,
         request: &ApiRequest<'_>,
         age_max: Duration,
-    ) -> Result<Arc<AgentPermissions>, ApiError> {
+    ) -> Result<Arc<AgentEnforcedPermissions>, ApiError> {
         let who = permissions::identify_client(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revocation_index();
@@ -126,7 +126,7 @@ impl AgentNode {
         let response = self.call_server(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
         match response {
             Ok(response) if response.status() == StatusCode::OK => {
-                let permissions = Arc::new(parse_json_response::<AgentPermissions>(&response)?);
+                let permissions = Arc::new(parse_json_response::<AgentEnforcedPermissions>(&response)?);
                 self.permissions.insert(who, Arc::clone(&permissions), revoked);
                 Ok(permissions)
             }

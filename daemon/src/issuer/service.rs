@@ -2,7 +2,7 @@
 
 use super::Issuer;
 use super::message::{MemberRequest, MemberResponse};
-use crate::raft::{Consistency, MemberService, RequestingMember};
+use crate::raft::{Consistency, MemberRequestHandler, RequestingMember};
 use crate::telemetry::chain;
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ impl Issuer {
     }
 }
 
-impl MemberService for Issuer {
+impl MemberRequestHandler for Issuer {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let response = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,

@@ -17,8 +17,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty =
-        ComparisonTask { latest_comparison: deps.consensus.comparison().watch_comparisons(), deps, last_error: None };
+    let mut duty = ComparisonTask {
+        latest_comparison: deps.consensus.state_comparer().watch_comparisons(),
+        deps,
+        last_error: None,
+    };
     duty.latest_comparison.mark_unchanged();
     stop.run_until_cancelled(duty.run_loop()).await;
 }
@@ -37,8 +40,8 @@ impl ComparisonTask {
         let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
         let mut not_before = began;
         loop {
-            let requested =
-                self.deps.consensus.comparison().poll_for_fence_recheck().await && Instant::now() >= not_before;
+            let requested = self.deps.consensus.state_comparer().any_member_needs_fence_recheck().await
+                && Instant::now() >= not_before;
             if requested || due.is_some_and(|due| Instant::now() >= due) {
                 self.compare().await;
                 due = every.map(|every| Instant::now() + every);
@@ -53,7 +56,7 @@ impl ComparisonTask {
     }
 
     async fn compare(&mut self) {
-        let failed = match self.deps.consensus.comparison().compare().await {
+        let failed = match self.deps.consensus.state_comparer().compare().await {
             // An outdated cluster version and the loss of leadership are not errors.
             Ok(_) | Err(CompareError::ClusterVersionTooOld { .. } | CompareError::NoLeader) => None,
             Err(error) => Some(error.to_string()),

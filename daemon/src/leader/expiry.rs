@@ -55,6 +55,7 @@ async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
 fn find_expired(view: &View, now_ms: u64, forget_ms: u64) -> Result<ExpiredData, StateError> {
     let has_expired = |expires_ms| expires_ms != 0 && expires_ms <= now_ms;
     let has_tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
-    let has_audit_rows = forget_ms > 0 && view.audit(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
+    let has_audit_rows =
+        forget_ms > 0 && view.audit_rows(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
     Ok(ExpiredData { has_tokens, has_audit_rows })
 }

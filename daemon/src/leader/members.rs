@@ -12,8 +12,8 @@ use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_state::{
-    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Node, Origin, Registration, SERF_HEALTH, Service,
-    StateError, StringPairs, VERSION_OF_SESSIONS, View,
+    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin, SERF_HEALTH,
+    Service, StateError, StringPairs, VERSION_OF_SESSIONS, View,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -172,7 +172,9 @@ fn former_members(view: &View, members: &BTreeSet<String>) -> Result<Vec<String>
     for node in view.nodes()? {
         let name = node.value.name;
         let belongs = members.contains(&name.to_ascii_lowercase()) || view.agent_host(name)?.is_some();
-        if !belongs && view.check(name, SERF_HEALTH)?.is_some_and(|check| check.value.origin == Origin::Cluster) {
+        if !belongs
+            && view.check(name, SERF_HEALTH)?.is_some_and(|check| check.value.origin == RegistrationOrigin::Cluster)
+        {
             former.push(name.to_owned());
         }
     }
@@ -273,7 +275,7 @@ impl DesiredHost {
     }
 
     fn service_row(&self) -> Option<Service<'_>> {
-        let (port, origin) = (self.consul_service_port?, Origin::Cluster);
+        let (port, origin) = (self.consul_service_port?, RegistrationOrigin::Cluster);
         let meta = Some(SERVICE_META.into());
         Some(Service { id: CONSUL_SERVICE_NAME, name: CONSUL_SERVICE_NAME, port, meta, origin, ..Service::default() })
     }
@@ -288,7 +290,7 @@ impl DesiredHost {
                 CheckStatus::Passing | CheckStatus::Warning => "Agent alive and reachable",
                 CheckStatus::Critical => self.critical_output.as_str(),
             },
-            origin: Origin::Cluster,
+            origin: RegistrationOrigin::Cluster,
             ..Check::default()
         }
     }

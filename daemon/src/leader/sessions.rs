@@ -59,7 +59,7 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
         let late = began.elapsed().saturating_sub(pause);
         if late > STALL_THRESHOLD {
             tracing::warn!(?late, "this process was paused; sessions expire later by this time");
-            times.exclude_pause(late);
+            times.exclude_process_pause(late);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Checks that this host runs.
 
-use super::{Gauge, OneLabel, register_family, register_new};
+use super::{Gauge, OneLabel, register_default, register_family};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 
@@ -20,10 +20,10 @@ impl AgentMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> AgentMetrics {
         AgentMetrics {
-            checks: register_new(registry, "agent_checks", "Health checks that this host runs"),
+            checks: register_default(registry, "agent_checks", "Health checks that this host runs"),
             check_runs: register_family(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
-            late_check_runs: register_new(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
-            invalid_files: register_new(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
+            late_check_runs: register_default(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
+            invalid_files: register_default(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
         }
     }
 

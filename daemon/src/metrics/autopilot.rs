@@ -1,6 +1,6 @@
 //! Metrics of autopilot. Gauges show the leader's view, and are zero on other nodes.
 
-use super::{Gauge, OneLabel, PeerGauges, register_new};
+use super::{Gauge, OneLabel, PeerGauges, register_default};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
@@ -28,15 +28,15 @@ pub struct RemovalCounters {
 impl AutopilotMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> AutopilotMetrics {
-        let removed: Family<OneLabel, Counter> = register_new(registry, "autopilot_removed", "Members that autopilot removed while this node led, by reason; a rise of dead means failed servers");
+        let removed: Family<OneLabel, Counter> = register_default(registry, "autopilot_removed", "Members that autopilot removed while this node led, by reason; a rise of dead means failed servers");
         let counter = |reason| removed.get_or_create_owned(&[("reason", reason)]);
         AutopilotMetrics {
-            healthy: register_new(registry, "autopilot_healthy", "1 on the leader while every server is healthy; if it stays 0 on all nodes, a server needs attention"),
-            failure_tolerance: register_new(registry, "autopilot_failure_tolerance", "On the leader: voters that can fail before writes stop; 0 on all nodes means that the next failure stops the cluster"),
-            intended_tolerance: register_new(registry, "autopilot_intended_tolerance", "On the leader: voters that could fail if all configured voters were healthy; above the failure tolerance, a voter needs attention"),
+            healthy: register_default(registry, "autopilot_healthy", "1 on the leader while every server is healthy; if it stays 0 on all nodes, a server needs attention"),
+            failure_tolerance: register_default(registry, "autopilot_failure_tolerance", "On the leader: voters that can fail before writes stop; 0 on all nodes means that the next failure stops the cluster"),
+            intended_tolerance: register_default(registry, "autopilot_intended_tolerance", "On the leader: voters that could fail if all configured voters were healthy; above the failure tolerance, a voter needs attention"),
             server_healthy: PeerGauges::new(registry, "autopilot_server_healthy", "On the leader, for each server: 1 while it answers in time and has the log; 0 means slow, behind or down"),
-            promotions: register_new(registry, "autopilot_promoted", "Learners that this node, leading, made voters"),
-            demotions: register_new(registry, "autopilot_demoted", "Voters without contact to the leader that lost their vote while this node led; they vote again when they return"),
+            promotions: register_default(registry, "autopilot_promoted", "Learners that this node, leading, made voters"),
+            demotions: register_default(registry, "autopilot_demoted", "Voters without contact to the leader that lost their vote while this node led; they vote again when they return"),
             removals: RemovalCounters { dead: counter("dead"), replaced: counter("replaced"), retired: counter("retired") },
         }
     }

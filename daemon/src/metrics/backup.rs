@@ -1,6 +1,6 @@
 //! Backups, as the programs that save them report them.
 
-use super::{Gauge, OneLabel, SecondsGauge, register_family, register_new};
+use super::{Gauge, OneLabel, SecondsGauge, register_default, register_family};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -39,13 +39,13 @@ impl BackupMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> BackupMetrics {
         BackupMetrics {
-            saved_at: register_new(registry, "backup_last_success_timestamp_seconds", "Time of the last reported backup; writes since then would be lost in a disaster"),
-            verified_at: register_new(registry, "backup_last_verified_timestamp_seconds", "Time of the last reported test restore; newer backups may be unusable"),
-            last_backup_index: register_new(registry, "backup_archived_index", "Log index of the last reported backup"),
-            log_archived_at: register_new(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
+            saved_at: register_default(registry, "backup_last_success_timestamp_seconds", "Time of the last reported backup; writes since then would be lost in a disaster"),
+            verified_at: register_default(registry, "backup_last_verified_timestamp_seconds", "Time of the last reported test restore; newer backups may be unusable"),
+            last_backup_index: register_default(registry, "backup_archived_index", "Log index of the last reported backup"),
+            log_archived_at: register_default(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
             log_index: Arc::default(),
-            last_backup_bytes: register_new(registry, "backup_size_bytes", "Size of the last reported backup"),
-            test_restore_seconds: register_new(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
+            last_backup_bytes: register_default(registry, "backup_size_bytes", "Size of the last reported backup"),
+            test_restore_seconds: register_default(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
             failures: register_family(registry, "backup_failures", "Backups (base) and test restores (rehearsal) that failed on this host; a rise means that backups may be missing or unusable", "kind", ["base", "rehearsal"]),
         }
     }

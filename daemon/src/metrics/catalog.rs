@@ -1,6 +1,6 @@
 //! How much the catalog holds. No name is a label: there may be as many as clients like.
 
-use super::{Gauge, OneLabel, register_family, register_new};
+use super::{Gauge, OneLabel, register_default, register_family};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ impl CatalogMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> CatalogMetrics {
         CatalogMetrics {
-            nodes: register_new(registry, "catalog_nodes", "Hosts in the catalog, members of the cluster included"),
-            services: register_new(registry, "catalog_services", "Names of services in the catalog"),
-            instances: register_new(registry, "catalog_instances", "Instances of services in the catalog; a continuous rise means that an application registers them with new ids each time"),
-            failing_services: register_new(registry, "catalog_failing_services", "Services without a healthy instance, as the leader counts them; other nodes report 0"),
+            nodes: register_default(registry, "catalog_nodes", "Hosts in the catalog, members of the cluster included"),
+            services: register_default(registry, "catalog_services", "Names of services in the catalog"),
+            instances: register_default(registry, "catalog_instances", "Instances of services in the catalog; a continuous rise means that an application registers them with new ids each time"),
+            failing_services: register_default(registry, "catalog_failing_services", "Services without a healthy instance, as the leader counts them; other nodes report 0"),
             checks: register_family(registry, "catalog_checks", "Health checks by status; services with a critical one are not found by DNS", "status", CHECK_STATUSES),
             counted_at_index: Arc::default(),
         }

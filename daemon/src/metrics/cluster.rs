@@ -2,7 +2,7 @@
 
 use super::{
     Gauge, MembershipMetrics, OneLabel, ProblemMetrics, SessionMetrics, duplicate_process_counter, label,
-    register_family, register_new,
+    register_default, register_family,
 };
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
@@ -46,13 +46,13 @@ impl ClusterMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> ClusterMetrics {
         ClusterMetrics {
-            audit_suppressed: register_new(registry, "audit_suppressed", "Refused attempts to join that the audit only counts; a rise means many attempts in a short time"),
-            audit_lost: register_new(registry, "audit_lost", "Events that are only in this node's log, because the audit could not be written for a long time"),
-            recovery_epoch: register_new(registry, "recovery_epoch", "How often the cluster was recovered without a majority; a rise means that an operator continued with one node"),
+            audit_suppressed: register_default(registry, "audit_suppressed", "Refused attempts to join that the audit only counts; a rise means many attempts in a short time"),
+            audit_lost: register_default(registry, "audit_lost", "Events that are only in this node's log, because the audit could not be written for a long time"),
+            recovery_epoch: register_default(registry, "recovery_epoch", "How often the cluster was recovered without a majority; a rise means that an operator continued with one node"),
             membership: MembershipMetrics::new(registry),
-            agents: register_new(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
-            agents_silent: register_new(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
-            agents_outages: register_new(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
+            agents: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
+            agents_silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
+            agents_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
             duplicate_processes: duplicate_process_counter(registry),
             sessions: SessionMetrics::new(registry),
             problems: ProblemMetrics::new(registry),

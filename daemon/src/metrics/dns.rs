@@ -1,6 +1,6 @@
 //! Queries of the DNS interface. Names are never labels.
 
-use super::{Gauge, TwoLabels, label, register_new};
+use super::{Gauge, TwoLabels, label, register_default};
 use konsul_api::sync::lock;
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
@@ -48,11 +48,11 @@ impl DnsMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> DnsMetrics {
         let dns = DnsMetrics {
-            queries: register_new(registry, "dns_queries", "DNS queries, by type and result; a rise of `failed` means that this node cannot show its state"),
+            queries: register_default(registry, "dns_queries", "DNS queries, by type and result; a rise of `failed` means that this node cannot show its state"),
             query_counter_cache: Arc::default(),
-            truncated_replies: register_new(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
-            connections: register_new(registry, "dns_connections", "Open TCP connections for DNS"),
-            refused_connections: register_new(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
+            truncated_replies: register_default(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
+            connections: register_default(registry, "dns_connections", "Open TCP connections for DNS"),
+            refused_connections: register_default(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
         };
         // There from the start: alerts look at it.
         dns.count_queries("A", DnsResult::Failed, 0);

@@ -1,6 +1,6 @@
 //! Requests, errors, durations of the HTTP API.
 
-use super::{CatalogMetrics, Gauge, HistogramFamily, OneLabel, register_given, register_new};
+use super::{CatalogMetrics, Gauge, HistogramFamily, OneLabel, register_default, register_metric};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
 use prometheus_client::registry::Registry;
@@ -98,13 +98,13 @@ impl HttpMetrics {
     pub(super) fn new(registry: &mut Registry) -> HttpMetrics {
         HttpMetrics {
             catalog: CatalogMetrics::new(registry),
-            requests: register_new(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
-            duration_seconds: register_given(registry, Family::new_with_constructor(duration_histogram), "http_request_seconds", "Time from request to response"),
-            refusals: RefusalCounters::from_family(&register_new(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
-            held_until_member: register_new(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
-            buffer_bytes: register_new(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
-            blocking_queries: register_new(registry, "blocking_queries", "Blocking queries waiting now"),
-            watch_wakeups: register_new(registry, "watch_wakeups", "Blocking queries woken by a change"),
+            requests: register_default(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
+            duration_seconds: register_metric(registry, Family::new_with_constructor(duration_histogram), "http_request_seconds", "Time from request to response"),
+            refusals: RefusalCounters::from_family(&register_default(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
+            held_until_member: register_default(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
+            buffer_bytes: register_default(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
+            blocking_queries: register_default(registry, "blocking_queries", "Blocking queries waiting now"),
+            watch_wakeups: register_default(registry, "watch_wakeups", "Blocking queries woken by a change"),
         }
     }
 }

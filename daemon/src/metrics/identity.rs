@@ -1,6 +1,6 @@
 //! How long certificates last, and whether they are renewed.
 
-use super::{OneLabel, SecondsGauge, label, register_family, register_new};
+use super::{OneLabel, SecondsGauge, label, register_default, register_family};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 
@@ -25,7 +25,7 @@ impl IdentityMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> IdentityMetrics {
         IdentityMetrics {
-            not_after: register_new(registry, "tls_cert_not_after_timestamp_seconds", "When the certificate of this node and its CAs expire, in seconds since 1970; with less than a third of its life left, a certificate was not renewed"),
+            not_after: register_default(registry, "tls_cert_not_after_timestamp_seconds", "When the certificate of this node and its CAs expire, in seconds since 1970; with less than a third of its life left, a certificate was not renewed"),
             renewals: register_family(registry, "tls_renewals", "Renewals of this node's certificate; if failed keeps rising, the certificate expires and the node is cut off", "result", ["ok", "failed"]),
         }
     }

@@ -1,6 +1,6 @@
 //! Signed tokens that programs ask for.
 
-use super::{OneLabel, SecondsGauge, label, register_family, register_new};
+use super::{OneLabel, SecondsGauge, label, register_default, register_family};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl IssuerMetrics {
     pub(super) fn new(registry: &mut Registry) -> IssuerMetrics {
         IssuerMetrics {
             token_requests: register_family(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
-            overdue: register_new(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
+            overdue: register_default(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
         }
     }
 

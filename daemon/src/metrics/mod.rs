@@ -37,7 +37,7 @@ pub use supervision::SupervisionMetrics;
 use konsul_replication::label;
 use konsul_replication::metrics::{
     HistogramFamily, MembershipMetrics, OneLabel, PeerGauges, RaftMetrics, ReplicationMetrics, SessionMetrics,
-    TwoLabels, duplicate_process_counter, register_family, register_given, register_new,
+    TwoLabels, duplicate_process_counter, register_default, register_family, register_metric,
 };
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;

@@ -1,8 +1,8 @@
 //! The number of problems for each reason. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
 
-use super::{Gauge, register_new};
+use super::{Gauge, register_default};
 use konsul_api::number::to_u64;
-use konsul_api::problems::Reason;
+use konsul_api::problems::ProblemReason;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ pub struct ProblemMetrics {
 impl ProblemMetrics {
     pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
         let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
-        let metrics = ProblemMetrics { counts: register_new(registry, "problems", help), scrapes: Arc::default() };
+        let metrics = ProblemMetrics { counts: register_default(registry, "problems", help), scrapes: Arc::default() };
         metrics.publish(&[]);
         metrics
     }
@@ -31,12 +31,12 @@ impl ProblemMetrics {
     }
 
     /// Publishes a count. `found`: the reason of each problem.
-    pub fn publish(&self, found: &[Reason]) {
+    pub fn publish(&self, found: &[ProblemReason]) {
         for reason in all_reasons() {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             let count = found.iter().filter(|one| **one == reason).count();
             // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
-            if count > 0 || reason == Reason::MemberDown || self.counts.get(&labels).is_some() {
+            if count > 0 || reason == ProblemReason::MemberDown || self.counts.get(&labels).is_some() {
                 self.counts.get_or_create(&labels).set(to_u64(count));
             }
         }
@@ -48,12 +48,12 @@ impl ProblemMetrics {
     }
 }
 
-fn all_reasons() -> impl Iterator<Item = Reason> {
-    (0..u32::MAX).map_while(|number| Reason::deserialize(U32Deserializer::<ValueError>::new(number)).ok())
+fn all_reasons() -> impl Iterator<Item = ProblemReason> {
+    (0..u32::MAX).map_while(|number| ProblemReason::deserialize(U32Deserializer::<ValueError>::new(number)).ok())
 }
 
 /// Returns the spelling in the API.
-fn label(reason: Reason) -> String {
+fn label(reason: ProblemReason) -> String {
     serde_json::json!(reason).as_str().expect("a reason has no fields").to_owned()
 }
 
@@ -62,24 +62,24 @@ mod tests {
     use super::*;
 
     /// The reasons that KonsulProblem leaves to other alerts.
-    const DEDICATED_ALERTS: &[(Reason, &str)] = &[
-        (Reason::NoLeader, "KonsulNoLeader"),
-        (Reason::ToleranceReduced, "KonsulQuorumAtRisk"),
-        (Reason::SplitBrain, "KonsulClusterSplit"),
-        (Reason::StateFull, "KonsulReadOnly"),
-        (Reason::DiskFull, "KonsulReadOnly"),
+    const DEDICATED_ALERTS: &[(ProblemReason, &str)] = &[
+        (ProblemReason::NoLeader, "KonsulNoLeader"),
+        (ProblemReason::ToleranceReduced, "KonsulQuorumAtRisk"),
+        (ProblemReason::SplitBrain, "KonsulClusterSplit"),
+        (ProblemReason::StateFull, "KonsulReadOnly"),
+        (ProblemReason::DiskFull, "KonsulReadOnly"),
         // Exception: a service that still has a working instance raises no alert. A large fleet always has one, and its clients are served.
-        (Reason::ServiceFailing, "KonsulServicesFailing"),
-        (Reason::MemberDown, "KonsulNodeDown"),
-        (Reason::HostSilent, "KonsulAgentDown"),
-        (Reason::CertificateExpiring, "KonsulCertExpiring"),
-        (Reason::CaExpiring, "KonsulAuthorityExpiring"),
+        (ProblemReason::ServiceFailing, "KonsulServicesFailing"),
+        (ProblemReason::MemberDown, "KonsulNodeDown"),
+        (ProblemReason::HostSilent, "KonsulAgentDown"),
+        (ProblemReason::CertificateExpiring, "KonsulCertExpiring"),
+        (ProblemReason::CaExpiring, "KonsulAuthorityExpiring"),
         // Exception: a backup with a time in the future raises neither. KonsulClockSkew reports its cause.
-        (Reason::BackupOverdue, "KonsulBackupStale"),
-        (Reason::BackupOverdue, "KonsulBackupNever"),
-        (Reason::BackupUntested, "KonsulBackupUnverified"),
-        (Reason::BackupFailed, "KonsulBackupFailing"),
-        (Reason::BackupTestFailed, "KonsulBackupFailing"),
+        (ProblemReason::BackupOverdue, "KonsulBackupStale"),
+        (ProblemReason::BackupOverdue, "KonsulBackupNever"),
+        (ProblemReason::BackupUntested, "KonsulBackupUnverified"),
+        (ProblemReason::BackupFailed, "KonsulBackupFailing"),
+        (ProblemReason::BackupTestFailed, "KonsulBackupFailing"),
     ];
 
     /// Returns the text between `start` and `end` in the rule of an alert.
@@ -92,15 +92,15 @@ mod tests {
     #[test]
     fn a_series_begins_with_its_first_problem_and_returns_to_zero() {
         let metrics = ProblemMetrics::new(&mut Registry::default());
-        let value = |reason: Reason| {
+        let value = |reason: ProblemReason| {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
             metrics.counts.get(&labels).map(|gauge| gauge.get())
         };
-        assert_eq!([value(Reason::MemberDown), value(Reason::DiskFull)], [Some(0), None]);
-        metrics.publish(&[Reason::DiskFull, Reason::DiskFull]);
-        assert_eq!(value(Reason::DiskFull), Some(2));
+        assert_eq!([value(ProblemReason::MemberDown), value(ProblemReason::DiskFull)], [Some(0), None]);
+        metrics.publish(&[ProblemReason::DiskFull, ProblemReason::DiskFull]);
+        assert_eq!(value(ProblemReason::DiskFull), Some(2));
         metrics.publish(&[]);
-        assert_eq!(value(Reason::DiskFull), Some(0));
+        assert_eq!(value(ProblemReason::DiskFull), Some(0));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Counts configuration and certificate files that were read again while the node runs.
 
-use super::{TwoLabels, label, register_new};
+use super::{TwoLabels, label, register_default};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 
@@ -21,7 +21,7 @@ label! {
 impl ReloadMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> ReloadMetrics {
-        let reloads: Family<TwoLabels, Counter> = register_new(registry, "reloads", "Reloads of configuration and certificate files; a rise of refused means that the new files have a mistake and the old ones stay in use");
+        let reloads: Family<TwoLabels, Counter> = register_default(registry, "reloads", "Reloads of configuration and certificate files; a rise of refused means that the new files have a mistake and the old ones stay in use");
         for part in ReloadedPart::ALL {
             // From the start: a series that appears with its first refusal hides that refusal from `rate`.
             for result in ["ok", "refused"] {

@@ -19,7 +19,7 @@ use crate::peer::{LocalIdentity, Transport};
 use crate::raft::RaftConfig;
 use crate::raft_types::NodeInfo;
 use crate::storage::Identity;
-use crate::tls::{Tls, TlsError};
+use crate::tls::{PeerTls, TlsError};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -64,9 +64,9 @@ fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, T
     let material = if is_member { IdentityFiles::in_data_dir(data_dir).load()? } else { None };
     let min_version = config.tls.min_version;
     Ok(Transport::Tls(match material {
-        Some(material) => Tls::from_credentials(&material, min_version)?,
+        Some(material) => PeerTls::from_credentials(&material, min_version)?,
         // A cluster of one may have no certificates: see `node::ca_setup`.
-        None => Tls::without_certificate(min_version)?,
+        None => PeerTls::without_certificate(min_version)?,
     }))
 }
 
@@ -95,8 +95,8 @@ pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transpo
         return cluster_ca_transport(config, is_member);
     }
     Ok(match (config.tls.mode, config.tls.files.clone()) {
-        (TlsMode::Required, Some(files)) => Transport::Tls(Tls::open(files)?),
-        (TlsMode::Permissive, Some(files)) => Transport::OptionalTls(Tls::open(files)?),
+        (TlsMode::Required, Some(files)) => Transport::Tls(PeerTls::open(files)?),
+        (TlsMode::Permissive, Some(files)) => Transport::OptionalTls(PeerTls::open(files)?),
         (TlsMode::Off, _) | (TlsMode::Required | TlsMode::Permissive, None) => Transport::Plain,
     })
 }

@@ -11,7 +11,7 @@ use crate::peer::{LocalIdentity, Pool, Transport};
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
-use konsul_api::recover::MemberReply;
+use konsul_api::recover::SurveyReply;
 use konsul_state::StateError;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl FormerMemberMonitor {
         let replies = join_all(addresses.iter().map(|address| probe(&self.pool, address))).await;
         for (former, reply) in requested.into_iter().zip(replies) {
             let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
-            *older_rounds = if reply == MemberReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
+            *older_rounds = if reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
             let since_ms = split_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
             if since_ms.is_some() && former.split_brain_since_ms.is_none() {
                 let (name, rpc) = (&former.name, &former.peer_address);
@@ -99,12 +99,12 @@ impl FormerMemberMonitor {
 }
 
 /// Returns the time since which a former member continues the cluster separately. `known`: the finding of the round before.
-fn split_since_ms(known: Option<u64>, reply: &MemberReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
+fn split_since_ms(known: Option<u64>, reply: &SurveyReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
     match reply {
-        MemberReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
-        MemberReply::Expired => known,
-        MemberReply::OlderEpoch | MemberReply::NewerEpoch => known.or(Some(now_ms)),
-        MemberReply::Runs(_) | MemberReply::Removed | MemberReply::Silent(_) | MemberReply::Unreachable(_) => None,
+        SurveyReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
+        SurveyReply::Expired => known,
+        SurveyReply::OlderEpoch | SurveyReply::NewerEpoch => known.or(Some(now_ms)),
+        SurveyReply::Runs(_) | SurveyReply::Removed | SurveyReply::Silent(_) | SurveyReply::Unreachable(_) => None,
     }
 }
 
@@ -115,13 +115,13 @@ mod tests {
     #[test]
     fn another_take_over_is_reported_at_once_and_an_older_epoch_if_it_does_not_stop() {
         let table = [
-            (None, MemberReply::NewerEpoch, 0, Some(9)),
-            (Some(2), MemberReply::NewerEpoch, 0, Some(2)),
-            (None, MemberReply::OlderEpoch, 1, None),
-            (None, MemberReply::OlderEpoch, OLDER_EPOCH_REPLIES_MAX, Some(9)),
+            (None, SurveyReply::NewerEpoch, 0, Some(9)),
+            (Some(2), SurveyReply::NewerEpoch, 0, Some(2)),
+            (None, SurveyReply::OlderEpoch, 1, None),
+            (None, SurveyReply::OlderEpoch, OLDER_EPOCH_REPLIES_MAX, Some(9)),
             // A new leader counts the rounds again.
-            (Some(2), MemberReply::OlderEpoch, 1, Some(2)),
-            (Some(2), MemberReply::Silent("connection refused".to_owned()), 0, None),
+            (Some(2), SurveyReply::OlderEpoch, 1, Some(2)),
+            (Some(2), SurveyReply::Silent("connection refused".to_owned()), 0, None),
         ];
         for (known, reply, older_rounds, expected) in table {
             assert_eq!(split_since_ms(known, &reply, older_rounds, 9), expected, "{reply:?} after {known:?}");

@@ -12,8 +12,10 @@ use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
 use crate::cluster::{FoundingPromise, JoinRequest, JoinResponse};
 use crate::issuer::{Issuer, MESSAGE_TAG};
-use crate::peer::{AgentConnection, DiskStates, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, QuorumStatus};
-use crate::raft::{Consensus, MemberService, RequestingMember};
+use crate::peer::{
+    AgentConnection, DiskStateTracker, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity,
+};
+use crate::raft::{Consensus, MemberRequestHandler, RequestingMember};
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
@@ -39,7 +41,7 @@ pub(super) struct PeerServices {
     pub(super) datacenter: String,
 }
 
-impl MemberService for PeerServices {
+impl MemberRequestHandler for PeerServices {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
             Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
@@ -156,7 +158,7 @@ impl PeerHandler for PeerRequestHandler {
         LocalIdentity::clone(&self.local_identity.load())
     }
 
-    fn disk_states(&self) -> Option<&DiskStates> {
+    fn disk_states(&self) -> Option<&DiskStateTracker> {
         self.consensus.get().map(Consensus::peer_disk_states)
     }
 
@@ -176,7 +178,7 @@ impl PeerHandler for PeerRequestHandler {
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: QuorumStatus,
+        leader: LeaderQuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.consensus_if_member()?.peer_server().append(request, leader).await
     }

@@ -3,7 +3,7 @@
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
 use crate::raft::probe_member;
 use konsul_api::error::root_cause_text;
-use konsul_api::recover::{LogPosition, MemberReply};
+use konsul_api::recover::{LogPosition, SurveyReply};
 use rustls::{AlertDescription, CertificateError};
 use std::error::Error;
 use std::io;
@@ -13,46 +13,46 @@ use std::time::Duration;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Returns the reply of the node at this address.
-pub(super) async fn probe(pool: &Pool, address: &str) -> MemberReply {
+pub(super) async fn probe(pool: &Pool, address: &str) -> SurveyReply {
     let disk = match probe_member(pool, address, RESPONSE_TIMEOUT).await {
         Ok(peer) => peer.greeting.sender_disk,
         Err(error) => return reply_from_error(&error),
     };
-    let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
+    let Some(disk) = disk else { return SurveyReply::Silent("it does not report the end of its log".to_owned()) };
     let term = disk.last_log_id.map_or(0, |last| last.committed_leader_id().term);
-    MemberReply::Runs(LogPosition { term, index: disk.last_log_id.map_or(0, |last| last.index) })
+    SurveyReply::Runs(LogPosition { term, index: disk.last_log_id.map_or(0, |last| last.index) })
 }
 
 /// Returns what a failed request shows about the member.
-fn reply_from_error(error: &CallError) -> MemberReply {
+fn reply_from_error(error: &CallError) -> SurveyReply {
     if is_certificate_expired(error) {
-        return MemberReply::Expired;
+        return SurveyReply::Expired;
     }
     let why = root_cause_text(error);
     let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
-        return MemberReply::Silent(why);
+        return SurveyReply::Silent(why);
     };
     match cause.as_ref() {
         ConnectError::Handshake { source: HandshakeError::RefusedByPeer { code, .. }, .. } => match code {
-            RefusedCode::ClientEpochOutdated | RefusedCode::ConflictingEpochs => MemberReply::NewerEpoch,
-            RefusedCode::ServerEpochOutdated => MemberReply::OlderEpoch,
-            RefusedCode::NodeIdRetired => MemberReply::Removed,
-            _not_this_member => MemberReply::Silent(why),
+            RefusedCode::ClientEpochOutdated | RefusedCode::ConflictingEpochs => SurveyReply::NewerEpoch,
+            RefusedCode::ServerEpochOutdated => SurveyReply::OlderEpoch,
+            RefusedCode::NodeIdRetired => SurveyReply::Removed,
+            _not_this_member => SurveyReply::Silent(why),
         },
         ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
-            MemberReply::Silent(why)
+            SurveyReply::Silent(why)
         }
         ConnectError::Connect { .. }
         | ConnectError::ConnectTimedOut { .. }
         | ConnectError::DnsLookup { .. }
-        | ConnectError::NoAddress { .. } => MemberReply::Unreachable(why),
+        | ConnectError::NoAddress { .. } => SurveyReply::Unreachable(why),
         ConnectError::Handshake { .. }
         | ConnectError::HandshakeTimedOut { .. }
         | ConnectError::Tls { .. }
         | ConnectError::DiskRolledBack { .. }
         | ConnectError::SelfConnect { .. }
         | ConnectError::NotMember
-        | ConnectError::Stopping => MemberReply::Silent(why),
+        | ConnectError::Stopping => SurveyReply::Silent(why),
     }
 }
 

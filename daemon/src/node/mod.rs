@@ -47,7 +47,7 @@ use crate::storage::{self, Identity, OpenError, SpaceConfig, SpaceMonitor, Stora
 use crate::systemd::{PassedSockets, SocketsError, Supervisor};
 use crate::telemetry::{chain, events};
 use crate::text_file;
-use crate::tls::{ClientTls, Tls, TlsError, warn_if_exposed};
+use crate::tls::{ApiServerTls, PeerTls, TlsError, warn_if_exposed};
 use crate::watch::Watches;
 use handler::PeerRequestHandler;
 use listen::SocketFileGuard;
@@ -251,7 +251,7 @@ impl Node {
         };
         let storage = open_storage(&config, &wanted, &metrics, stop).await?;
         data_dir::warn_if_other_owner(&wanted.data_dir);
-        if let Some(dir) = storage.open_dir_for_fd_store() {
+        if let Some(dir) = storage.state_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
         if let Some(identity) = &storage.identity
@@ -407,7 +407,7 @@ impl RunningNode {
 /// the certificate of a member, which clients see if the configuration names none.
 fn tls_ports(
     config: &Config,
-    node: Option<&Tls>,
+    node: Option<&PeerTls>,
     https: Vec<TcpListener>,
     issuers: Vec<TcpListener>,
     tasks: &TaskTracker,
@@ -423,7 +423,7 @@ fn tls_ports(
             // On this port, clients authenticate with a secret, and the keys are public. So no client certificates are required.
             config.client_ca_file = None;
         }
-        let tls = ClientTls::open(config, node.cloned()).map_err(|source| NodeError::ClientTls { source })?;
+        let tls = ApiServerTls::open(config, node.cloned()).map_err(|source| NodeError::ClientTls { source })?;
         tasks.spawn(tls.clone().watch_files(stop.clone()));
         ports.push(TlsPort { listeners, tls, kind });
     }

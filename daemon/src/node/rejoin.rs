@@ -12,7 +12,7 @@ use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutc
 use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact_address};
 use crate::durable::{self, DurableError};
-use crate::peer::DiskStates;
+use crate::peer::DiskStateTracker;
 use crate::raft::{Consensus, Peer};
 use crate::storage::{self, StorageConfig};
 use crate::telemetry::{chain, events};
@@ -180,7 +180,7 @@ pub(super) fn create_token_command<'a>(
 }
 
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
-pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
+pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
         .map_err(|source| NodeError::AccessMarkerFile { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.record_own_rollback(how));

@@ -5,7 +5,7 @@ use crate::backup::{
 };
 use konsul_api::archive::{BackupDestination, BackupOperation, MemberBackupSettings};
 use konsul_api::cluster::Member;
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for each failure of a member.
@@ -29,10 +29,10 @@ fn failed_job_problem(kind: BackupOperation, failure: Failure, host: &str) -> Pr
         BackupOperation::Settings => format!("the file backup.conf on {host} has a mistake"),
     };
     let reason = match kind {
-        BackupOperation::Saved => Reason::BackupFailed,
-        BackupOperation::Verified => Reason::BackupTestFailed,
-        BackupOperation::Log => Reason::LogNotArchived,
-        BackupOperation::Settings => Reason::BackupSettingsWrong,
+        BackupOperation::Saved => ProblemReason::BackupFailed,
+        BackupOperation::Verified => ProblemReason::BackupTestFailed,
+        BackupOperation::Log => ProblemReason::LogNotArchived,
+        BackupOperation::Settings => ProblemReason::BackupSettingsWrong,
     };
     Problem {
         name: host.to_owned(),
@@ -65,7 +65,7 @@ fn lost_destination(former: &BackupDestination, servers: &[MemberBackupSettings]
     let voter = servers.iter().find(|server| server.voter && !server.settings.own_copy)?;
     let text = "no voter has the backup destination of the former servers".to_owned();
     let cause = format!("they saved to {former}; set KONSUL_BACKUP_TO in /etc/konsul/backup.conf on each voter");
-    Some(server_problem(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
+    Some(server_problem(voter, "backup-destination-lost", ProblemReason::BackupSettingsWrong, text, cause))
 }
 
 fn differing_settings(servers: &[MemberBackupSettings]) -> Vec<Problem> {
@@ -90,7 +90,7 @@ fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSe
     };
     let text = format!("{} lacks the backup settings of {}", server.node, model.node);
     let cause = format!("{} {own}, but {} saves to {wanted}", server.node, model.node);
-    Some(server_problem(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
+    Some(server_problem(server, "backup-destination", ProblemReason::BackupSettingsDiffer, text, cause))
 }
 
 fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
@@ -98,7 +98,7 @@ fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
     let (log, daily) = both.filter(|(log, daily)| log != daily)?;
     let text = format!("{} archives the log with earlier settings", server.node);
     let cause = format!("the log goes to {log}, but backups go to {daily}");
-    Some(server_problem(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
+    Some(server_problem(server, "backup-outdated", ProblemReason::BackupSettingsOutdated, text, cause))
 }
 
 fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
@@ -113,14 +113,14 @@ fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBack
     (server.voter && is_known && server.settings.receiver != model.settings.receiver).then(|| {
         let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
         let cause = format!("messages that only {} can send do not reach that receiver", server.node);
-        server_problem(server, "receiver", Reason::ReceiverDiffers, text, cause)
+        server_problem(server, "receiver", ProblemReason::ReceiverDiffers, text, cause)
     })
 }
 
 fn server_problem(
     server: &MemberBackupSettings,
     subject: &str,
-    reason: Reason,
+    reason: ProblemReason,
     text: String,
     cause: String,
 ) -> Problem {

@@ -4,7 +4,7 @@ use super::cluster::member_problem_id;
 use crate::checks::is_maintenance;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -144,7 +144,8 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
         let text = format!("{} on {host} is in maintenance", check.service_name);
         (check.service_name, format!("maintenance/{host}/{}", check.service_id), text)
     };
-    let reason = if check.service_id.is_empty() { Reason::HostMaintenance } else { Reason::ServiceMaintenance };
+    let reason =
+        if check.service_id.is_empty() { ProblemReason::HostMaintenance } else { ProblemReason::ServiceMaintenance };
     let cause = if check.notes.ends_with(DEFAULT_REASON_SUFFIX) { "" } else { check.notes };
     Problem {
         name: name.to_owned(),
@@ -164,7 +165,7 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
         Some(_) => format!("{name} is silent"),
         None => format!("{name} fails its check {}", if worst.name.is_empty() { worst.id } else { worst.name }),
     };
-    let reason = if silence.is_some() { Reason::HostSilent } else { Reason::HostCheckFailing };
+    let reason = if silence.is_some() { ProblemReason::HostSilent } else { ProblemReason::HostCheckFailing };
     // That of a silent host only repeats that it is silent.
     let cause = if silence.is_some() { String::new() } else { cause_from_output(worst.output) };
     Some(Problem {
@@ -207,7 +208,7 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
         output: first.check_output().map(truncate_output).unwrap_or_default(),
         since: first.critical_since_ms,
         explanation: Explanation { cause, explained_by: first.cause_problem_id.clone(), ..Explanation::default() },
-        ..Problem::new(format!("service/{name}"), Reason::ServiceFailing, severity, text)
+        ..Problem::new(format!("service/{name}"), ProblemReason::ServiceFailing, severity, text)
     })
 }
 

@@ -6,7 +6,7 @@ use crate::cluster::identity::CertificateStatus;
 use crate::tls::CertInfo;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -41,9 +41,9 @@ pub(super) fn member_problems(
     let one = |member: &&Member| {
         let name = &member.name;
         let (reason, what, silence_ms) = match member.state {
-            Some(MemberState::Down) => (Reason::MemberDown, "does not answer", member.last_contact_ms),
+            Some(MemberState::Down) => (ProblemReason::MemberDown, "does not answer", member.last_contact_ms),
             Some(MemberState::Unhealthy | MemberState::Alive) | None => {
-                (Reason::MemberUnhealthy, "is not reliable", None)
+                (ProblemReason::MemberUnhealthy, "is not reliable", None)
             }
         };
         // That of a silent member only repeats how long it has been silent.
@@ -73,7 +73,7 @@ pub(super) fn member_problem_id(name: &str) -> String {
 
 /// `missed`: a member that should work and does not.
 fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
-    let reason = if status.leader.is_none() { Reason::NoLeader } else { Reason::ToleranceReduced };
+    let reason = if status.leader.is_none() { ProblemReason::NoLeader } else { ProblemReason::ToleranceReduced };
     let found = |severity, text| Some(Problem::new(QUORUM_PROBLEM_ID.to_owned(), reason, severity, text));
     if status.leader.is_none() {
         let voters = status.members.iter().filter(|member| member.voter);
@@ -121,7 +121,7 @@ pub(super) fn overdue_backups(reported: &LastReports, times: NowAndClusterAge) -
     if reported.saved.is_some_and(|done| done.reported_at_ms > now_ms + DAY_MS) {
         return vec![found(
             "backup",
-            Reason::BackupOverdue,
+            ProblemReason::BackupOverdue,
             "the last backup has a time in the future; save one with the correct time".to_owned(),
         )];
     }
@@ -131,11 +131,11 @@ pub(super) fn overdue_backups(reported: &LastReports, times: NowAndClusterAge) -
             Some(_) => format!("the last backup is {} days old", saved_ms / DAY_MS),
             None => "the cluster has no backup".to_owned(),
         };
-        return vec![found("backup", Reason::BackupOverdue, text)];
+        return vec![found("backup", ProblemReason::BackupOverdue, text)];
     }
     let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_AGE_MS_MAX;
     is_untested
-        .then(|| found("backup-test", Reason::BackupUntested, "no backup was tested for a week".to_owned()))
+        .then(|| found("backup-test", ProblemReason::BackupUntested, "no backup was tested for a week".to_owned()))
         .into_iter()
         .collect()
 }
@@ -158,7 +158,7 @@ pub(super) fn undelivered_notifications(record: &[u8], now_ms: u64) -> Option<Pr
     let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
     let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > NOTIFICATION_AGE_MS_MAX)?;
     let text = "the receiver of notifications does not accept them".to_owned();
-    let found = Problem::new("notifications".to_owned(), Reason::NotificationsRefused, Severity::Warning, text);
+    let found = Problem::new("notifications".to_owned(), ProblemReason::NotificationsRefused, Severity::Warning, text);
     Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
 }
 
@@ -192,12 +192,12 @@ impl CertificateExpiries {
                 0 => format!("the certificate of {node} has expired"),
                 _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
             };
-            let found = Problem::new(format!("certificate/{node}"), Reason::CertificateExpiring, severity, text);
+            let found = Problem::new(format!("certificate/{node}"), ProblemReason::CertificateExpiring, severity, text);
             Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
         });
         let ca = left(self.ca_ms, CA_EXPIRY_WARNING_MS).map(|left_ms| {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
-            Problem::new("authority".to_owned(), Reason::CaExpiring, Severity::Warning, text)
+            Problem::new("authority".to_owned(), ProblemReason::CaExpiring, Severity::Warning, text)
         });
         own.into_iter().chain(ca).collect()
     }

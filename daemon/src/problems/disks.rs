@@ -3,7 +3,7 @@
 use super::cluster::member_problem_id;
 use crate::raft::MemberFault;
 use konsul_api::cluster::ClusterStatus;
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use std::collections::BTreeMap;
 
 /// Adds the faults that members report of themselves. Such a member is also silent or behind, and its report is the better description.
@@ -11,23 +11,23 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
     for (name, fault) in faults {
         let disk = |condition| format!("the disk of {name} is {condition}");
         let (text, writes, cause, reason) = match fault {
-            MemberFault::DiskFull => (disk("full"), "fail", String::new(), Reason::DiskFull),
-            MemberFault::DiskReadOnly => (disk("read-only"), "fail", String::new(), Reason::DiskReadOnly),
-            MemberFault::DiskStalled(stall) => (disk("stalled"), "wait", stall.clone(), Reason::DiskStalled),
+            MemberFault::DiskFull => (disk("full"), "fail", String::new(), ProblemReason::DiskFull),
+            MemberFault::DiskReadOnly => (disk("read-only"), "fail", String::new(), ProblemReason::DiskReadOnly),
+            MemberFault::DiskStalled(stall) => (disk("stalled"), "wait", stall.clone(), ProblemReason::DiskStalled),
             MemberFault::RepeatedHandovers(count) => {
                 let cause = format!("it handed over {count} times in ten minutes; check the MTU between the servers");
                 (
                     format!("the member {name} repeatedly made no progress as the leader"),
                     "may fail",
                     cause,
-                    Reason::NoProgress,
+                    ProblemReason::NoProgress,
                 )
             }
             // No member makes progress without a leader.
             MemberFault::NoProgress(_) if status.leader.is_none() => continue,
             MemberFault::NoProgress(progress) => {
                 let cause = progress.stall_description().unwrap_or_default();
-                (format!("the member {name} does not keep up"), "wait", cause, Reason::NoProgress)
+                (format!("the member {name} does not keep up"), "wait", cause, ProblemReason::NoProgress)
             }
         };
         let id = member_problem_id(name);
@@ -51,7 +51,10 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
 /// `why`: the message with which writes are refused.
 pub(super) fn state_full_problem(why: &str) -> Problem {
     let text = "the state is full: writes fail".to_owned();
-    Problem { output: why.to_owned(), ..Problem::new("state".to_owned(), Reason::StateFull, Severity::Critical, text) }
+    Problem {
+        output: why.to_owned(),
+        ..Problem::new("state".to_owned(), ProblemReason::StateFull, Severity::Critical, text)
+    }
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use cluster::NowAndClusterAge;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS_KEY;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{ClusterSummary, HiddenScope, Problem, ProblemKind, Problems, Reason};
+use konsul_api::problems::{ClusterSummary, HiddenByAcl, Problem, ProblemKind, ProblemReason, Problems};
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 use summary::{ALL_SERVICES_SCOPE, MissingInformation, Summary};
@@ -101,7 +101,7 @@ pub(crate) fn visible_problems(
 }
 
 /// Returns the reason of each problem that an operator sees.
-pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<Reason>, StateError> {
+pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<ProblemReason>, StateError> {
     let found = all_problems(view, facts, &LastReports::read(view)?)?;
     let Summary { problems, .. } = Summary::from_problems(found, &MissingInformation::default(), facts.now_ms);
     Ok(problems.iter().filter_map(|problem| problem.reason).collect())
@@ -161,14 +161,14 @@ fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
 }
 
 /// Lists what a client may not see without the permission to read everything about the cluster.
-fn hidden_scopes(guard: &Guard) -> Vec<HiddenScope> {
+fn hidden_scopes(guard: &Guard) -> Vec<HiddenByAcl> {
     let of = |resource, all: &str| {
         let what = match guard.visibility(resource) {
             Visibility::Everything => return None,
             Visibility::Part => format!("some {all}"),
             Visibility::Nothing => all.to_owned(),
         };
-        Some(HiddenScope { what, right: format!("{}:read", resource.keyword()) })
+        Some(HiddenByAcl { what, right: format!("{}:read", resource.keyword()) })
     };
     let cluster = of(Resource::Operator, "backups, certificates and the leader");
     of(Resource::Service, ALL_SERVICES_SCOPE).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()

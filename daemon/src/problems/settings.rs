@@ -2,16 +2,17 @@
 
 use crate::cluster::datacenter::MemberDatacenter;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
-use konsul_state::{Origin, StateError, View};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_state::{RegistrationOrigin, StateError, View};
 
 /// Returns one problem for each host that ignores files with definitions. The host reports them in a check that passes.
 pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateError> {
     let mut found = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;
-        let Some(row) =
-            view.check(host, DEFINITION_ERRORS_CHECK_ID)?.filter(|row| row.value.origin == Origin::ConfigFile)
+        let Some(row) = view
+            .check(host, DEFINITION_ERRORS_CHECK_ID)?
+            .filter(|row| row.value.origin == RegistrationOrigin::ConfigFile)
         else {
             continue;
         };
@@ -22,7 +23,7 @@ pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateEr
         let problem = host_problem(
             host,
             DEFINITION_ERRORS_CHECK_ID,
-            Reason::DefinitionsIgnored,
+            ProblemReason::DefinitionsIgnored,
             format!("{host} ignores a file with service definitions"),
         );
         found.push(Problem { output: row.value.output.to_owned(), explanation, ..problem });
@@ -43,14 +44,14 @@ pub(super) fn datacenter_mismatches(members: &[MemberDatacenter]) -> Vec<Problem
         ..host_problem(
             member,
             "datacenter",
-            Reason::DatacenterDiffers,
+            ProblemReason::DatacenterDiffers,
             format!("{member} calls the datacenter {name} instead of {usual}"),
         )
     };
     members.iter().filter(|member| member.name != *usual).map(problem).collect()
 }
 
-fn host_problem(host: &str, subject: &str, reason: Reason, text: String) -> Problem {
+fn host_problem(host: &str, subject: &str, reason: ProblemReason, text: String) -> Problem {
     Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],

@@ -1,7 +1,7 @@
 //! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
 
 use crate::cluster::take_over::QuorumLossRecovery;
-use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for all of them.
@@ -20,6 +20,6 @@ pub(super) fn find_problem(view: &View) -> Result<Option<Problem>, StateError> {
         cause: format!("this side has epoch {epoch} since its take-over, and the other side runs in another epoch"),
         ..Explanation::default()
     };
-    let problem = Problem::new("split".to_owned(), Reason::SplitBrain, Severity::Critical, text);
+    let problem = Problem::new("split".to_owned(), ProblemReason::SplitBrain, Severity::Critical, text);
     Ok(Some(Problem { hosts, since: Some(since_ms), explanation, ..problem }))
 }

@@ -1,7 +1,7 @@
 //! Puts the found problems into an order and into words: which one explains which, and the response in one sentence. Pure functions.
 
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, HiddenScope, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, HiddenByAcl, Problem, ProblemKind, Severity};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub(super) struct Summary {
 /// What the response cannot contain.
 #[derive(Debug, Default)]
 pub(super) struct MissingInformation {
-    pub(super) hidden: Vec<HiddenScope>,
+    pub(super) hidden: Vec<HiddenByAcl>,
     pub(super) unknown: Vec<String>,
 }
 
@@ -169,5 +169,5 @@ fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String
     }
 }
 
-/// The word for all services in [`HiddenScope::what`].
+/// The word for all services in [`HiddenByAcl::what`].
 pub(super) const ALL_SERVICES_SCOPE: &str = "services";

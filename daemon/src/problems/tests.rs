@@ -4,7 +4,7 @@
 use super::catalog::tests::{CriticalCheck, put, state_with_checks};
 use super::cluster::tests::status;
 use super::*;
-use konsul_api::acl::{AgentPermissions, AgentRule};
+use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
 use std::path::Path;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -72,14 +72,14 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     }
     let view = state.store().view().unwrap();
     let guard = situation.reads.map_or(Guard::ALLOW_ALL, |reads| {
-        let rule = |(resource, name): &(&str, &str)| AgentRule {
+        let rule = |(resource, name): &(&str, &str)| AgentEnforcedRule {
             resource: (*resource).to_owned(),
             name: (*name).to_owned(),
             is_prefix: true,
             level: "read".to_owned(),
         };
         let rules = reads.iter().map(rule).collect();
-        Guard::from_agent_permissions(&AgentPermissions { rules, ..AgentPermissions::default() })
+        Guard::from_agent_permissions(&AgentEnforcedPermissions { rules, ..AgentEnforcedPermissions::default() })
     });
     let facts = ProblemInputs {
         status: status(members, may_fail, has_leader),

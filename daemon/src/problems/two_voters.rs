@@ -7,7 +7,7 @@ use crate::clock::Clock;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use konsul_api::cluster::ClusterStatus;
-use konsul_api::problems::{Problem, Reason, Severity};
+use konsul_api::problems::{Problem, ProblemReason, Severity};
 use konsul_api::time::millis;
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned};
 use std::time::{Duration, Instant};
@@ -38,8 +38,10 @@ pub(super) fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64),
 pub(super) fn find_problem(since: Option<u64>, status: &ClusterStatus) -> Option<Problem> {
     let is_lasting = since.is_some() && status.members.iter().filter(|member| member.voter).count() == 2;
     let text = "the cluster has only two voters: the next failure stops it".to_owned();
-    is_lasting
-        .then(|| Problem { since, ..Problem::new("voters".to_owned(), Reason::TwoVoters, Severity::Warning, text) })
+    is_lasting.then(|| Problem {
+        since,
+        ..Problem::new("voters".to_owned(), ProblemReason::TwoVoters, Severity::Warning, text)
+    })
 }
 
 /// Keeps the record current whenever this node leads. Never returns.
@@ -89,7 +91,7 @@ mod tests {
         assert_eq!(after(Some(7), None), None);
         let reason =
             |since, states: &[&str]| find_problem(since, &status(states, 0, true)).and_then(|found| found.reason);
-        assert_eq!(reason(Some(7), &["alive"; 2]), Some(Reason::TwoVoters));
+        assert_eq!(reason(Some(7), &["alive"; 2]), Some(ProblemReason::TwoVoters));
         assert_eq!([reason(None, &["alive"; 2]), reason(Some(7), &["alive"; 3])], [None, None]);
     }
 }

@@ -3,7 +3,7 @@
 //! `cargo run --release -p konsul-state --example apply_rate [writes] [directory]`
 
 use heed::{EnvFlags, EnvOpenOptions};
-use konsul_state::{Command, Index, KvWrite, Loader, Record, StateError, Store};
+use konsul_state::{Command, Index, KvWrite, Record, RecordLoader, StateError, Store};
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -47,7 +47,7 @@ fn fill(store: &Store) -> Result<(), StateError> {
     }
     record.push(0);
     record.extend([0; 256]);
-    let mut loader = Loader::new(store)?;
+    let mut loader = RecordLoader::new(store)?;
     loader.put(Record { table: 1, key: b"format", value: &[1] })?;
     for n in 0..KEYS {
         loader.put(Record { table: 2, key: &key(n), value: &record })?;

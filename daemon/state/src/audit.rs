@@ -175,7 +175,7 @@ fn decode_scanned_row(record: Result<KeyAndValue<'_>, StateError>) -> Result<Aud
 
 impl View {
     /// Returns up to `limit` rows, oldest first: the rows after `after`, or without it the newest ones.
-    pub fn audit(&self, after: Option<AuditId>, limit: usize) -> Result<Vec<AuditRow<'_>>, StateError> {
+    pub fn audit_rows(&self, after: Option<AuditId>, limit: usize) -> Result<Vec<AuditRow<'_>>, StateError> {
         let table = self.store.tables.at(AUDIT);
         if let Some(after) = after {
             return table

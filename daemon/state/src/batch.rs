@@ -10,7 +10,7 @@ use crate::{Changes, Command, CommandTimes, Index, Outcome, StateError, lock, ti
 
 /// The largest size of all transaction results in one log entry. A single transaction has a lower limit, so only a group with many
 /// transactions can reach this one.
-const ENTRY_RESULT_BYTES_MAX: usize = 64 << 20;
+const LOG_ENTRY_RESULT_BYTES_MAX: usize = 64 << 20;
 
 /// A run of commands that become visible together.
 pub struct Batch<'s> {
@@ -38,10 +38,10 @@ impl Batch<'_> {
     /// Panics if `index` is not higher than that of the previous command. A command that is applied twice would make this node's state
     /// differ from that of all other nodes.
     pub fn apply(&mut self, index: Index, command: &[u8]) -> Result<Outcome, StateError> {
-        self.writes.result_bytes_max = Some(ENTRY_RESULT_BYTES_MAX);
+        self.writes.result_bytes_max = Some(LOG_ENTRY_RESULT_BYTES_MAX);
         let outcome = self.decode_and_apply(index, command);
         let left = self.writes.result_bytes_max.take().unwrap_or_default();
-        self.result_bytes += ENTRY_RESULT_BYTES_MAX - left;
+        self.result_bytes += LOG_ENTRY_RESULT_BYTES_MAX - left;
         outcome
     }
 

@@ -63,7 +63,7 @@ pub struct Check<'a> {
     /// The data that the agent needs to run the check, in the agent's own format.
     pub agent_run_spec: &'a str,
     /// The source of the registration.
-    pub origin: Origin,
+    pub origin: RegistrationOrigin,
 }
 
 fields!(Check<'a> {
@@ -72,7 +72,7 @@ fields!(Check<'a> {
 
 /// The source of a registration, which is also responsible for removing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Origin {
+pub enum RegistrationOrigin {
     /// A client that used the catalog.
     #[default]
     Catalog,
@@ -84,4 +84,4 @@ pub enum Origin {
     Cluster,
 }
 
-variants!(Origin { 0 => Catalog, 1 => Agent, 2 => ConfigFile, 3 => Cluster });
+variants!(RegistrationOrigin { 0 => Catalog, 1 => Agent, 2 => ConfigFile, 3 => Cluster });

@@ -37,7 +37,7 @@ impl Checksum {
     }
 
     pub(crate) fn subtract(&mut self, table: u8, key: &[u8], value: &[u8]) {
-        self.subtract_all(Checksum::of_record(table, key, value));
+        self.subtract_checksum(Checksum::of_record(table, key, value));
     }
 
     /// Returns the checksum of one record.
@@ -46,7 +46,7 @@ impl Checksum {
     }
 
     /// Subtracts the records that have this checksum.
-    pub(crate) fn subtract_all(&mut self, records: Checksum) {
+    pub(crate) fn subtract_checksum(&mut self, records: Checksum) {
         self.0 = self.0.wrapping_sub(records.0);
     }
 }

@@ -39,7 +39,7 @@ impl DecodeError {
 
 /// The largest number of items for which memory is reserved in advance. A damaged count can therefore not reserve all memory, and a longer
 /// list grows as it is read.
-const LIST_RESERVE_MAX: usize = 1_024;
+const PREALLOCATED_ITEMS_MAX: usize = 1_024;
 
 /// Appends encoded fields to a buffer.
 #[derive(Debug, Default)]
@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
         mut item: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.usize(what)?;
-        let mut items = Vec::with_capacity(count.min(LIST_RESERVE_MAX));
+        let mut items = Vec::with_capacity(count.min(PREALLOCATED_ITEMS_MAX));
         for _ in 0..count {
             items.push(item(self)?);
         }

@@ -6,7 +6,7 @@
 //! A command borrows the bytes that it was read from, such as an HTTP body or a log record. The node that proposes it encodes it once,
 //! and each node that applies it decodes it once.
 
-use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_AUTHOR};
+use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR};
 use crate::codec::{DecodeError, Reader};
 use crate::fields::Decode;
 use crate::proposal::{COMMAND_FORMAT_VERSION, ChangedRows, LogCommand, TAG_GROUP, decode_command, encode_command};
@@ -43,7 +43,7 @@ macro_rules! commands {
 
         impl<'a> Command<'a> {
             /// The names of all commands in metrics.
-            pub const LABELS: &'static [&'static [&'static str]] = &[$(<$type as Proposal>::LABELS),+];
+            pub const METRIC_LABELS: &'static [&'static [&'static str]] = &[$(<$type as Proposal>::METRIC_LABELS),+];
 
             /// Appends the encoded command.
             pub fn encode(&self, out: &mut Vec<u8>) {
@@ -51,7 +51,7 @@ macro_rules! commands {
                     $(Command::$name(command) => command.encode(out),)+
                     Command::Group(members) => encode_command(Some(TAG_GROUP), members, out),
                     Command::AclChecked { known, by, command } => {
-                        encode_command(None, &EncodedAclChecked { known_revocation: *known, attribution: *by, command }, out);
+                        encode_command(None, &EncodedAclChecked { known_revocation_index: *known, attribution: *by, command }, out);
                     }
                 }
             }
@@ -73,7 +73,7 @@ macro_rules! commands {
                             command: from.bytes("command")?,
                         }
                     }
-                    TAG_ACL_CHECKED_AUTHOR => {
+                    TAG_ACL_CHECKED_WITH_AUTHOR => {
                         *from = after_number.clone();
                         Command::AclChecked {
                             known: from.u64("known revocation")?,
@@ -236,7 +236,7 @@ pub fn lacks_acl_check(command: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Check, Origin, Registration};
+    use crate::{Check, Registration, RegistrationOrigin};
 
     fn encoded(command: &Command<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -263,8 +263,8 @@ mod tests {
             (Command::Restore(Restore::Abort { id: [0; 16] }), false),
             (Command::Restore(Restore::Stage { id: [0; 16], entries: Vec::new() }), true),
             (Command::Retire(RetireMember { node_id: 3 }), false),
-            (register(Origin::Catalog), true),
-            (register(Origin::Cluster), false),
+            (register(RegistrationOrigin::Catalog), true),
+            (register(RegistrationOrigin::Cluster), false),
         ];
         for (command, expected) in table {
             assert_eq!(grows_state(&encoded(&command)), expected, "{command:?}");

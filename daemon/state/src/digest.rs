@@ -90,7 +90,7 @@ impl View {
     /// entries.
     pub fn digest(&self) -> Result<Digest, StateError> {
         let mut digester = Digester::default();
-        self.records(|record| {
+        self.each_record(|record| {
             digester.add(&record);
             Ok::<(), StateError>(())
         })?;

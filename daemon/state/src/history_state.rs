@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_costs_a_unit_and_one_more_for_each_4_kib() {
+    fn a_value_costs_one_unit_of_the_history_budget_plus_one_per_4_kib() {
         assert_eq!([0, 4_095, 4_096, 1 << 20].map(HistoryBudget::cost_in_units), [1, 1, 2, 257]);
     }
 }

@@ -10,9 +10,9 @@ use crate::table::TableId;
 use heed::RoTxn;
 
 /// The record format with the indexes of `kv` and `tombstones` and the floor.
-const FORMAT_KEYS_ONLY: u8 = 1;
-/// The record format that also contains the indexes of other tables, after those of [`FORMAT_KEYS_ONLY`]. Earlier binaries know only
-/// [`FORMAT_KEYS_ONLY`], so a command may set the index of another table only from a cluster version on that every member supports.
+const FORMAT_KV_TABLES_ONLY: u8 = 1;
+/// The record format that also contains the indexes of other tables, after those of [`FORMAT_KV_TABLES_ONLY`]. Earlier binaries know only
+/// [`FORMAT_KV_TABLES_ONLY`], so a command may set the index of another table only from a cluster version on that every member supports.
 const FORMAT_ALL_TABLES: u8 = 2;
 
 /// The log index of the newest change of each table; 0: no command has changed the table yet.
@@ -49,7 +49,7 @@ impl TableIndexes {
         self.newest_by_table[table_position(table)] = index;
     }
 
-    /// Returns the tables with an index that [`FORMAT_KEYS_ONLY`] does not contain.
+    /// Returns the tables with an index that [`FORMAT_KV_TABLES_ONLY`] does not contain.
     fn non_kv_indexes(&self) -> impl Iterator<Item = (TableId, u64)> {
         let all = TABLES.into_iter().zip(self.newest_by_table);
         all.filter(|(table, index)| ![KV, TOMBSTONES].contains(table) && *index > 0)
@@ -58,7 +58,7 @@ impl TableIndexes {
     fn encode(&self) -> Vec<u8> {
         let others = self.non_kv_indexes().count();
         let mut out = Writer::new();
-        out.u8(if others == 0 { FORMAT_KEYS_ONLY } else { FORMAT_ALL_TABLES });
+        out.u8(if others == 0 { FORMAT_KV_TABLES_ONLY } else { FORMAT_ALL_TABLES });
         for index in [self.get(KV), self.get(TOMBSTONES), self.reaped_tombstone_index] {
             out.u64(index);
         }
@@ -80,7 +80,7 @@ impl TableIndexes {
         indexes.set(TOMBSTONES, from.u64("tombstones index")?);
         indexes.reaped_tombstone_index = from.u64("index floor")?;
         match version {
-            FORMAT_KEYS_ONLY => {}
+            FORMAT_KV_TABLES_ONLY => {}
             FORMAT_ALL_TABLES => {
                 for (number, index) in from.list("table indexes", |from| Ok((from.u8("table")?, from.u64("index")?)))? {
                     let unknown =
@@ -101,7 +101,7 @@ mod tests {
     use crate::schema::AUDIT;
 
     #[test]
-    fn the_keys_only_format_is_stable() {
+    fn the_encoding_with_only_kv_indexes_is_stable() {
         let mut indexes = TableIndexes { reaped_tombstone_index: 1, ..TableIndexes::default() };
         indexes.set(KV, 300);
         indexes.set(TOMBSTONES, 2);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_can_have_an_index() {
+    fn the_index_of_a_table_other_than_kv_round_trips() {
         let mut indexes = TableIndexes::default();
         indexes.set(KV, 3);
         indexes.set(AUDIT, 300);

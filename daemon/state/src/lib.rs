@@ -69,7 +69,7 @@ pub use catalog::{
     HostRows, Instance, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
 };
 pub use changes::{Changes, SessionChange, SessionEndReason, WatchKind};
-pub use check::{Check, CheckStatus, Origin};
+pub use check::{Check, CheckStatus, RegistrationOrigin};
 pub use cluster_record::{RECORD_BYTES_MAX, WriteClusterRecord};
 pub use codec::{DecodeError, Reader, Writer};
 pub use command::{Command, grows_state, lacks_acl_check};
@@ -79,8 +79,8 @@ pub use event::{EVENTS_MAX, Event};
 pub use fields::{Decode, Encode, decode_versioned, encode_versioned, encoded};
 pub use ids::Index;
 pub use join_token::{
-    CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JOIN_TOKENS_MAX,
-    JoinToken, JoinTokenRevocation, JoinTokenUse, RevokeJoinToken, UseJoinToken,
+    CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JOIN_TOKENS_MAX, JoinToken,
+    JoinTokenRevocation, JoinTokenUse, RevokeJoinToken, UseJoinToken,
 };
 pub use kv::{
     ChangeKind, DeletionTarget, EXCLUSIONS_MAX, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch,
@@ -91,18 +91,18 @@ pub use members::{AdmitMember, FormCluster, Member, RetireMember};
 pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnResult};
 pub use prepared_query::{PREPARED_QUERIES_MAX, PreparedQuery, PreparedQueryWrite};
 pub use proposal::{NotApplied, Proposal};
-pub use records::Loader;
+pub use records::RecordLoader;
 pub use restore::{EndSessionsAndRestore, Restore, StagedEntry};
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::KEY_BYTES_MAX;
-pub use session::{Behavior, ExpireSessions, SESSIONS_MAX, Session, SessionWrite};
+pub use session::{ExpireSessions, SESSIONS_MAX, Session, SessionBehavior, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
 pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
-    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_QUORUM_LOSS_FLAG,
-    VERSION_OF_SEGMENTS, VERSION_OF_SESSIONS, version_features,
+    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_LOG_SEGMENTS,
+    VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
 };
 pub use view::{RaftPosition, View};

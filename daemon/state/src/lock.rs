@@ -43,16 +43,16 @@ impl LockWrite<'_> {
 /// The outcome is whether the session acquired or released the lock.
 impl Proposal for LockWrite<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = Some(22);
-    const LABELS: &'static [&'static str] = &["lock", "unlock"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = Some(22);
+    const METRIC_LABELS: &'static [&'static str] = &["lock", "unlock"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
         usize::from(!self.acquire)
     }
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         expect_written(reply)
     }
 }
@@ -116,7 +116,7 @@ fn acquire(
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);
-    if holder.is_none() && is_delayed(w, key)? {
+    if holder.is_none() && is_in_lock_delay(w, key)? {
         return Ok(Err(LockRefusal::InLockDelay));
     }
     let lock_index = match old {
@@ -176,7 +176,7 @@ pub(crate) fn start_lock_delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Resul
     w.put(LOCK_DELAYS_BY_END, &[&end, key].concat(), &[])
 }
 
-fn is_delayed(w: &Writes<'_>, key: &[u8]) -> Result<bool, StateError> {
+fn is_in_lock_delay(w: &Writes<'_>, key: &[u8]) -> Result<bool, StateError> {
     let Some(end) = w.tables.at(LOCK_DELAYS).get(&w.txn, key)? else { return Ok(false) };
     Ok(end > w.times.cluster_ms.to_be_bytes().as_slice())
 }
@@ -238,7 +238,7 @@ fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64,
         None => {
             let forgotten = LockIndexFloor::from_record(w.tables.at(SM).get(&w.txn, sm::LOCK_INDEX_FLOOR_KEY)?)?;
             if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.prune_threshold {
-                prune_indexes(w, forgotten.floor)?
+                prune_lock_indexes(w, forgotten.floor)?
             } else {
                 forgotten.floor
             }
@@ -255,7 +255,7 @@ pub(crate) fn store_lock_index(w: &mut Writes<'_>, key: &[u8], lock_index: u64) 
 }
 
 /// Removes the lock indexes of deleted keys. Returns the new floor.
-fn prune_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError> {
+fn prune_lock_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError> {
     let mut gone = Vec::new();
     for record in w.tables.at(LOCK_INDEXES).scan_prefix(&w.txn, &[])? {
         let (key, record) = record?;

@@ -62,11 +62,11 @@ impl Decode<'_> for FormCluster {
 
 impl Proposal for FormCluster {
     type Outcome = ();
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = &["form"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = &["form"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         expect_no_result(reply)
     }
 }
@@ -101,11 +101,11 @@ fields!(AdmitMember<'a> { requested_id, name });
 /// The outcome is the id that was granted.
 impl Proposal for AdmitMember<'_> {
     type Outcome = u64;
-    const NUMBER: Option<u8> = Some(5);
-    const LABELS: &'static [&'static str] = &["admit"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(5);
+    const METRIC_LABELS: &'static [&'static str] = &["admit"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         if let Outcome::Admitted { node_id } = reply { Ok(node_id) } else { Err(reply.into()) }
     }
 }

@@ -55,12 +55,12 @@ impl PreparedQueryWrite<'_> {
 /// The outcome is whether the query existed, or exists now.
 impl Proposal for PreparedQueryWrite<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = Some(29);
-    const LABELS: &'static [&'static str] = &["prepared_query"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = Some(29);
+    const METRIC_LABELS: &'static [&'static str] = &["prepared_query"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         expect_written(reply)
     }
 }

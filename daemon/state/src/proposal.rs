@@ -13,36 +13,36 @@ pub trait Proposal: Encode {
     /// The outcome of the command.
     type Outcome;
     /// The number with which the encoded command begins; `None`: each variant begins with a number of its own.
-    const NUMBER: Option<u8>;
+    const COMMAND_TAG: Option<u8>;
     /// The names of the command in metrics. A command with several variants may have a name for each of them.
-    const LABELS: &'static [&'static str];
+    const METRIC_LABELS: &'static [&'static str];
     /// The first cluster version that has this command.
-    const SINCE: u32;
+    const CLUSTER_VERSION_MIN: u32;
     /// Whether the command may share a log entry, and therefore an index, with commands of other clients.
     const GROUPABLE: bool = false;
 
-    /// Returns the position of this variant in [`Proposal::LABELS`].
+    /// Returns the position of this variant in [`Proposal::METRIC_LABELS`].
     fn metric_label_position(&self) -> usize {
         0
     }
 
     /// Returns the name of this variant in metrics.
     fn label(&self) -> &'static str {
-        Self::LABELS[self.metric_label_position()]
+        Self::METRIC_LABELS[self.metric_label_position()]
     }
 
     /// Returns the first cluster version that has this variant.
-    fn since(&self) -> u32 {
-        Self::SINCE
+    fn cluster_version_min(&self) -> u32 {
+        Self::CLUSTER_VERSION_MIN
     }
 
     /// Appends the encoded command in the format of [`crate::Command::decode`].
     fn encode(&self, out: &mut Vec<u8>) {
-        encode_command(Self::NUMBER, self, out);
+        encode_command(Self::COMMAND_TAG, self, out);
     }
 
     /// Converts the response of the log to an outcome of this command. An outcome of another command is an error.
-    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied>;
+    fn convert_outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied>;
 }
 
 /// A command from the view of the nodes that apply it. The table in [`crate::command`] has a row for it.
@@ -114,17 +114,17 @@ pub(crate) fn expect_none_or_written(outcome: Outcome) -> Result<bool, NotApplie
 }
 
 /// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`expect_no_result`] or [`expect_written`] converts:
-/// `proposal!(Command: 1, "name", since VERSION, written -> bool)`.
+/// `proposal!(Command: 1, "name", since VERSION, expect_written -> bool)`.
 macro_rules! proposal {
     ($type:ty: $number:literal, $label:literal, since $since:ident, $convert:ident -> $outcome:ty) => {
         impl $crate::Proposal for $type {
             type Outcome = $outcome;
-            const NUMBER: Option<u8> = Some($number);
-            const LABELS: &'static [&'static str] = &[$label];
-            const SINCE: u32 = $since;
+            const COMMAND_TAG: Option<u8> = Some($number);
+            const METRIC_LABELS: &'static [&'static str] = &[$label];
+            const CLUSTER_VERSION_MIN: u32 = $since;
 
-            fn outcome(answer: $crate::Outcome) -> Result<$outcome, $crate::NotApplied> {
-                $convert(answer)
+            fn convert_outcome(outcome: $crate::Outcome) -> Result<$outcome, $crate::NotApplied> {
+                $convert(outcome)
             }
         }
     };
@@ -147,7 +147,7 @@ pub(crate) fn encode_command(number: Option<u8>, fields: &(impl Encode + ?Sized)
 
 /// Reads a command from its number on.
 pub(crate) fn decode_command<'a, C: LogCommand<'a>>(from: &mut Reader<'a>) -> Result<C, DecodeError> {
-    if let Some(number) = C::NUMBER {
+    if let Some(number) = C::COMMAND_TAG {
         from.expect_version("command kind", number)?;
     }
     C::get(from, "operation")
@@ -171,11 +171,12 @@ mod tests {
     use crate::{CheckPoint, KvWrite};
 
     #[test]
-    fn an_outcome_of_another_command_is_an_error_and_a_refusal_keeps_its_text() {
-        assert_eq!(KvWrite::outcome(Outcome::Written(true)), Ok(true));
-        let refused = KvWrite::outcome(Outcome::Refused("no key".to_owned())).expect_err("a refusal is no outcome");
+    fn an_outcome_of_the_wrong_type_is_an_error_and_a_refusal_keeps_its_message() {
+        assert_eq!(KvWrite::convert_outcome(Outcome::Written(true)), Ok(true));
+        let refused =
+            KvWrite::convert_outcome(Outcome::Refused("no key".to_owned())).expect_err("a refusal is no outcome");
         assert_eq!(refused.to_string(), "no key");
-        assert!(matches!(KvWrite::outcome(Outcome::None), Err(NotApplied::UnexpectedOutcome(Outcome::None))));
-        assert!(matches!(CheckPoint::outcome(Outcome::Written(true)), Err(NotApplied::UnexpectedOutcome(_))));
+        assert!(matches!(KvWrite::convert_outcome(Outcome::None), Err(NotApplied::UnexpectedOutcome(Outcome::None))));
+        assert!(matches!(CheckPoint::convert_outcome(Outcome::Written(true)), Err(NotApplied::UnexpectedOutcome(_))));
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     version,
 };
 
-/// The size of a [`Loader`]'s transactions, which limits their memory.
+/// The size of a [`RecordLoader`]'s transactions, which limits their memory.
 const RECORDS_PER_COMMIT: u64 = 20_000;
 const BYTES_PER_COMMIT: usize = 8 << 20;
 
@@ -39,14 +39,14 @@ impl View {
         mut each: impl FnMut(Record<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.cluster_version()? < VERSION_OF_SESSIONS {
-            return self.records(each);
+            return self.each_record(each);
         }
         let of_each_key = next.get().to_le_bytes();
         let of_others =
             lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
         let of_others = Record { table: SM.number, key: sm::LOCK_INDEX_FLOOR_KEY, value: &of_others };
         let mut is_put = false;
-        self.records(|record| {
+        self.each_record(|record| {
             let place = (record.table, record.key);
             if !is_put && place >= (of_others.table, of_others.key) {
                 is_put = true;
@@ -61,9 +61,9 @@ impl View {
     }
 }
 
-/// Fills an empty store with records in the order of [`View::records`]. If the loader fails or is dropped before it has finished, the
+/// Fills an empty store with records in the order of [`View::each_record`]. If the loader fails or is dropped before it has finished, the
 /// store is unusable. Fill a new store, and switch to it when it is complete.
-pub struct Loader<'s> {
+pub struct RecordLoader<'s> {
     store: &'s Store,
     txn: Option<WriteTxn<'s>>,
     last_table_and_key: Option<(TableId, Vec<u8>)>,
@@ -72,9 +72,9 @@ pub struct Loader<'s> {
     uncommitted_bytes: usize,
 }
 
-impl<'s> Loader<'s> {
+impl<'s> RecordLoader<'s> {
     /// Begins to fill a store, which must be empty.
-    pub fn new(store: &'s Store) -> Result<Loader<'s>, StateError> {
+    pub fn new(store: &'s Store) -> Result<RecordLoader<'s>, StateError> {
         let mut txn = store.write_txn()?;
         for id in TABLES {
             let expected = if id == SM { 1 } else { 0 };
@@ -84,7 +84,7 @@ impl<'s> Loader<'s> {
         }
         // The format record is loaded with the other records. Without it, a partly filled store cannot be opened.
         store.tables.at(SM).clear(&mut txn)?;
-        Ok(Loader {
+        Ok(RecordLoader {
             store,
             txn: Some(txn),
             last_table_and_key: None,

@@ -62,11 +62,11 @@ variants!(Restore<'a> { 6 => Begin { id }, 7 => Stage { id, entries }, 8 => Comm
 /// The outcome is the number of entries that are staged, or in place, after this step.
 impl Proposal for Restore<'_> {
     type Outcome = u64;
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = &["restore"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = &["restore"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         if let Outcome::Restored { entries } = reply { Ok(entries) } else { Err(reply.into()) }
     }
 }
@@ -87,7 +87,11 @@ impl Encode for EndSessionsAndRestore<'_> {
             let end = SessionWrite::End { id: *id, is_expired: false };
             // The node checked the permission to restore, which includes this. Leaders refuse changes of sessions without a check of
             // permissions.
-            encoded_command(&AclChecked { known_revocation: Index::new(u64::MAX), attribution: None, proposal: &end })
+            encoded_command(&AclChecked {
+                known_revocation_index: Index::new(u64::MAX),
+                attribution: None,
+                proposal: &end,
+            })
         };
         self.session_ids.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);
     }
@@ -95,13 +99,13 @@ impl Encode for EndSessionsAndRestore<'_> {
 
 impl Proposal for EndSessionsAndRestore<'_> {
     type Outcome = u64;
-    const NUMBER: Option<u8> = Some(TAG_GROUP);
-    const LABELS: &'static [&'static str] = &["restore"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
+    const METRIC_LABELS: &'static [&'static str] = &["restore"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         let Outcome::Group(each) = reply else { return Err(reply.into()) };
-        each.into_iter().next_back().map_or_else(|| Err(Outcome::None.into()), Restore::outcome)
+        each.into_iter().next_back().map_or_else(|| Err(Outcome::None.into()), Restore::convert_outcome)
     }
 }
 
@@ -237,13 +241,13 @@ fn copy_staged(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
 }
 
 /// A key and its record.
-type KvPair = (Vec<u8>, Vec<u8>);
+type KeyAndRecord = (Vec<u8>, Vec<u8>);
 
 /// Returns up to [`COPY_CHUNK_ENTRIES`] entries after a key, as records of the table `kv`.
-fn staged_chunk(w: &Writes<'_>, after: Option<&[u8]>, index: Index) -> Result<Vec<KvPair>, StateError> {
+fn staged_chunk(w: &Writes<'_>, after: Option<&[u8]>, index: Index) -> Result<Vec<KeyAndRecord>, StateError> {
     let mut chunk = Vec::with_capacity(COPY_CHUNK_ENTRIES);
     let mut bytes = 0;
-    let stamp = kv::history::restored_stamp(w, index);
+    let stamp = kv::history::stamp_for_restored_value(w, index);
     for record in w.tables.at(STAGED).scan_prefix_after(&w.txn, &[], after)? {
         let (key, staged) = record?;
         let (head, value) = decode(staged).map_err(|e| STAGED.damaged(e))?;

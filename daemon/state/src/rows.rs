@@ -145,7 +145,7 @@ pub(crate) fn invalid_name_reason(what: &str, name: &str) -> Option<String> {
 }
 
 /// Like [`invalid_name_reason`], for names that are keys of a table. LMDB refuses empty keys.
-pub(crate) fn invalid_key_name_reason(what: &str, name: &str) -> Option<String> {
+pub(crate) fn empty_or_invalid_name_reason(what: &str, name: &str) -> Option<String> {
     if name.is_empty() { Some(format!("{what} is missing")) } else { invalid_name_reason(what, name) }
 }
 
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_short_and_can_be_printed() {
+    fn an_overlong_or_unprintable_name_is_invalid() {
         assert_eq!(invalid_name_reason("service name", "web é"), None);
         assert!(invalid_name_reason("service name", "a\0b").is_some());
         assert!(invalid_name_reason("service name", &"x".repeat(NAME_BYTES_MAX + 1)).is_some());

@@ -22,9 +22,9 @@ pub struct Record<'a> {
 
 impl View {
     /// Calls `each` for every record, ordered by table and key, until `each` fails. Damage may only show after the last record, so the
-    /// caller must discard its result after an error. [`Store::damage`] reports the damage from then on.
-    pub fn records<E: From<StateError>>(&self, each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<(), E> {
-        let found = self.scan(each)?;
+    /// caller must discard its result after an error. [`Store::detected_damage`] reports the damage from then on.
+    pub fn each_record<E: From<StateError>>(&self, each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<(), E> {
+        let found = self.scan_and_checksum(each)?;
         let stored = Checksum::load(self.store.root_db, &self.txn).map_err(|error| self.store.record_damage(error))?;
         if found != stored {
             return Err(self
@@ -37,11 +37,14 @@ impl View {
 
     /// Checks all records.
     pub fn verify(&self) -> Result<(), StateError> {
-        self.records(|_| Ok(()))
+        self.each_record(|_| Ok(()))
     }
 
     /// Calls `each` for every record, and returns the checksum of them all.
-    fn scan<E: From<StateError>>(&self, mut each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<Checksum, E> {
+    fn scan_and_checksum<E: From<StateError>>(
+        &self,
+        mut each: impl FnMut(Record<'_>) -> Result<(), E>,
+    ) -> Result<Checksum, E> {
         let damaged = |error| self.store.record_damage(error);
         let mut checksum = Checksum::default();
         for id in TABLES {
@@ -89,7 +92,7 @@ impl Store {
     /// Calls `each` for every record.
     pub fn reset_checksum(&self, mut each: impl FnMut(Record<'_>)) -> Result<(), StateError> {
         let mut txn = self.write_txn()?;
-        txn.checksum = self.view()?.scan(|record| {
+        txn.checksum = self.view()?.scan_and_checksum(|record| {
             each(record);
             Ok::<(), StateError>(())
         })?;

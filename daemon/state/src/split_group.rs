@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn two_changes_of_one_row_are_two_entries() {
+    fn two_changes_of_one_row_are_split_into_two_log_entries() {
         let set = |key| Command::Kv(KvWrite::Set { key, value: b"v", flags: 0 });
         let cas = |key| Command::Kv(KvWrite::Cas { key, value: b"w", flags: 0, index: 7 });
         let txn = |keys: &[&'static [u8]]| {

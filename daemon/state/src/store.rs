@@ -13,7 +13,7 @@ pub struct Store {
     pub(crate) env: Env<WithoutTls>,
     pub(crate) tables: Tables,
     pub(crate) root_db: RootDatabase,
-    pub(crate) damage: Arc<OnceLock<String>>,
+    pub(crate) detected_damage: Arc<OnceLock<String>>,
 }
 
 impl Store {
@@ -23,13 +23,13 @@ impl Store {
     }
 
     /// Returns the first damage that a scan of all records has found. The store must then be replaced.
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.get().map(String::as_str)
+    pub fn detected_damage(&self) -> Option<&str> {
+        self.detected_damage.get().map(String::as_str)
     }
 
     /// Records the error of a scan as damage, and returns it.
     pub(crate) fn record_damage(&self, error: StateError) -> StateError {
-        self.damage.get_or_init(|| match error.source() {
+        self.detected_damage.get_or_init(|| match error.source() {
             Some(source) => format!("{error}: {source}"),
             None => error.to_string(),
         });

@@ -85,7 +85,7 @@ impl Table {
     ) -> Result<(), StateError> {
         let (size, fill) = value_size_and_writer(parts);
         self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.map_lmdb_error("put"))?;
-        txn.checksum.subtract_all(old);
+        txn.checksum.subtract_checksum(old);
         txn.checksum.add(self.id.number, key, parts);
         Ok(())
     }

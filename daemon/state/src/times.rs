@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_has_its_times_in_front_of_the_command() {
+    fn timestamps_prepended_to_a_command_round_trip() {
         let times = CommandTimes { wall_ms: 1_700_000_000_000, cluster_ms: 300 };
         let entry = prepend_times(times, b"\x01\x10");
         assert_eq!(split_times_and_command(&entry), Ok((Some(times), &b"\x01\x10"[..])));

@@ -33,7 +33,7 @@ pub const VERSION_OF_CHECK_POINTS: u32 = 2;
 pub const VERSION_OF_QUORUM_LOSS_FLAG: u32 = 2;
 
 /// The first cluster version in which nodes store their log in segment files.
-pub const VERSION_OF_SEGMENTS: u32 = 3;
+pub const VERSION_OF_LOG_SEGMENTS: u32 = 3;
 
 /// The first cluster version with sessions, locks and the catalog, and with times in every log entry.
 pub const VERSION_OF_SESSIONS: u32 = 3;
@@ -48,7 +48,7 @@ pub fn version_features(version: u32) -> Option<&'static str> {
             "the states of all nodes are compared, and a node whose state differs is fenced; a node whose leader has \
              lost its majority is not ready",
         ),
-        VERSION_OF_SEGMENTS => Some(
+        VERSION_OF_LOG_SEGMENTS => Some(
             "services, health checks, sessions and locks; and a log format that needs one flush per write, to which \
              each node converts its log at its next restart",
         ),

@@ -31,11 +31,11 @@ pub(crate) struct Writes<'s> {
     pub(crate) at_check_point: bool,
     /// Whether a command was not one of those for keys. `changes` has only what clients can wait for, and not the audit, for example.
     pub(crate) has_non_kv_commands: bool,
-    initial_values: InitialValues,
+    values_at_txn_start: ValuesAtTxnStart,
 }
 
 /// The values that the store has at the begin of the transaction.
-struct InitialValues {
+struct ValuesAtTxnStart {
     indexes: TableIndexes,
     times: CommandTimes,
 }
@@ -60,7 +60,7 @@ impl<'s> Writes<'s> {
             result_bytes_max: None,
             at_check_point: false,
             has_non_kv_commands: false,
-            initial_values: InitialValues { indexes, times },
+            values_at_txn_start: ValuesAtTxnStart { indexes, times },
         })
     }
 
@@ -137,10 +137,10 @@ impl<'s> Writes<'s> {
 
     /// Commits the transaction, which makes all changes visible.
     pub(crate) fn commit(mut self) -> Result<Changes, StateError> {
-        if self.indexes != self.initial_values.indexes {
+        if self.indexes != self.values_at_txn_start.indexes {
             self.indexes.store(&self.tables, &mut self.txn)?;
         }
-        if self.times != self.initial_values.times {
+        if self.times != self.values_at_txn_start.times {
             self.tables.at(SM).put(&mut self.txn, sm::COMMAND_TIMES_KEY, &encoded(&self.times))?;
         }
         self.history.store(&self.tables, &mut self.txn)?;

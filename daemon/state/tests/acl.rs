@@ -46,7 +46,7 @@ impl Log {
     }
 
     fn holder(&self, id: u8) -> Option<ResolvedToken> {
-        self.store.store.view().unwrap().acl_resolve(Some(&[id; 32]), "dc1").unwrap()
+        self.store.store.view().unwrap().resolve_acl_token(Some(&[id; 32]), "dc1").unwrap()
     }
 
     fn allows(&self, id: u8, resource: Resource, name: &str, wanted: Level) -> bool {
@@ -92,7 +92,7 @@ fn a_token_has_the_permissions_of_its_policies_roles_and_identities() {
 #[test]
 fn clients_without_a_token_have_the_anonymous_permissions() {
     let log = Log::new();
-    let anonymous = || log.store.store.view().unwrap().acl_resolve(None, "dc1").unwrap().unwrap();
+    let anonymous = || log.store.store.view().unwrap().resolve_acl_token(None, "dc1").unwrap().unwrap();
     assert!(!anonymous().permissions.allows(Resource::Node, b"", Level::Read));
     log.policy(1, "node_prefix \"\" { policy = \"read\" }");
     let accessor = anonymous().accessor;
@@ -103,34 +103,34 @@ fn clients_without_a_token_have_the_anonymous_permissions() {
 }
 
 #[test]
-fn a_command_is_not_applied_after_permissions_were_revoked() {
+fn a_command_authorized_before_a_permission_revocation_is_not_applied() {
     let log = Log::new();
     log.policy(1, KEY);
     log.token(1, AclToken { policies: vec![[1; 16]], ..AclToken::default() });
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
-    let judged = |known_revocation: Index| {
+    let judged = |known_revocation_index: Index| {
         let mut command = Vec::new();
-        AclChecked { known_revocation, attribution: None, proposal: &write }.encode(&mut command);
+        AclChecked { known_revocation_index, attribution: None, proposal: &write }.encode(&mut command);
         log.apply(&Command::decode(&command).unwrap())
     };
-    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
-    assert_eq!(judged(known_revocation), Outcome::Written(true));
+    let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
+    assert_eq!(judged(known_revocation_index), Outcome::Written(true));
     log.token(2, AclToken::default());
-    assert_eq!(judged(known_revocation), Outcome::Written(true), "a new token takes nothing from anybody");
+    assert_eq!(judged(known_revocation_index), Outcome::Written(true), "a new token takes nothing from anybody");
     log.change(AclWrite::DeleteToken([2; 16]));
-    assert_eq!(judged(known_revocation), Outcome::Outdated);
-    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
-    assert_eq!(judged(known_revocation), Outcome::Written(true));
-    assert_eq!(<AclChecked<'_, KvWrite<'_>> as Proposal>::outcome(Outcome::Outdated), Ok(None));
+    assert_eq!(judged(known_revocation_index), Outcome::Outdated);
+    let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
+    assert_eq!(judged(known_revocation_index), Outcome::Written(true));
+    assert_eq!(<AclChecked<'_, KvWrite<'_>> as Proposal>::convert_outcome(Outcome::Outdated), Ok(None));
 }
 
 #[test]
-fn a_command_is_not_applied_after_access_control_was_switched_on() {
+fn a_command_authorized_before_access_control_was_enabled_is_not_applied() {
     let log = Log::new();
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
-    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
+    let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
     let (mut judged, mut plain, mut group) = (Vec::new(), Vec::new(), Vec::new());
-    AclChecked { known_revocation, attribution: None, proposal: &write }.encode(&mut judged);
+    AclChecked { known_revocation_index, attribution: None, proposal: &write }.encode(&mut judged);
     write.encode(&mut plain);
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Written(true));
     log.change(AclWrite::Mode(AclMode::Watch));
@@ -140,7 +140,7 @@ fn a_command_is_not_applied_after_access_control_was_switched_on() {
 }
 
 #[test]
-fn access_control_begins_with_its_first_token() {
+fn enabling_access_control_creates_the_first_token_in_the_same_log_entry() {
     let log = Log::new();
     let token = |id| AclToken {
         accessor: [id; 16],
@@ -152,7 +152,7 @@ fn access_control_begins_with_its_first_token() {
         let mut command = Vec::new();
         EnableAcl { mode, token: token(id) }.encode(&mut command);
         assert_eq!(divide_group(&command), None, "it is one log entry");
-        EnableAcl::outcome(log.apply(&Command::decode(&command).unwrap()))
+        EnableAcl::convert_outcome(log.apply(&Command::decode(&command).unwrap()))
     };
     assert_eq!(begin(AclMode::Watch, 1), Ok(true));
     assert_eq!(log.store.store.view().unwrap().acl_mode().unwrap(), AclMode::Watch);
@@ -212,7 +212,7 @@ fn deleting_an_auth_method_deletes_its_tokens() {
     let view = log.store.store.view().unwrap();
     assert!(view.revocation_index().unwrap() > known);
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [false, true, true]);
-    assert_eq!(view.acl_bindings().unwrap().iter().map(|row| row.value.id[0]).collect::<Vec<_>>(), [2]);
+    assert_eq!(view.acl_binding_rules().unwrap().iter().map(|row| row.value.id[0]).collect::<Vec<_>>(), [2]);
     let late = log.apply(&Command::Acl(AclWrite::Token(AclToken { auth_method: "nomad", ..AclToken::default() })));
     assert!(matches!(late, Outcome::Refused(_)), "a client that logged in meanwhile: {late:?}");
     let nameless = AclWrite::Policy(AclPolicy { id: [9; 16], ..AclPolicy::default() });

@@ -8,9 +8,9 @@ mod mangled;
 
 use common::TestStore;
 use konsul_state::{
-    CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows,
-    JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Node,
-    Outcome, Proposal, Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
+    CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
+    JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Node, Outcome, Proposal, Registration,
+    RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
 };
 use std::cell::Cell;
 
@@ -76,7 +76,7 @@ impl Log {
 
     /// Returns the number of rows in the audit.
     fn audit_len(&self) -> usize {
-        self.store.store.view().unwrap().audit(None, 99).unwrap().len()
+        self.store.store.view().unwrap().audit_rows(None, 99).unwrap().len()
     }
 }
 
@@ -133,7 +133,7 @@ fn a_new_machine_with_the_name_of_an_old_one_begins_without_services() {
 }
 
 #[test]
-fn a_removed_host_leaves_nothing_but_a_row_of_the_audit() {
+fn removing_an_agent_deletes_all_its_rows_and_is_audited() {
     let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     log.join("web7", 1).unwrap();
     log.register("web7");
@@ -142,7 +142,7 @@ fn a_removed_host_leaves_nothing_but_a_row_of_the_audit() {
     assert_eq!(log.host("web7"), HostRows::default());
     let view = log.store.store.view().unwrap();
     assert!(view.agent_hosts().unwrap().is_empty());
-    let event = view.audit(None, 1).unwrap()[0].event;
+    let event = view.audit_rows(None, 1).unwrap()[0].event;
     assert_eq!((event.event, event.client, event.target, event.outcome), ("agent.remove", "alice", "agent Web7", "ok"));
     let (outcome, changes) = log.remove("web7");
     assert_eq!(outcome, Outcome::Written(false));
@@ -163,11 +163,8 @@ fn a_token_for_one_host_does_not_admit_it_again_after_its_removal() {
 fn a_non_expiring_token_marks_its_hosts_as_autoscaled() {
     let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     let id = *b"bbbbbbbb";
-    let token = CreateJoinToken {
-        id,
-        expires_ms: JOIN_TOKEN_UNTIL_REVOKED,
-        ..token(JoinRole::Agent, JOIN_TOKEN_USES_UNLIMITED)
-    };
+    let token =
+        CreateJoinToken { id, expires_ms: JOIN_TOKEN_NO_EXPIRY, ..token(JoinRole::Agent, JOIN_TOKEN_USES_UNLIMITED) };
     assert_eq!(log.apply(&Command::CreateJoinToken(token)).0, Outcome::None);
     log.join("web7", 1).unwrap();
     let later =
@@ -185,12 +182,12 @@ fn only_agent_tokens_allow_unlimited_uses_and_they_need_the_newer_version() {
         let create = CreateJoinToken { id: *b"bbbbbbbb", ..token(role, uses_max) };
         assert!(matches!(log.apply(&Command::CreateJoinToken(create)).0, Outcome::Refused(_)), "{role:?} {uses_max}");
     }
-    let since = [JoinRole::Voter, JoinRole::Agent].map(|role| token(role, 1).since());
+    let since = [JoinRole::Voter, JoinRole::Agent].map(|role| token(role, 1).cluster_version_min());
     assert_eq!(since, [VERSION_MIN, VERSION_OF_AGENTS]);
 }
 
 #[test]
-fn a_change_of_a_host_is_reported_under_its_name() {
+fn a_host_change_is_reported_to_watchers_under_the_lowercase_host_name() {
     let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     assert_eq!(hosts(&log.register("Web7")), [b"web7"]);
     assert!(hosts(&log.register("Web7")).is_empty(), "nothing changed");
@@ -240,7 +237,7 @@ fn changed_rows_are_merged_into_the_known_rows_of_a_host() {
 
 /// Agents and servers of different versions exchange these bytes.
 #[test]
-fn rows_are_sent_in_format_1() {
+fn host_rows_are_encoded_in_format_1() {
     let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
     let node = Node { name: "n1", ..Node::default() };
     log.apply(&Command::Catalog(CatalogWrite::Register(Registration { node, ..Registration::default() })));

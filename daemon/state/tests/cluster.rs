@@ -9,8 +9,9 @@ use heed::CommitOrAbort;
 use heed::types::Bytes;
 use konsul_state::{
     AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AdmitMember, AuditEvent, AuditId, Changes, Command,
-    CreateJoinToken, Index, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, JoinRole, JoinTokenRefusal, KvWrite, Loader, Outcome,
-    RECORD_BYTES_MAX, Record, RetireMember, RevokeJoinToken, StateError, Store, UseJoinToken, WriteClusterRecord,
+    CreateJoinToken, Index, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, JoinRole, JoinTokenRefusal, KvWrite, Outcome,
+    RECORD_BYTES_MAX, Record, RecordLoader, RetireMember, RevokeJoinToken, StateError, Store, UseJoinToken,
+    WriteClusterRecord,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +59,7 @@ fn numbered(n: u64) -> [u8; 8] {
 }
 
 fn audit_len(node: &TestStore) -> usize {
-    node.store.view().unwrap().audit(None, usize::MAX).unwrap().len()
+    node.store.view().unwrap().audit_rows(None, usize::MAX).unwrap().len()
 }
 
 #[derive(Debug, Clone)]
@@ -159,8 +160,8 @@ proptest! {
         let digest = |node: &TestStore| node.store.view().unwrap().digest().unwrap();
         prop_assert_eq!(digest(&replayed), digest(&node), "one batch or many");
         let loaded = TestStore::new();
-        let mut loader = Loader::new(&loaded.store).unwrap();
-        node.store.view().unwrap().records::<StateError>(|record| loader.put(record)).unwrap();
+        let mut loader = RecordLoader::new(&loaded.store).unwrap();
+        node.store.view().unwrap().each_record::<StateError>(|record| loader.put(record)).unwrap();
         loader.finish().unwrap();
         prop_assert_eq!(digest(&loaded), digest(&node), "from the log or from a snapshot");
     }
@@ -176,14 +177,14 @@ fn the_audit_keeps_its_newest_rows() {
         assert_eq!(node.apply(index, &Command::Audit(full.clone())).0, Outcome::None);
     }
     let view = node.store.view().unwrap();
-    let rows = view.audit(None, usize::MAX).unwrap();
+    let rows = view.audit_rows(None, usize::MAX).unwrap();
     assert_eq!(u64::try_from(rows.len()).unwrap(), AUDIT_ROWS_MAX);
     let newest = AuditId { index: 1 + commands, seq: u16::try_from(per_command - 1).unwrap() };
     assert_eq!(rows.last().unwrap().id, newest);
     assert!(rows.is_sorted_by_key(|row| row.id));
     let before_last = rows[rows.len() - 2].id;
-    assert_eq!(view.audit(Some(before_last), 9).unwrap(), rows[rows.len() - 1..]);
-    assert_eq!(view.audit(Some(AuditId { index: 0, seq: 0 }), 3).unwrap(), rows[..3]);
+    assert_eq!(view.audit_rows(Some(before_last), 9).unwrap(), rows[rows.len() - 1..]);
+    assert_eq!(view.audit_rows(Some(AuditId { index: 0, seq: 0 }), 3).unwrap(), rows[..3]);
 }
 
 #[test]
@@ -196,7 +197,8 @@ fn commands_of_a_group_append_audit_rows_in_order() {
     assert_eq!(node.apply(7, &group).0, Outcome::Group(expected.to_vec()));
     node.apply(8, &Command::Audit(vec![EVENT]));
     let view = node.store.view().unwrap();
-    let rows: Vec<_> = view.audit(None, 9).unwrap().iter().map(|r| (r.id.index, r.id.seq, r.event.event)).collect();
+    let rows: Vec<_> =
+        view.audit_rows(None, 9).unwrap().iter().map(|r| (r.id.index, r.id.seq, r.event.event)).collect();
     let event = EVENT.event;
     assert_eq!(rows, [(7, 0, "token.create"), (7, 1, event), (7, 2, event), (7, 3, "token.use"), (8, 0, event)]);
 }
@@ -275,7 +277,7 @@ fn every_table_of_the_cluster_is_part_of_the_digest() {
 }
 
 #[test]
-fn a_store_of_a_version_without_these_tables_opens_and_accepts_writes() {
+fn an_older_store_without_the_cluster_tables_opens_and_accepts_writes() {
     let node = TestStore::new();
     let set = Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 0 });
     node.apply(2, &Command::Admit(AdmitMember { requested_id: 1, name: "node-1" }));
@@ -309,7 +311,7 @@ fn a_store_of_a_version_without_these_tables_opens_and_accepts_writes() {
         tables[usize::from(record.table) - 1].put(&mut txn, record.key, record.value).unwrap();
         Ok::<(), StateError>(())
     };
-    node.store.view().unwrap().records(fill).unwrap();
+    node.store.view().unwrap().each_record(fill).unwrap();
     txn.commit().unwrap();
 
     let store = Store::open(env).unwrap();
@@ -323,7 +325,7 @@ fn a_store_of_a_version_without_these_tables_opens_and_accepts_writes() {
     batch.commit().unwrap();
     let view = store.view().unwrap();
     assert!(view.is_retired(1).unwrap() && view.join_token(&numbered(1)).unwrap().is_some());
-    assert_eq!(view.audit(None, 9).unwrap().len(), 1);
+    assert_eq!(view.audit_rows(None, 9).unwrap().len(), 1);
 }
 
 #[test]
@@ -337,7 +339,7 @@ fn the_loader_refuses_records_of_the_cluster_that_it_cannot_read() {
     ];
     for record in records {
         let node = TestStore::new();
-        let mut loader = Loader::new(&node.store).unwrap();
+        let mut loader = RecordLoader::new(&node.store).unwrap();
         loader.put(Record { table: 1, key: b"format", value: &[1] }).unwrap();
         let error = loader.put(record).unwrap_err();
         assert!(matches!(error, StateError::DamagedRecord { .. }), "table {}: {error}", record.table);

@@ -6,11 +6,12 @@ mod common;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    Behavior, CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus,
-    Command, CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster,
-    HostRows, Index, KvWrite, Loader, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record,
-    Registration, Restore, Service, Session, SessionChange, SessionEndReason, SessionWrite, StagedEntry, StateError,
-    TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group, lacks_acl_check, prepend_times,
+    CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command,
+    CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster, HostRows,
+    Index, KvWrite, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record, RecordLoader,
+    Registration, Restore, Service, Session, SessionBehavior, SessionChange, SessionEndReason, SessionWrite,
+    StagedEntry, StateError, TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group,
+    lacks_acl_check, prepend_times,
 };
 use std::cell::Cell;
 
@@ -105,7 +106,7 @@ fn names(changes: &Changes, watched: WatchKind) -> Vec<String> {
 }
 
 #[test]
-fn a_registration_is_found_by_host_service_and_check_whatever_the_case_of_its_names() {
+fn lookups_by_host_service_and_check_are_case_insensitive() {
     let log = Log::new();
     log.register(web_on("N1"));
     log.register(web_on("n2"));
@@ -153,7 +154,7 @@ fn only_changes_of_a_service_raise_its_index() {
 }
 
 #[test]
-fn new_tags_of_a_service_are_a_change_of_its_checks() {
+fn changing_the_tags_of_a_service_also_updates_its_checks() {
     let log = Log::new();
     log.register(web_on("n1"));
     let tagged = Service { tags: Some(vec!["v2"]), ..service("web", "web") };
@@ -164,7 +165,7 @@ fn new_tags_of_a_service_are_a_change_of_its_checks() {
 }
 
 #[test]
-fn rows_are_counted_up_to_a_limit() {
+fn bounded_catalog_reads_report_when_the_row_limit_is_exceeded() {
     let log = Log::new();
     log.register(web_on("n1"));
     log.register(web_on("n2"));
@@ -177,7 +178,7 @@ fn rows_are_counted_up_to_a_limit() {
 }
 
 #[test]
-fn the_index_of_a_service_that_is_gone_does_not_go_back() {
+fn the_index_of_a_deregistered_service_does_not_decrease() {
     let log = Log::new();
     log.register(web_on("n1"));
     log.register(web_on("n2"));
@@ -210,7 +211,7 @@ fn a_host_that_was_renamed_keeps_nothing_under_its_old_name() {
 }
 
 #[test]
-fn a_host_is_known_by_its_id_as_long_as_it_has_this_id() {
+fn registering_a_node_id_renames_only_the_host_that_currently_has_it() {
     let log = Log::new();
     let with_id = |name, id| Registration { node: Node { id, ..node(name) }, ..Registration::default() };
     log.register(with_id("a", "ID-1"));
@@ -226,7 +227,7 @@ fn a_host_is_known_by_its_id_as_long_as_it_has_this_id() {
 }
 
 #[test]
-fn a_session_needs_its_host_and_checks_that_do_not_fail() {
+fn creating_a_session_requires_a_registered_host_and_non_critical_checks() {
     let log = Log::new();
     let session =
         |checks: &[&'static str]| Session { id: A, node: "n1", node_checks: checks.to_vec(), ..Session::default() };
@@ -241,11 +242,11 @@ fn a_session_needs_its_host_and_checks_that_do_not_fail() {
 }
 
 #[test]
-fn a_session_loses_its_locks_with_the_checks_it_depends_on() {
+fn a_session_loses_its_locks_when_one_of_its_checks_fails_or_is_removed() {
     for (node_checks, behavior, ends) in [
         (
             vec!["http"],
-            Behavior::Release,
+            SessionBehavior::Release,
             Command::Catalog(CatalogWrite::ReportCheck(CheckReport {
                 node: "n1",
                 check_id: "http",
@@ -255,15 +256,15 @@ fn a_session_loses_its_locks_with_the_checks_it_depends_on() {
         ),
         (
             vec!["http"],
-            Behavior::Delete,
+            SessionBehavior::Delete,
             Command::Catalog(CatalogWrite::Deregister(Deregistration { node: "n1", service_id: "web", check_id: "" })),
         ),
         (
             vec![],
-            Behavior::Release,
+            SessionBehavior::Release,
             Command::Catalog(CatalogWrite::Deregister(Deregistration { node: "n1", service_id: "", check_id: "" })),
         ),
-        (vec![], Behavior::Delete, Command::Session(SessionWrite::End { id: A, is_expired: false })),
+        (vec![], SessionBehavior::Delete, Command::Session(SessionWrite::End { id: A, is_expired: false })),
     ] {
         let log = Log::new();
         log.register(web_on("n1"));
@@ -277,13 +278,13 @@ fn a_session_loses_its_locks_with_the_checks_it_depends_on() {
         assert_eq!(outcome, Outcome::Written(true));
         assert_eq!(changes.keys, [Box::from(*b"leader")]);
         assert!(log.view().sessions().unwrap().is_empty(), "{ends:?}");
-        let left = (behavior == Behavior::Release).then_some((None, 1));
+        let left = (behavior == SessionBehavior::Release).then_some((None, 1));
         assert_eq!(log.holder("leader"), left, "{ends:?}");
     }
 }
 
 #[test]
-fn every_session_that_comes_or_goes_is_reported_with_the_reason() {
+fn every_created_or_ended_session_is_reported_with_the_reason() {
     let log = Log::new();
     log.register(web_on("n1"));
     let ids = [[1; 16], [2; 16], [3; 16], [4; 16], [5; 16]];
@@ -301,7 +302,7 @@ fn every_session_that_comes_or_goes_is_reported_with_the_reason() {
     ExpireSessions(&ids[..2]).encode(&mut expired);
     let (outcome, changes) = log.apply(&Command::decode(&expired).unwrap());
     assert_eq!(changes.sessions, ended(&ids[1..2], SessionEndReason::Expired));
-    assert_eq!(ExpireSessions::outcome(outcome), Ok(()), "one that is gone is no failure");
+    assert_eq!(ExpireSessions::convert_outcome(outcome), Ok(()), "one that is gone is no failure");
     assert_eq!(
         log.report("n1", "http", CheckStatus::Critical).sessions,
         ended(&ids[2..3], SessionEndReason::CheckFailed)
@@ -380,7 +381,7 @@ fn a_restore_releases_every_lock_and_lowers_no_lock_index() {
 }
 
 #[test]
-fn a_restore_ends_lock_holders_in_the_same_entry_and_keeps_their_lock_delay() {
+fn a_restore_ends_lock_holding_sessions_in_the_same_entry_and_keeps_their_lock_delay() {
     let log = Log::new();
     two_sessions(&log, 5_000_000_000);
     log.lock("k", A);
@@ -391,7 +392,7 @@ fn a_restore_ends_lock_holders_in_the_same_entry_and_keeps_their_lock_delay() {
     assert!(divide_group(&command).is_none(), "no other command may come between");
     assert!(!lacks_acl_check(&command), "a leader with access control accepts it");
     let (outcome, changes) = log.apply(&Command::decode(&command).unwrap());
-    assert_eq!(EndSessionsAndRestore::outcome(outcome), Ok(0));
+    assert_eq!(EndSessionsAndRestore::convert_outcome(outcome), Ok(0));
     assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEndReason::DestroyedByClient }]);
     assert_eq!(log.holder("k"), None);
     assert_eq!(log.lock("k", B), Outcome::Written(false));
@@ -405,7 +406,7 @@ fn records(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
         records.push((record.table, record.key.to_vec(), record.value.to_vec()));
         Ok::<(), StateError>(())
     };
-    view.records(each).unwrap();
+    view.each_record(each).unwrap();
     records
 }
 
@@ -419,7 +420,7 @@ fn no_lock_index_is_reused_after_an_index_jump() {
     log.apply(&Command::Kv(KvWrite::Delete { key: b"gone" }));
     let next = Log::new();
     let store = TestStore::new();
-    let mut loader = Loader::new(&store.store).unwrap();
+    let mut loader = RecordLoader::new(&store.store).unwrap();
     log.view().records_after_index_jump(Index::new(1_000), |record| loader.put(record)).unwrap();
     loader.finish().unwrap();
     // The state itself is changed in the same way.
@@ -446,7 +447,7 @@ fn txn(log: &Log, ops: Vec<TxnOp<'_>>) -> Result<Vec<TxnResult>, Vec<TxnFailure>
 }
 
 #[test]
-fn a_transaction_with_locks_and_services_happens_whole_or_not_at_all() {
+fn a_transaction_with_locks_and_services_is_atomic() {
     let log = Log::new();
     two_sessions(&log, 0);
     let lock = |session| TxnOp::Lock(LockWrite { acquire: true, key: b"k", value: b"v", flags: 0, session });
@@ -531,7 +532,7 @@ fn an_instance_has_the_worst_status_of_its_own_and_its_hosts_checks() {
 }
 
 #[test]
-fn a_host_is_read_with_everything_on_it_and_nothing_of_others() {
+fn reading_a_host_returns_all_its_rows_and_none_of_other_hosts() {
     let log = Log::new();
     log.register(web_on("n1"));
     log.register(web_on("n10"));
@@ -543,7 +544,7 @@ fn a_host_is_read_with_everything_on_it_and_nothing_of_others() {
 }
 
 #[test]
-fn the_newest_events_are_kept_and_their_ids_lead_to_their_indexes() {
+fn the_newest_events_are_retained_and_their_ids_encode_their_indexes() {
     let log = Log::new();
     for _ in 0..EVENTS_MAX + 2 {
         let event = Event { random_id_prefix: [9; 8], name: "Deploy", payload: b"v2", ..Event::default() };
@@ -561,7 +562,7 @@ fn the_newest_events_are_kept_and_their_ids_lead_to_their_indexes() {
 }
 
 #[test]
-fn a_prepared_query_answers_for_its_name_and_a_template_for_all_that_begin_with_it() {
+fn a_prepared_query_matches_its_exact_name_and_a_template_matches_by_prefix() {
     let log = Log::new();
     let query = |id: u8, name| PreparedQuery { id: [id; 16], name, ..PreparedQuery::default() };
     let template = |id: u8, name| PreparedQuery { is_template: true, ..query(id, name) };

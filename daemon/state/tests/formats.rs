@@ -12,12 +12,12 @@ mod records;
 use common::{TestStore, encoded};
 use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember,
-    Attribution, AuditEvent, Author, Behavior, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint,
-    CheckReport, CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities,
-    Index, JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT_POLICY_ID, Node,
-    NodeIdentity, Origin, Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RemoveAgent,
-    Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry,
-    TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken, WriteClusterRecord, Writer,
+    Attribution, AuditEvent, Author, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
+    CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, Index,
+    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT_POLICY_ID, Node, NodeIdentity,
+    Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RegistrationOrigin, RemoveAgent,
+    Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionBehavior, SessionWrite,
+    StagedEntry, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken, WriteClusterRecord, Writer,
 };
 use mangled::fuzz;
 use std::collections::BTreeMap;
@@ -213,7 +213,7 @@ fn session() -> Session<'static> {
         name: "deploy",
         node: "n",
         lock_delay_ns: 15_000_000_000,
-        behavior: Behavior::Delete,
+        behavior: SessionBehavior::Delete,
         ttl: "10s",
         ttl_ms: 10_000,
         checks: vec!["web"],
@@ -244,7 +244,7 @@ fn service() -> Service<'static> {
         weight_passing: 10,
         weight_warning: 1,
         enable_tag_override: true,
-        origin: Origin::Agent,
+        origin: RegistrationOrigin::Agent,
     }
 }
 
@@ -262,7 +262,7 @@ fn check() -> Check<'static> {
         kind: "http",
         definition: "{}",
         agent_run_spec: "{\"http\":\"http://localhost/\"}",
-        origin: Origin::ConfigFile,
+        origin: RegistrationOrigin::ConfigFile,
     }
 }
 

@@ -231,10 +231,10 @@ fn cluster_query(view: &View, words: &[&str]) -> Option<String> {
         ["token?", id] => {
             view.join_token(&token_id(id)).unwrap().as_ref().map_or_else(|| "absent".to_owned(), token_line)
         }
-        ["audit", "last", limit] => rows(view.audit(None, limit.parse().unwrap()).unwrap()),
+        ["audit", "last", limit] => rows(view.audit_rows(None, limit.parse().unwrap()).unwrap()),
         ["audit", "after", index, seq, "limit", limit] => {
             let after = AuditId { index: number(index), seq: seq.parse().unwrap() };
-            rows(view.audit(Some(after), limit.parse().unwrap()).unwrap())
+            rows(view.audit_rows(Some(after), limit.parse().unwrap()).unwrap())
         }
         ["record", key] => match view.cluster_record(word(key)).unwrap() {
             Some((value, index)) => format!("{:?} modified {index}", String::from_utf8_lossy(value)),
@@ -297,7 +297,7 @@ fn transcripts() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_transcript_plays_as_recorded() {
+fn every_golden_transcript_replays_with_its_recorded_results() {
     let paths = transcripts();
     assert!(!paths.is_empty());
     for path in paths {

@@ -6,9 +6,10 @@ mod common;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    AclChecked, Attribution, Author, Behavior, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
+    AclChecked, Attribution, Author, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
     FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session,
-    SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, prepend_times,
+    SessionBehavior, SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
+    prepend_times,
 };
 use std::cell::{Cell, RefCell};
 
@@ -47,7 +48,7 @@ impl Log {
     fn propose<P: Proposal>(&self, author: Author<'_>, keep_history: KeepHistory, proposal: &P) -> Outcome {
         let mut command = Vec::new();
         AclChecked {
-            known_revocation: Index::new(u64::MAX),
+            known_revocation_index: Index::new(u64::MAX),
             attribution: Some(Attribution { author, keep_history }),
             proposal,
         }
@@ -137,7 +138,7 @@ fn changes_by_one_author_within_a_minute_are_coalesced() {
 }
 
 #[test]
-fn a_key_that_its_author_creates_and_deletes_within_a_minute_leaves_nothing() {
+fn a_key_that_one_author_creates_and_deletes_within_a_minute_leaves_no_history() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     log.delete(ALICE, "a");
@@ -148,7 +149,7 @@ fn a_key_that_its_author_creates_and_deletes_within_a_minute_leaves_nothing() {
 }
 
 #[test]
-fn a_transaction_that_deletes_and_creates_a_key_changes_it() {
+fn deleting_and_recreating_a_key_in_one_transaction_is_recorded_as_one_change() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     let ops = vec![
@@ -178,7 +179,7 @@ fn a_lock_changes_neither_time_nor_author_of_a_value() {
     log.set(ALICE, "a", b"1");
     let node = Node { name: "n1", ..Node::default() };
     log.apply(&encoded(&Command::Catalog(CatalogWrite::Register(Registration { node, ..Registration::default() }))));
-    let session = Session { id: [9; 16], node: "n1", behavior: Behavior::Release, ..Session::default() };
+    let session = Session { id: [9; 16], node: "n1", behavior: SessionBehavior::Release, ..Session::default() };
     log.apply(&encoded(&Command::Session(SessionWrite::Create(session))));
     let lock = LockWrite { acquire: true, key: b"a", value: b"1", flags: 0, session: [9; 16] };
     assert_eq!(log.propose(BOB, KeepHistory::BestEffort, &lock), Outcome::Written(true));
@@ -248,7 +249,7 @@ fn the_oldest_changes_are_evicted_for_new_ones() {
 }
 
 #[test]
-fn values_over_a_mebibyte_are_not_kept() {
+fn values_over_a_mebibyte_are_not_kept_in_the_history() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", &vec![0; (1 << 20) + 1]);
     log.set(BOB, "a", b"2");
@@ -256,7 +257,7 @@ fn values_over_a_mebibyte_are_not_kept() {
 }
 
 #[test]
-fn a_deletion_is_kept_whole_or_not_at_all() {
+fn a_tree_deletion_is_recorded_completely_or_not_at_all() {
     let log = Log::new(VERSION_OF_AGENTS);
     let fill = |prefix: &str, count: u32| {
         for first in (0..count).step_by(1_000) {
@@ -285,7 +286,7 @@ fn a_deletion_is_kept_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_deleted_tree_is_kept_whole_even_if_its_author_has_just_written_it() {
+fn a_tree_deletion_is_recorded_completely_even_if_its_author_has_just_written_the_keys() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(BOB, "app/old", b"1");
     log.set(ALICE, "app/old", b"2");
@@ -314,7 +315,7 @@ fn an_undoable_write_is_recorded_without_coalescing_or_refused() {
 }
 
 #[test]
-fn forgetting_removes_old_values_and_prevents_new_ones() {
+fn forgetting_history_removes_old_values_and_can_exclude_a_prefix_from_recording() {
     let log = Log::new(VERSION_OF_AGENTS);
     for key in ["vault", "vault/a", "vault/b", "other"] {
         log.set(ALICE, key, b"secret");
@@ -336,7 +337,7 @@ fn forgetting_removes_old_values_and_prevents_new_ones() {
 }
 
 #[test]
-fn keeping_old_values_again_removes_none_and_ends_all_exclusions_below_the_prefix() {
+fn reenabling_history_for_a_prefix_keeps_old_values_and_ends_all_exclusions_below_it() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.forget("vault/db/", true, Some(false));
     log.forget("vault/key", false, Some(false));

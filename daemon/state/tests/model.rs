@@ -6,7 +6,7 @@ mod common;
 
 use common::{TestStore, encoded, list};
 use konsul_state::{
-    AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Loader, Outcome,
+    AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Outcome, RecordLoader,
     Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,
 };
 use proptest::prelude::*;
@@ -296,7 +296,7 @@ fn check_pieces(view: &View, prefix: &[u8], listed: &EntryList<'_>) {
     let index = (1..).find_map(|_| steps.step(view, 2).unwrap()).unwrap();
     assert_eq!((index, steps.is_empty()), (listed.index, listed.entries.is_empty()), "list {prefix:?}");
     let mut read: Vec<konsul_state::Entry<'_>> = Vec::new();
-    while let Some(next) = view.kv_after(prefix, read.last().map(|entry| entry.key)).unwrap().next() {
+    while let Some(next) = view.kv_entries_after(prefix, read.last().map(|entry| entry.key)).unwrap().next() {
         read.push(next.unwrap());
     }
     assert_eq!(read, listed.entries);
@@ -357,7 +357,7 @@ fn check_tombstones(view: &View) {
         tables.entry(r.table).or_default().insert(r.key.to_vec(), r.value.to_vec());
         Ok::<(), StateError>(())
     };
-    view.records(collect).unwrap();
+    view.each_record(collect).unwrap();
     let [kv, tombstones, by_index] = [2, 3, 4].map(|table| tables.remove(&table).unwrap_or_default());
     assert!(tombstones.keys().all(|key| !kv.contains_key(key)), "a tombstone outlived its key's return");
     let expected: Vec<_> = tombstones.iter().map(|(key, index)| [&index[..], key].concat()).collect();
@@ -500,8 +500,8 @@ impl Run {
         assert_eq!(replayed, digest, "one batch or many, with answers or without");
 
         let loaded = TestStore::new();
-        let mut loader = Loader::new(&loaded.store).unwrap();
-        view.records::<StateError>(|record| loader.put(record)).unwrap();
+        let mut loader = RecordLoader::new(&loaded.store).unwrap();
+        view.each_record::<StateError>(|record| loader.put(record)).unwrap();
         loader.finish().unwrap();
         let loaded = loaded.store.view().unwrap();
         assert_eq!(loaded.digest().unwrap(), digest, "from the log or from a snapshot");

@@ -7,8 +7,8 @@ mod common;
 use common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, Changes, CheckPoint, Command, DecodeError, DeletionTarget, Entry, FormCluster, Index, KEY_BYTES_MAX,
-    KvBatch, KvWrite, Loader, Outcome, Record, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX, TxnOp,
-    TxnResult, UpgradeCluster, VERSION_MAX,
+    KvBatch, KvWrite, Outcome, Record, RecordLoader, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX,
+    TxnOp, TxnResult, UpgradeCluster, VERSION_MAX,
 };
 use std::os::unix::fs::FileExt;
 
@@ -25,7 +25,7 @@ fn staged<'a>(key: &'a [u8], value: &'a [u8], flags: u64, create_index: u64) -> 
 }
 
 #[test]
-fn an_empty_store_shows_index_1_and_no_position() {
+fn an_empty_store_has_index_1_and_no_applied_position() {
     let node = TestStore::new();
     let view = node.store.view().unwrap();
     assert_eq!(view.kv_get(b"a").unwrap(), (None, Index::new(1)));
@@ -38,7 +38,7 @@ fn an_empty_store_shows_index_1_and_no_position() {
 }
 
 #[test]
-fn a_batch_becomes_visible_at_once_with_its_position() {
+fn a_batch_and_its_applied_position_become_visible_atomically() {
     let node = TestStore::new();
     let mut batch = node.store.batch().unwrap();
     batch.apply(Index::new(3), &encoded(&Command::Kv(set(b"a", b"1")))).unwrap();
@@ -62,7 +62,7 @@ fn a_batch_becomes_visible_at_once_with_its_position() {
 }
 
 #[test]
-fn a_batch_that_is_dropped_leaves_nothing() {
+fn a_batch_dropped_without_a_commit_changes_nothing() {
     let node = TestStore::new();
     let digest = node.store.view().unwrap().digest().unwrap();
     let mut batch = node.store.batch().unwrap();
@@ -72,7 +72,7 @@ fn a_batch_that_is_dropped_leaves_nothing() {
 }
 
 #[test]
-fn a_command_of_a_newer_version_stops_before_it_is_applied() {
+fn a_command_of_a_newer_version_fails_before_it_is_applied() {
     let node = TestStore::new();
     for (bytes, what) in [(&[2, 1][..], "command version"), (&[1, 77], "command kind"), (&[1, 1, 77], "operation")] {
         let mut batch = node.store.batch().unwrap();
@@ -157,7 +157,7 @@ fn an_index_never_goes_back_when_old_tombstones_are_reaped() {
         tombstones += u32::from(r.table == 3);
         Ok::<(), StateError>(())
     };
-    node.store.view().unwrap().records(count).unwrap();
+    node.store.view().unwrap().each_record(count).unwrap();
     assert_eq!(tombstones, 100_000);
     // The tombstone of a/2 was the oldest one.
     assert_eq!(list_index(&node, b"a/"), 6);
@@ -175,7 +175,7 @@ fn a_plain_write_keeps_a_lock_and_its_fencing_token() {
     record.extend(session);
     record.extend(b"value");
     let node = TestStore::new();
-    let mut loader = Loader::new(&node.store).unwrap();
+    let mut loader = RecordLoader::new(&node.store).unwrap();
     loader.put(Record { table: 1, key: b"format", value: &[1] }).unwrap();
     loader.put(Record { table: 2, key: b"lock", value: &record }).unwrap();
     assert_eq!(loader.finish().unwrap(), 2);
@@ -369,7 +369,7 @@ fn a_read_only_transaction_reads_one_view_and_writes_nothing() {
 }
 
 #[test]
-fn a_snapshot_keeps_a_restore_that_is_under_way() {
+fn a_snapshot_includes_the_staged_entries_of_an_unfinished_restore() {
     let (from, to) = (TestStore::new(), TestStore::new());
     let id = [4; 16];
     from.apply(2, &Command::Kv(set(b"a", b"v")));
@@ -384,8 +384,8 @@ fn a_snapshot_keeps_a_restore_that_is_under_way() {
 }
 
 fn copy(from: &Store, to: &Store) {
-    let mut loader = Loader::new(to).unwrap();
-    from.view().unwrap().records::<StateError>(|record| loader.put(record)).unwrap();
+    let mut loader = RecordLoader::new(to).unwrap();
+    from.view().unwrap().each_record::<StateError>(|record| loader.put(record)).unwrap();
     loader.finish().unwrap();
 }
 
@@ -403,7 +403,7 @@ fn the_loader_refuses_invalid_records() {
     let format = Record { table: 1, key: b"format", value: &[1] };
     let after_format = |record| {
         let node = TestStore::new();
-        let mut loader = Loader::new(&node.store).unwrap();
+        let mut loader = RecordLoader::new(&node.store).unwrap();
         loader.put(format).unwrap();
         loader.put(record).unwrap_err()
     };
@@ -418,21 +418,21 @@ fn the_loader_refuses_invalid_records() {
     assert!(matches!(newer, StateError::DamagedRecord { table: "kv", source: DecodeError::Unknown { .. } }));
 
     let node = TestStore::new();
-    let mut loader = Loader::new(&node.store).unwrap();
+    let mut loader = RecordLoader::new(&node.store).unwrap();
     let newer = loader.put(Record { value: &[2], ..format }).unwrap_err();
     assert!(matches!(newer, StateError::UnsupportedFormat { found: 2, supported: 1 }));
     drop(loader);
-    let unfinished = Loader::new(&node.store).unwrap().finish().unwrap_err();
+    let unfinished = RecordLoader::new(&node.store).unwrap().finish().unwrap_err();
     assert!(matches!(unfinished, StateError::UnsupportedFormat { found: 0, .. }));
 
     node.apply(2, &Command::Kv(set(b"a", b"v")));
-    assert!(matches!(Loader::new(&node.store), Err(StateError::TableNotEmpty { .. })));
+    assert!(matches!(RecordLoader::new(&node.store), Err(StateError::TableNotEmpty { .. })));
 }
 
 #[test]
-fn a_store_that_was_filled_halfway_is_not_opened() {
+fn a_partially_loaded_store_cannot_be_opened() {
     let node = TestStore::new();
-    let mut loader = Loader::new(&node.store).unwrap();
+    let mut loader = RecordLoader::new(&node.store).unwrap();
     for n in 0..20_000u64 {
         loader.put(Record { table: 5, key: &n.to_be_bytes(), value: b"node" }).unwrap();
     }
@@ -469,7 +469,7 @@ fn a_restore_raises_every_lock_index_above_those_of_state_and_archive() {
 }
 
 #[test]
-fn the_pages_in_use_follow_the_stored_data() {
+fn the_count_of_used_pages_grows_and_shrinks_with_the_stored_data() {
     let node = TestStore::new();
     let pages = || node.store.view().unwrap().pages_in_use().unwrap();
     let in_file = || u64::try_from(node.store.env().info().last_page_number + 1).unwrap();
@@ -496,7 +496,7 @@ fn filled(keys: impl Iterator<Item = String>, value: &[u8]) -> TestStore {
 }
 
 #[test]
-fn a_tree_that_is_deleted_in_steps_is_gone_and_nothing_else_is() {
+fn deleting_a_tree_in_steps_removes_all_its_keys_and_no_others() {
     // The keys include prefixes of other keys, long common prefixes, and neighbours on both sides.
     let tree =
         (0..40).flat_map(|n| [format!("t/{n}"), format!("t/{n}/a"), format!("t/{n}/a/b"), format!("t/long/{n:09}")]);
@@ -522,14 +522,14 @@ fn a_tree_that_is_deleted_in_steps_is_gone_and_nothing_else_is() {
 }
 
 #[test]
-fn a_large_tree_is_named_by_its_prefix_when_it_is_deleted() {
+fn a_large_tree_deletion_is_reported_to_watchers_as_one_prefix() {
     let node = filled((0..1_001).map(|n| format!("t/{n}")), b"v");
     let (_, changes) = node.apply(3, &Command::Kv(KvWrite::DeleteTree { prefix: b"t/" }));
     assert_eq!(changes, Changes { deleted_prefixes: vec![(*b"t/").into()], ..Changes::default() });
 }
 
 #[test]
-fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all_the_same() {
+fn a_transaction_over_the_result_limit_is_applied_but_returns_no_results() {
     let value = vec![7; 1 << 20];
     let keys = || (0..9).map(|n| format!("t/{n}"));
     let ops = vec![TxnOp::GetTree { prefix: b"t/" }, TxnOp::Write(set(b"a", b"1")), TxnOp::Get { key: b"a" }];
@@ -560,7 +560,7 @@ fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all
 
 /// A key also stands in branch pages, which only lookups read. Damage in a copy that a commit has left behind does no harm.
 #[test]
-fn a_damaged_key_fails_the_scan_unless_every_lookup_is_still_right() {
+fn verification_detects_every_damaged_key_that_breaks_a_lookup() {
     let node = TestStore::new();
     let keys: Vec<String> = (0..200).map(|number| format!("key/{number:03}")).collect();
     let mut batch = node.store.batch().unwrap();
@@ -571,7 +571,7 @@ fn a_damaged_key_fails_the_scan_unless_every_lookup_is_still_right() {
     batch.commit().unwrap();
     let view = node.store.view().unwrap();
     view.verify().unwrap();
-    assert_eq!(node.store.damage(), None);
+    assert_eq!(node.store.detected_damage(), None);
 
     let path = node.dir.path().join("data.mdb");
     let content = std::fs::read(&path).unwrap();
@@ -590,5 +590,5 @@ fn a_damaged_key_fails_the_scan_unless_every_lookup_is_still_right() {
     for how in ["a lookup does not find", "out of order", "do not match their checksum"] {
         assert!(found.iter().any(|error| error.contains(how)), "{how}: {found:?}");
     }
-    assert!(node.store.damage().is_some());
+    assert!(node.store.detected_damage().is_some());
 }

@@ -14,7 +14,7 @@ use konsuld::cluster::enrol::{self, Applicant, JoinOutcome};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::raft::SupportedVersions;
-use konsuld::tls::{Tls, TlsCredentials, TlsVersion};
+use konsuld::tls::{PeerTls, TlsCredentials, TlsVersion};
 use rcgen::{CertificateParams, KeyPair, SanType};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
@@ -235,7 +235,7 @@ fn the_key_of_an_agent_is_refused_where_members_connect() {
         cross_signed: Vec::new(),
     };
     // This client does not offer the protocol of agents.
-    let called = call(Tls::from_credentials(&material, TlsVersion::V1_3).unwrap(), &agent.name, 2, server);
+    let called = call(PeerTls::from_credentials(&material, TlsVersion::V1_3).unwrap(), &agent.name, 2, server);
     assert!(called.is_err(), "{called:?}");
     wait_audited(server, "peer.refused", &["certificate"]);
 }

@@ -18,7 +18,7 @@ use konsuld::cluster::token::{Purpose, Token};
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{LocalIdentity, Pool, Transport, enrol};
 use konsuld::raft_types::NodeInfo;
-use konsuld::tls::{JoinTrust, MemberId, Tls, TlsCredentials, TlsVersion};
+use konsuld::tls::{JoinTrust, MemberId, PeerTls, TlsCredentials, TlsVersion};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -130,7 +130,7 @@ impl Attacker {
         };
         let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
         let material = TlsCredentials { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
-        Transport::Tls(Tls::from_credentials(&material, TlsVersion::V1_3).unwrap())
+        Transport::Tls(PeerTls::from_credentials(&material, TlsVersion::V1_3).unwrap())
     }
 
     /// Tries tokens with wrong secrets as fast as possible, until there were enough guesses and the other threads are done. Returns the
@@ -213,7 +213,11 @@ fn tries_certificates(evil: &Attacker, leader: &Node, cluster: &Cluster) {
         (cluster.nodes[cluster.followers()[0]].data_dir.clone(), &cluster.nodes[cluster.followers()[1]]);
     let stolen = IdentityFiles::in_data_dir(&stolen).load().unwrap().unwrap();
     let other = victim.status().unwrap().node.id;
-    evil.call_as_member(Transport::Tls(Tls::from_credentials(&stolen, TlsVersion::V1_3).unwrap()), other, &victim.name);
+    evil.call_as_member(
+        Transport::Tls(PeerTls::from_credentials(&stolen, TlsVersion::V1_3).unwrap()),
+        other,
+        &victim.name,
+    );
     wait_audited(leader, "peer.refused", "handshake");
 }
 

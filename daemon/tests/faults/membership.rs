@@ -9,7 +9,7 @@ use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_
 use bytes::Bytes;
 use konsul_api::cluster::{ClusterStatus, ErrorResponse, MembershipResponse};
 use konsuld::peer::CallError;
-use konsuld::tls::{Tls, TlsConfig, TlsVersion};
+use konsuld::tls::{PeerTls, TlsConfig, TlsVersion};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ fn error_text(reply: &Reply, status: u16) -> String {
 fn call_as(cluster: &Cluster, node: &Node, id: u64, to: &Node) -> Result<Bytes, CallError> {
     let file = |end: &str| cluster.dir.join(format!("{}.{end}", node.name));
     let (cert_file, key_file, ca_file) = (file("pem"), file("key"), cluster.dir.join("ca.pem"));
-    let tls = Tls::open(TlsConfig { cert_file, key_file, ca_file, min_version: TlsVersion::V1_3 }).unwrap();
+    let tls = PeerTls::open(TlsConfig { cert_file, key_file, ca_file, min_version: TlsVersion::V1_3 }).unwrap();
     call(tls, &node.name, id, to)
 }
 

@@ -34,7 +34,7 @@ async fn refused(token: &Token, node: &Node, me: &Applicant) -> (RefusalCode, St
 /// Returns the outcomes of all audit rows about joining, the oldest first.
 fn audit_outcomes(node: &Node) -> Vec<String> {
     let view = node.consensus.state().view().unwrap();
-    let rows = view.audit(None, 1_000).unwrap();
+    let rows = view.audit_rows(None, 1_000).unwrap();
     rows.iter().filter(|row| row.event.event == "join").map(|row| row.event.outcome.to_owned()).collect()
 }
 

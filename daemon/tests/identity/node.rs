@@ -17,7 +17,7 @@ use konsuld::issuer::Issuer;
 use konsuld::leader::{self, LeaderDeps};
 use konsuld::metrics::Metrics;
 use konsuld::peer::{
-    Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, QuorumStatus, Transport, serve,
+    LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
 use konsuld::raft::{AutopilotConfig, Consensus, ConsensusInputs, RaftConfig, RequestingMember, SupportedVersions};
 use konsuld::raft_types::{
@@ -25,7 +25,7 @@ use konsuld::raft_types::{
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use konsuld::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
-use konsuld::tls::{MemberId, Tls, TlsCredentials, TlsVersion};
+use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
 use konsuld::watch::Watches;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -78,7 +78,7 @@ impl PeerHandler for Handler {
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: QuorumStatus,
+        leader: LeaderQuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.consensus.peer_server().append(request, leader).await
     }
@@ -234,7 +234,7 @@ impl Node {
         if fresh {
             storage.become_member(identity.clone()).await.unwrap();
         }
-        let tls = Tls::from_credentials(&material, TlsVersion::V1_3).unwrap();
+        let tls = PeerTls::from_credentials(&material, TlsVersion::V1_3).unwrap();
         let local = LocalIdentity { cluster_id: Some(CLUSTER), node_id, name: name.clone(), epoch: 0 };
         let pool = Pool::new(Transport::Tls(tls.clone()), local.clone(), metrics.peer.clone(), &Handle::current());
         let (data_dir, state_dir) = (dir.path().to_owned(), dir.path().join("state"));

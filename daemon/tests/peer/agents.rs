@@ -4,7 +4,7 @@ use crate::cluster_ca::{material, new_ca, transport};
 use crate::fake::{CLUSTER, Server};
 use crate::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
-use konsuld::tls::{AgentProtocol, AgentTls, Tls, TlsVersion};
+use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::NamedGroup;
 use sha2::{Digest as _, Sha256};
@@ -67,7 +67,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     }
     assert!(connect(&server, &host, ca.public_key_pin()).await.is_err(), "one address has no more places");
 
-    let member = Tls::from_credentials(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
+    let member = PeerTls::from_credentials(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
     member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
     assert!(hosts.try_join_next().is_none(), "a handshake was computed on the runtime of consensus");
 
@@ -85,7 +85,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
 async fn an_agent_trusts_only_its_pinned_ca() {
     let (ca, other) = (new_ca(), new_ca());
     let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
-    let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
+    let newcomer = Transport::Tls(PeerTls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), newcomer] {
         let server = Server::start(transport).await;
         assert!(connect(&server, &host, ca.public_key_pin()).await.is_err());

@@ -141,7 +141,7 @@ async fn a_node_left_from_before_a_recovery_is_refused() {
 async fn tls_1_1_is_refused() {
     let ca = new_ca();
     for min_version in [konsuld::tls::TlsVersion::V1_2, konsuld::tls::TlsVersion::V1_3] {
-        let tls = konsuld::tls::Tls::from_credentials(&material(&ca, 1, "alpha"), min_version).unwrap();
+        let tls = konsuld::tls::PeerTls::from_credentials(&material(&ca, 1, "alpha"), min_version).unwrap();
         let server = Server::start(konsuld::peer::Transport::Tls(tls)).await;
         let mut raw = TcpStream::connect(server.address).await.unwrap();
         raw.write_all(&tls_1_1_hello()).await.unwrap();

@@ -1,6 +1,6 @@
 //! A certificate authority and certificates for nodes, created for one test.
 
-use konsuld::tls::{Tls, TlsConfig, TlsVersion};
+use konsuld::tls::{PeerTls, TlsConfig, TlsVersion};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType};
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -45,7 +45,7 @@ impl TestCa {
         self.issue(name, &TestCa::params(&[&format!("konsul://node/{name}")]))
     }
 
-    pub(crate) fn tls(&self, name: &str) -> Tls {
-        Tls::open(self.config(name)).unwrap()
+    pub(crate) fn tls(&self, name: &str) -> PeerTls {
+        PeerTls::open(self.config(name)).unwrap()
     }
 }

@@ -4,7 +4,7 @@ use crate::fake::CLUSTER;
 use konsuld::clock::Clock;
 use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
 use konsuld::peer::{LocalIdentity, Transport};
-use konsuld::tls::{MemberId, Tls, TlsCredentials, TlsVersion};
+use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
 use std::time::Duration;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
@@ -39,8 +39,8 @@ pub(crate) fn material(ca: &Ca, node_id: u64, name: &str) -> TlsCredentials {
     issued(ca, node_id, name, Duration::ZERO)
 }
 
-pub(crate) fn tls(material: &TlsCredentials) -> Tls {
-    Tls::from_credentials(material, TlsVersion::V1_3).unwrap()
+pub(crate) fn tls(material: &TlsCredentials) -> PeerTls {
+    PeerTls::from_credentials(material, TlsVersion::V1_3).unwrap()
 }
 
 pub(crate) fn transport(material: &TlsCredentials) -> Transport {

@@ -5,7 +5,7 @@ use crate::fake::{Server, connect_as, echo_response};
 use crate::refused::{CLOSE_TIMEOUT, assert_only_welcome, hello};
 use bytes::Bytes;
 use konsuld::peer::{EnrolError, Transport, enrol};
-use konsuld::tls::{JoinTrust, MemberId, Tls, TlsVersion, connect_to_join};
+use konsuld::tls::{JoinTrust, MemberId, PeerTls, TlsVersion, connect_to_join};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -47,7 +47,7 @@ async fn a_server_of_another_ca_than_the_pinned_one_receives_nothing() {
     // certificate; and a node that is in no cluster.
     let mut beside = material(&other, 1, "alpha");
     beside.roots.push(ca.certificate().clone());
-    let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
+    let newcomer = Transport::Tls(PeerTls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), transport(&beside), newcomer] {
         let server = Server::start(transport).await;
         let error = enrol(&server.info.peer_address, &JoinTrust::Pinned(ca.public_key_pin()), requested, LONG_TIMEOUT)
@@ -79,7 +79,7 @@ async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
 
 #[tokio::test]
 async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else() {
-    let newcomer = Tls::without_certificate(TlsVersion::V1_3).unwrap();
+    let newcomer = PeerTls::without_certificate(TlsVersion::V1_3).unwrap();
     let server = Server::start_at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
     let enrolled =
         enrol(&server.info.peer_address, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG_TIMEOUT)

@@ -4,8 +4,8 @@ use crate::certs::TestCa;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{
-    AgentConnection, Encryption, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, QuorumStatus,
-    Transport, serve,
+    AgentConnection, Encryption, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity,
+    Pool, Transport, serve,
 };
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
@@ -74,7 +74,7 @@ impl PeerHandler for Handler {
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        _leader: QuorumStatus,
+        _leader: LeaderQuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         let term = request.vote.leader_id.term;
         self.appends.lock().unwrap().push(request);

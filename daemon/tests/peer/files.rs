@@ -4,14 +4,14 @@ use crate::certs::TestCa;
 use crate::fake::{Server, client_identity, connect_as};
 use bytes::Bytes;
 use konsuld::peer::Transport;
-use konsuld::tls::{Tls, TlsConfig, TlsError};
+use konsuld::tls::{PeerTls, TlsConfig, TlsError};
 use std::time::Duration;
 
 #[test]
 fn each_unusable_file_is_named_with_its_own_error() {
     let ca = TestCa::new();
     let good = ca.config("alpha");
-    let refused = |config: TlsConfig| Tls::open(config).unwrap_err();
+    let refused = |config: TlsConfig| PeerTls::open(config).unwrap_err();
 
     let error = refused(TlsConfig { cert_file: ca.path("absent.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::Read { .. }) && error.to_string().contains("absent.pem"), "{error}");
@@ -60,7 +60,7 @@ fn files_are_read_as_editors_of_windows_save_them() {
             copy
         };
         let (cert_file, key_file, ca_file) = (saved(&good.cert_file), saved(&good.key_file), saved(&good.ca_file));
-        Tls::open(TlsConfig { cert_file, key_file, ca_file, ..good.clone() }).unwrap();
+        PeerTls::open(TlsConfig { cert_file, key_file, ca_file, ..good.clone() }).unwrap();
     }
 }
 
@@ -73,7 +73,7 @@ fn no_certificate_of_concatenated_files_is_lost() {
     for joint in ["", "\n\u{feff}"] {
         let ca_file = ca.path("joined.pem");
         std::fs::write(&ca_file, format!("{}{joint}{second}", first.trim_end())).unwrap();
-        let tls = Tls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
+        let tls = PeerTls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
         assert_eq!(tls.credentials().unwrap().roots.len(), 2, "{joint:?}");
     }
 }
@@ -121,7 +121,7 @@ async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
     let server = Server::start(Transport::Tls(tls.clone())).await;
     let cert_file = ca.path("alpha.pem");
     std::fs::write(&cert_file, "damaged").unwrap();
-    let reload = || tls.stage(tls.files().unwrap()).map(|fresh| tls.activate(fresh));
+    let reload = || tls.stage(tls.file_config().unwrap()).map(|fresh| tls.activate(fresh));
     assert!(matches!(reload(), Err(TlsError::MissingPemBlock { .. })));
     let call = |name: &'static str, id| {
         let pool = connect_as(

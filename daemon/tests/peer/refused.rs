@@ -52,7 +52,7 @@ async fn a_node_of_another_ca_is_refused() {
     // Now the client trusts the server, but the server does not trust the client.
     let mut config = stranger.config("beta");
     config.ca_file = _ca.path("ca.pem");
-    let pool = connect_as(Transport::Tls(konsuld::tls::Tls::open(config).unwrap()), client_identity());
+    let pool = connect_as(Transport::Tls(konsuld::tls::PeerTls::open(config).unwrap()), client_identity());
     let error = refusal(&pool, &server.info, 1).await;
     assert!(matches!(*error, ConnectError::Tls { .. } | ConnectError::Handshake { .. }), "{error:?}");
     assert_eq!(server.handler.handshakes.load(std::sync::atomic::Ordering::SeqCst), 0, "it never came to a handshake");
@@ -206,7 +206,7 @@ async fn tls_1_2_is_welcome_where_it_is_permitted() {
     let ca = TestCa::new();
     let mut config = ca.config("alpha");
     config.min_version = konsuld::tls::TlsVersion::V1_2;
-    let server = Server::start(Transport::Tls(konsuld::tls::Tls::open(config).unwrap())).await;
+    let server = Server::start(Transport::Tls(konsuld::tls::PeerTls::open(config).unwrap())).await;
     let old = connect_raw(&ca, &server, Some("beta"), &[&rustls::version::TLS12]).await.unwrap();
     drop(old);
     let pool = connect_as(Transport::Tls(ca.tls("gamma")), identity(Some(CLUSTER), 3, "gamma"));

@@ -3,7 +3,7 @@
 use crate::cluster_ca::{material, new_ca};
 use crate::fake::Server;
 use konsuld::peer::Transport;
-use konsuld::tls::{Tls, TlsVersion};
+use konsuld::tls::{PeerTls, TlsVersion};
 use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -67,7 +67,7 @@ async fn versions_below_the_minimum_are_refused_and_the_minimum_is_taken() {
     ];
     for (min_version, minor, taken) in table {
         for permissive in [false, true] {
-            let tls = Tls::from_credentials(&own, min_version).unwrap();
+            let tls = PeerTls::from_credentials(&own, min_version).unwrap();
             let transport = if permissive { Transport::OptionalTls(tls) } else { Transport::Tls(tls) };
             let server = Server::start(transport).await;
             let answered = response_type(&server, minor).await;

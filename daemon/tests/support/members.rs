@@ -8,7 +8,7 @@ use konsul_api::cluster::{ClusterStatus, Member};
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{CallError, LocalIdentity, Pool, Transport};
 use konsuld::raft_types::NodeInfo;
-use konsuld::tls::Tls;
+use konsuld::tls::PeerTls;
 use std::net::SocketAddr;
 use tokio::runtime::Handle;
 
@@ -42,7 +42,7 @@ pub(crate) fn wait_audited(node: &Node, event: &str, parts: &[&str]) -> AuditRow
 }
 
 /// Connects to `to` as a member with this name and id.
-pub(crate) fn call(tls: Tls, name: &str, id: u64, to: &Node) -> Result<Bytes, CallError> {
+pub(crate) fn call(tls: PeerTls, name: &str, id: u64, to: &Node) -> Result<Bytes, CallError> {
     let status = to.status().unwrap();
     let cluster_id = Some(*uuid::Uuid::parse_str(&status.cluster_id).unwrap().as_bytes());
     let local = LocalIdentity { cluster_id, node_id: id, name: name.to_owned(), epoch: 0 };

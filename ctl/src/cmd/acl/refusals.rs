@@ -32,9 +32,10 @@ pub(crate) struct Refusals {
 
 pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
     let response = context.client.send_ok(&ApiRequest::get("/v1/acl/refusals")).await?;
-    let forgotten: u64 = response.header(headers::DROPPED_REFUSALS).and_then(|count| count.parse().ok()).unwrap_or(0);
+    let forgotten: u64 =
+        response.header(headers::DROPPED_DENIAL_COUNT).and_then(|count| count.parse().ok()).unwrap_or(0);
     let unreached = response.header(headers::UNREACHED_SERVERS).map(str::to_owned);
-    let since = response.header(headers::REFUSALS_RECORDED_SINCE).map(str::to_owned);
+    let since = response.header(headers::DENIALS_RECORDED_SINCE).map(str::to_owned);
     let refusals: Vec<PermissionDenial> = response.json().await?;
     if forgotten > 0 {
         let text = format!(

@@ -63,7 +63,7 @@ fn show(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
         let filters = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
         let filters = filters.iter().filter(|(_, filter)| !filter.is_empty());
         let filters: Vec<String> = filters.map(|(what, filter)| format!("{what} {filter}")).collect();
-        output::row(&[&event.l_time, &event.name, &text::escape_text(&event.payload), &filters.join(", ")])
+        output::row(&[&event.l_time, &event.name, &text::escape_multiline(&event.payload), &filters.join(", ")])
     };
     let columns = ["INDEX", "NAME", "PAYLOAD", "ONLY FOR"];
     context.output.print_list(&events, "no events", || output::table(&columns, events.iter().map(row)))

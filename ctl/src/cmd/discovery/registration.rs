@@ -161,7 +161,7 @@ fn print_outcome(response: &ApiResponse<'_>, state: &str, what: &str, context: &
 }
 
 fn is_pending(response: &ApiResponse<'_>) -> bool {
-    response.header(headers::CHANGE_PENDING).is_some()
+    response.header(headers::REGISTRATION_PENDING).is_some()
 }
 
 async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {

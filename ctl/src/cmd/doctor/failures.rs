@@ -3,7 +3,7 @@
 use super::finding::{Finding, FindingLevel, SUDO_REMEDY, ok, unknown, warning};
 use crate::{context::Context, output::with_age, path::Path};
 use konsul_api::{
-    problems::{Problem, ProblemKind, Problems, Reason},
+    problems::{Problem, ProblemKind, ProblemReason, Problems},
     time::rfc3339,
 };
 
@@ -20,10 +20,9 @@ pub(super) async fn fetch(context: &Context) -> Option<Problems> {
 
 /// Returns whether the response is from the time without a leader. An agent may have cached an older one.
 pub(super) fn reports_no_leader(response: &Problems) -> bool {
-    response
-        .problems
-        .iter()
-        .any(|problem| problem.reason.map_or(problem.kind == ProblemKind::Quorum, |reason| reason == Reason::NoLeader))
+    response.problems.iter().any(|problem| {
+        problem.reason.map_or(problem.kind == ProblemKind::Quorum, |reason| reason == ProblemReason::NoLeader)
+    })
 }
 
 /// Returns one finding for each cause. They are warnings, because the doctor's exit code is about the cluster and not about its services.

@@ -19,7 +19,7 @@ use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, exit::E
 use agent::DetectedNode;
 use finding::{Finding, FindingLevel};
 use host::DaemonProcess;
-use konsul_api::text::{escape_name, escape_text};
+use konsul_api::text::{escape_multiline, escape_single_line};
 use serde::Serialize;
 use settings::Settings;
 use std::path::PathBuf;
@@ -115,10 +115,10 @@ fn describe(report: &Report) -> String {
     let lines: Vec<String> = to_do
         .into_iter()
         .map(|finding| {
-            let remedy = escape_text(finding.remedy.as_deref().unwrap_or_default().as_bytes());
+            let remedy = escape_multiline(finding.remedy.as_deref().unwrap_or_default().as_bytes());
             format!("{} ({}): {remedy}", finding.check, finding.verdict.as_str())
         })
         .collect();
-    let first = format!("{}.\n\n{table}", escape_name(report.headline.as_bytes()));
+    let first = format!("{}.\n\n{table}", escape_single_line(report.headline.as_bytes()));
     if lines.is_empty() { first } else { format!("{first}\n\nWhat to do:\n  {}", lines.join("\n  ")) }
 }

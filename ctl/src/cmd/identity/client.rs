@@ -7,7 +7,7 @@ use crate::{
     output,
     path::Path,
 };
-use konsul_api::identity::{Client, ClientRequest, DeleteResponse, Tenant};
+use konsul_api::identity::{DeleteResponse, Tenant, TenantClient, TenantClientRequest};
 
 /// `konsulctl client …`.
 #[derive(Debug, clap::Subcommand)]
@@ -105,28 +105,38 @@ impl ClientName {
 pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<Exit> {
     match clients {
         Clients::Create { client, audience, scope } => {
-            let request = ClientRequest { audiences: Some(audience), scopes: Some(scope), enabled: None };
+            let request = TenantClientRequest { audiences: Some(audience), scopes: Some(scope), enabled: None };
             create(&client, &request, context).await
         }
         Clients::List(of) => list(&of, context).await,
         Clients::Show(client) => context.send_and_print(&ApiRequest::get(client.path("client")), describe).await,
         Clients::Set { client, audience, scope, no_scopes } => {
-            let request = ClientRequest {
+            let request = TenantClientRequest {
                 audiences: (!audience.is_empty()).then_some(audience),
                 scopes: (no_scopes || !scope.is_empty()).then_some(scope),
                 enabled: None,
             };
-            if request == ClientRequest::default() {
+            if request == TenantClientRequest::default() {
                 return Err(usage_error("specify the change with --audience, --scope or --no-scopes"));
             }
             update_client(&client, &request, context).await
         }
         Clients::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
         Clients::Disable(client) => {
-            update_client(&client, &ClientRequest { enabled: Some(false), ..ClientRequest::default() }, context).await
+            update_client(
+                &client,
+                &TenantClientRequest { enabled: Some(false), ..TenantClientRequest::default() },
+                context,
+            )
+            .await
         }
         Clients::Enable(client) => {
-            update_client(&client, &ClientRequest { enabled: Some(true), ..ClientRequest::default() }, context).await
+            update_client(
+                &client,
+                &TenantClientRequest { enabled: Some(true), ..TenantClientRequest::default() },
+                context,
+            )
+            .await
         }
         Clients::Delete(client) => {
             let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
@@ -135,8 +145,9 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
     }
 }
 
-async fn create(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
-    let made: Client = context.client.send_for_json(&ApiRequest::post(client.path("client")).json(request)?).await?;
+async fn create(client: &ClientName, request: &TenantClientRequest, context: &Context) -> anyhow::Result<Exit> {
+    let made: TenantClient =
+        context.client.send_for_json(&ApiRequest::post(client.path("client")).json(request)?).await?;
     context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
     let tenant = Path::of_object("/v1/identity/tenant/", &client.of.tenant);
     let Tenant { issuer, .. } = context.client.get(tenant).await?;
@@ -149,8 +160,8 @@ async fn create(client: &ClientName, request: &ClientRequest, context: &Context)
 
 async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::of_object("/v1/identity/clients/", &of.tenant);
-    let all: Vec<Client> = context.client.get(path).await?;
-    let row = |client: &Client| {
+    let all: Vec<TenantClient> = context.client.get(path).await?;
+    let row = |client: &TenantClient| {
         let secrets = client.secrets.last().map(|newest| format!("{}, newest {newest}", client.secrets.len()));
         let secrets = secrets.as_deref().unwrap_or("none");
         let (audiences, scopes) = (client.audiences.join(" "), client.scopes.join(" "));
@@ -160,7 +171,7 @@ async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
     context.output.print_result(&all, || output::table(&columns, all.iter().map(row)))
 }
 
-fn describe(client: &Client) -> String {
+fn describe(client: &TenantClient) -> String {
     output::format_fields(&[
         ("Client", client.id.clone()),
         ("Enabled", output::yes_no(client.enabled).to_owned()),
@@ -171,18 +182,18 @@ fn describe(client: &Client) -> String {
     ])
 }
 
-async fn update_client(client: &ClientName, request: &ClientRequest, context: &Context) -> anyhow::Result<Exit> {
+async fn update_client(client: &ClientName, request: &TenantClientRequest, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put(client.path("client")).json(request)?;
-    context.send_and_print(&request, |_: &Client| format!("changed: {}", client.id)).await
+    context.send_and_print(&request, |_: &TenantClient| format!("changed: {}", client.id)).await
 }
 
 async fn add_or_delete_secret(client: &ClientName, delete_old: bool, context: &Context) -> anyhow::Result<Exit> {
     let path = client.path("secret");
     if delete_old {
-        let deleted = |_: &Client| format!("deleted: only the newest secret of {} is valid", client.id);
+        let deleted = |_: &TenantClient| format!("deleted: only the newest secret of {} is valid", client.id);
         return context.send_and_print(&ApiRequest::delete(path), deleted).await;
     }
-    let made: Client = context.client.send_for_json(&ApiRequest::post(path)).await?;
+    let made: TenantClient = context.client.send_for_json(&ApiRequest::post(path)).await?;
     context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
     context.output.note(
         "The older secret is still valid. When the application uses the new one, delete the older one with \

@@ -67,7 +67,7 @@ impl Format {
             }
             Self::Consul => {
                 let Some(key) = entry.key_text() else {
-                    let name = text::escape_name(&entry.name()?);
+                    let name = text::escape_single_line(&entry.name()?);
                     bail!(
                         "the key '{name}' is not UTF-8 text, which Consul's format cannot hold; export without --format consul"
                     );

@@ -63,7 +63,7 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
     history.changes.truncate(limit);
     context.output.print_result(&history, || {
         if args.recurse {
-            return changes_table(&history.changes, "KEY", |change| text::escape_name(change.name()));
+            return changes_table(&history.changes, "KEY", |change| text::escape_single_line(change.name()));
         }
         let value =
             |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(value_as_table_cell);

@@ -48,7 +48,7 @@ impl AsRef<[u8]> for Key {
 /// Prints the key on one line, without control characters that a terminal would interpret.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&text::escape_name(&self.0))
+        f.write_str(&text::escape_single_line(&self.0))
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) async fn run(wanted: &ListQuery<'_>, context: &Context) -> anyhow::Re
     let lines: Vec<Vec<u8>> = exact_keys(names, wanted, context)
         .await?
         .iter()
-        .map(|name| escape_if_terminal(name, text::escape_name))
+        .map(|name| escape_if_terminal(name, text::escape_single_line))
         .collect();
     context.output.print_line(lines.join(&b'\n'))?;
     Ok(Exit::Done)

@@ -213,7 +213,7 @@ async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
     } else if get.detailed {
         context.output.print_line(describe_entry(&entry))?;
     } else {
-        context.output.print_line(escape_if_terminal(&entry.value, text::escape_text))?;
+        context.output.print_line(escape_if_terminal(&entry.value, text::escape_multiline))?;
     }
     Ok(Exit::Done)
 }
@@ -229,7 +229,7 @@ async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context)
         note_if_not_normalized(prefix, context);
     }
     let row = |e: &KvEntry| {
-        output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &value_as_table_cell(&e.value)])
+        output::row(&[&text::escape_single_line(e.name()), &e.modify_index, &e.flags, &value_as_table_cell(&e.value)])
     };
     context
         .output
@@ -399,7 +399,7 @@ fn read_value_argument(given: &str) -> anyhow::Result<Bytes> {
 
 fn describe_entry(entry: &KvEntry) -> String {
     let mut pairs = vec![
-        ("Key", text::escape_name(entry.name())),
+        ("Key", text::escape_single_line(entry.name())),
         ("Flags", entry.flags.to_string()),
         ("Create index", entry.create_index.to_string()),
         ("Modify index", entry.modify_index.to_string()),
@@ -409,6 +409,6 @@ fn describe_entry(entry: &KvEntry) -> String {
         pairs.push(("Locked by", holder.clone()));
     }
     pairs.push(("Bytes", entry.value.len().to_string()));
-    pairs.push(("Value", text::escape_text(&entry.value)));
+    pairs.push(("Value", text::escape_multiline(&entry.value)));
     output::format_fields(&pairs)
 }

@@ -145,5 +145,7 @@ fn print(event: Event, key: &[u8], entry: Option<&KvEntry>, context: &Context) -
     let word = format!("{} ", ApiName(event));
     let rest = entry
         .map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, value_as_table_cell(&entry.value)));
-    context.output.print_line([word.as_bytes(), &escape_if_terminal(key, text::escape_name), rest.as_bytes()].concat())
+    context
+        .output
+        .print_line([word.as_bytes(), &escape_if_terminal(key, text::escape_single_line), rest.as_bytes()].concat())
 }

@@ -7,7 +7,7 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{MemberSurvey, RecoverPlan, RecoverResponse, RejoinResponse, StoppedNode},
+    recover::{PreRecoverySurvey, RecoverPlan, RecoverResponse, RejoinResponse, StoppedNode},
 };
 use serde::de::DeserializeOwned;
 use std::{
@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Asks these members in the name of this node, which may be running.
-    pub(super) fn survey_members(&self, members: &[ArchivedMember]) -> anyhow::Result<MemberSurvey> {
+    pub(super) fn survey_members(&self, members: &[ArchivedMember]) -> anyhow::Result<PreRecoverySurvey> {
         self.run_data_command(&["survey"], &serde_json::to_vec(members)?)
     }
 

@@ -9,7 +9,7 @@ use konsul_api::{
     epoch::are_conflicting,
     number::majority,
     number::to_u64,
-    recover::{MemberReply, RecoverPlan, StoppedNode, SurveyedMember},
+    recover::{RecoverPlan, StoppedNode, SurveyReply, SurveyedMember},
 };
 
 /// Chooses the survivor: the undamaged node of the newest epoch with the longest log.
@@ -75,7 +75,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
 
 /// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
 pub(super) fn with_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) -> RecoverPlan {
-    let runs = |name: &String| requested.iter().any(|it| it.name == *name && matches!(it.reply, MemberReply::Runs(_)));
+    let runs = |name: &String| requested.iter().any(|it| it.name == *name && matches!(it.reply, SurveyReply::Runs(_)));
     plan.missing.retain(|name| !runs(name));
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
     plan.warnings = warnings(&plan.survivor, &plan.nodes, &plan.missing, majority(voters));

@@ -6,7 +6,7 @@
 use crate::exit::precondition_error;
 use konsul_api::{
     number::majority,
-    recover::{LogPosition, MemberReply, MemberSurvey, StoppedNode, SurveyedMember},
+    recover::{LogPosition, PreRecoverySurvey, StoppedNode, SurveyReply, SurveyedMember},
 };
 
 /// The risks that the user accepts.
@@ -28,28 +28,28 @@ pub(super) struct Risks {
 }
 
 /// Returns the names of the members whose reply meets the condition, or `None` if there is no such member.
-fn member_names_where(survey: &MemberSurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> Option<String> {
+fn member_names_where(survey: &PreRecoverySurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> Option<String> {
     let names: Vec<&str> = survey.members.iter().filter(|it| is_meant(it)).map(|it| it.name.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Returns the end of the log of a member that answers.
 pub(super) fn last_position(member: &SurveyedMember) -> Option<LogPosition> {
-    if let MemberReply::Runs(last) = member.reply { Some(last) } else { None }
+    if let SurveyReply::Runs(last) = member.reply { Some(last) } else { None }
 }
 
 /// Returns the reason why a member could not be asked.
 pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
     match &member.reply {
-        MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(why),
-        MemberReply::Expired => Some("it runs, but a certificate has expired"),
-        MemberReply::Runs(_) | MemberReply::NewerEpoch | MemberReply::OlderEpoch | MemberReply::Removed => None,
+        SurveyReply::Silent(why) | SurveyReply::Unreachable(why) => Some(why),
+        SurveyReply::Expired => Some("it runs, but a certificate has expired"),
+        SurveyReply::Runs(_) | SurveyReply::NewerEpoch | SurveyReply::OlderEpoch | SurveyReply::Removed => None,
     }
 }
 
-fn working_majority_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn working_majority_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
     let responses = |member: &SurveyedMember| {
-        member.voter && (last_position(member).is_some() || member.reply == MemberReply::Expired)
+        member.voter && (last_position(member).is_some() || member.reply == SurveyReply::Expired)
     };
     let others = member_names_where(survey, responses)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
@@ -63,7 +63,7 @@ fn working_majority_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<St
     })
 }
 
-fn lost_writes_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn lost_writes_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
     let (last, name) = survey.members.iter().filter_map(|member| Some((last_position(member)?, &member.name))).max()?;
     (last > here.last).then(|| {
         format!(
@@ -73,21 +73,21 @@ fn lost_writes_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String>
     })
 }
 
-fn two_clusters_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
-    if let Some(names) = member_names_where(survey, |member| member.reply == MemberReply::Removed) {
+fn two_clusters_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
+    if let Some(names) = member_names_where(survey, |member| member.reply == SurveyReply::Removed) {
         return Some(format!(
             "according to {names}, the cluster has removed {} and continued without it: run this on a member",
             here.name
         ));
     }
-    let names = member_names_where(survey, |member| member.reply == MemberReply::NewerEpoch)?;
+    let names = member_names_where(survey, |member| member.reply == SurveyReply::NewerEpoch)?;
     Some(format!(
         "the cluster was recovered already, and continues on {names}: create a token there, and run `konsulctl recover \
          rejoin -` here"
     ))
 }
 
-fn missing_sealing_key_risk(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
+fn missing_sealing_key_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
     survey.lacks_sealing_key.then(|| {
         format!(
             "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
@@ -106,7 +106,7 @@ fn refuse_if_any(reasons: impl IntoIterator<Item = (Option<String>, &'static str
 
 impl Risks {
     /// Checks the replies. `here`: the node of this host.
-    pub(super) fn check(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
+    pub(super) fn check(&self, here: &StoppedNode, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
         let majority = working_majority_risk(here, survey).filter(|_| !self.allow_ending_majority);
         let recovered = two_clusters_risk(here, survey).filter(|_| !self.allow_two_clusters);
         // The advice to run the command on another host would be wrong while a cluster works.
@@ -124,7 +124,7 @@ impl Risks {
 
     /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
     /// of `here` is that of the take-over.
-    pub(super) fn check_resumed_recovery(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
+    pub(super) fn check_resumed_recovery(&self, here: &StoppedNode, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
         let has_more =
             |member: &SurveyedMember| last_position(member).is_some_and(|last| last.index >= here.last.index);
         let newer = member_names_where(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
@@ -138,7 +138,7 @@ impl Risks {
     }
 
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
-    pub(super) fn check_still_reachable(&self, again: &MemberSurvey) -> anyhow::Result<()> {
+    pub(super) fn check_still_reachable(&self, again: &PreRecoverySurvey) -> anyhow::Result<()> {
         let is_gone = |member: &SurveyedMember| unreachable_reason(member).is_some();
         let why = member_names_where(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
             format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
@@ -150,12 +150,12 @@ impl Risks {
     /// accounted for the member with this name.
     pub(super) fn check_none_stopped(
         &self,
-        survey: &MemberSurvey,
+        survey: &PreRecoverySurvey,
         is_known: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
         let why = survey.members.iter().find_map(|member| {
             let (name, why) = (&member.name, unreachable_reason(member)?);
-            let is_up = !matches!(member.reply, MemberReply::Unreachable(_));
+            let is_up = !matches!(member.reply, SurveyReply::Unreachable(_));
             (is_up && !is_known(name) && !self.allow_two_clusters).then(|| {
                 format!(
                     "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: \
@@ -170,20 +170,20 @@ impl Risks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use MemberReply::{Expired, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
+    use SurveyReply::{Expired, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
     use konsul_api::archive::ArchivedMember;
 
-    fn reply_at(term: u64, index: u64) -> MemberReply {
+    fn reply_at(term: u64, index: u64) -> SurveyReply {
         Runs(LogPosition { term, index })
     }
 
-    fn host_down() -> MemberReply {
+    fn host_down() -> SurveyReply {
         Unreachable("no route to host".to_owned())
     }
 
     /// Returns the refusal for the member with this id, whose log ends at index 100 of term 3. n1 to n3 vote, n4 and n5 do not. Members
     /// without a reply are off.
-    fn refusal(id: u64, replies: &[(u64, MemberReply)], lacks_sealing_key: bool, risks: &Risks) -> Option<String> {
+    fn refusal(id: u64, replies: &[(u64, SurveyReply)], lacks_sealing_key: bool, risks: &Risks) -> Option<String> {
         let member = |id: u64| ArchivedMember { id, name: format!("n{id}"), rpc: String::new(), voter: id <= 3 };
         let here = StoppedNode {
             data_dir: String::new(),
@@ -204,7 +204,7 @@ mod tests {
             SurveyedMember { name, voter, reply }
         };
         let members = (1..=5).filter(|other| *other != id).map(member).map(requested).collect();
-        let survey = MemberSurvey {
+        let survey = PreRecoverySurvey {
             data_dir: String::new(),
             cluster_id: String::new(),
             node_id: id,

@@ -15,7 +15,7 @@ use crate::{
 };
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{MemberReply, MemberSurvey, RecoverPlan, StoppedNode},
+    recover::{PreRecoverySurvey, RecoverPlan, StoppedNode, SurveyReply},
 };
 use std::path::PathBuf;
 
@@ -99,7 +99,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
 
 /// Checks the space for the copy of the data, in a dry run and before the node is stopped. For a node that is stopped already, the copy is
 /// tried instead: on some file systems it takes no space.
-fn check_space(survey: &MemberSurvey) -> anyhow::Result<()> {
+fn check_space(survey: &PreRecoverySurvey) -> anyhow::Result<()> {
     if survey.missing_bytes == 0 {
         return Ok(());
     }
@@ -158,7 +158,11 @@ impl Run {
     }
 
     /// Asks the other members while this node is stopped. After an `earlier` survey, only those that answered are asked again.
-    fn survey_members(&self, here: &StoppedNode, earlier: Option<MemberSurvey>) -> anyhow::Result<MemberSurvey> {
+    fn survey_members(
+        &self,
+        here: &StoppedNode,
+        earlier: Option<PreRecoverySurvey>,
+    ) -> anyhow::Result<PreRecoverySurvey> {
         let Some(mut survey) = earlier else { return self.node.survey_members(&here.members) };
         let has_answered = |member: &&ArchivedMember| {
             survey.members.iter().any(|it| it.name == member.name && last_position(it).is_some())
@@ -175,7 +179,7 @@ impl Run {
     fn plan_remaining_work(
         &self,
         here: &StoppedNode,
-        ask: impl FnOnce() -> anyhow::Result<MemberSurvey>,
+        ask: impl FnOnce() -> anyhow::Result<PreRecoverySurvey>,
     ) -> anyhow::Result<RemainingWork> {
         let left_behind = here.left_behind.clone().filter(|_| !self.risks.allow_two_clusters);
         let here = &StoppedNode { left_behind, ..here.clone() };
@@ -217,7 +221,7 @@ impl Run {
     }
 
     /// Checks that the user has confirmed the loss of each lost voter.
-    fn check_dead_are_confirmed(&self, plan: &RecoverPlan, survey: &MemberSurvey) -> anyhow::Result<()> {
+    fn check_dead_are_confirmed(&self, plan: &RecoverPlan, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
         let survivor = &plan.survivor.name;
         let is_other =
             |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);
@@ -227,7 +231,7 @@ impl Run {
             )));
         }
         let is_up = |name: &&String| {
-            survey.members.iter().any(|member| member.name == **name && matches!(member.reply, MemberReply::Silent(_)))
+            survey.members.iter().any(|member| member.name == **name && matches!(member.reply, SurveyReply::Silent(_)))
         };
         let mut unconfirmed = plan.missing.iter().filter(|name| !self.dead.contains(name));
         if let Some(name) = unconfirmed.clone().find(is_up) {

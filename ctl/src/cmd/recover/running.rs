@@ -5,11 +5,14 @@ use crate::context::Context;
 use konsul_api::{
     archive::ArchivedMember,
     cluster::{ClusterStatus, Member},
-    recover::{LogPosition, MemberSurvey, StoppedNode},
+    recover::{LogPosition, PreRecoverySurvey, StoppedNode},
 };
 
 /// Returns the node and the replies of the other members. Returns `None` if this client gets no status from the node of this host.
-pub(super) async fn inspect(node: &Node, context: &Context) -> anyhow::Result<Option<(StoppedNode, MemberSurvey)>> {
+pub(super) async fn inspect(
+    node: &Node,
+    context: &Context,
+) -> anyhow::Result<Option<(StoppedNode, PreRecoverySurvey)>> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await.unwrap_or_default();
     let member =
         |it: &Member| ArchivedMember { id: it.id, name: it.name.clone(), rpc: it.rpc.clone(), voter: it.voter };

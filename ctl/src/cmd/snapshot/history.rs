@@ -16,7 +16,7 @@ use crate::{
 };
 use anyhow::bail;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::{number::to_u64, text::escape_text};
+use konsul_api::{number::to_u64, text::escape_multiline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,7 +159,7 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
         let printed = if args.raw {
             context.output.print_raw(&value)
         } else {
-            context.output.print_line(display::escape_if_terminal(&value, escape_text))
+            context.output.print_line(display::escape_if_terminal(&value, escape_multiline))
         };
         return printed.map(|()| Exit::Done);
     }

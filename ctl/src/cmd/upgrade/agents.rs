@@ -39,7 +39,7 @@ impl AgentVersions {
             let shown = names[..names.len().min(NAMES_PER_VERSION_MAX)].join(", ");
             let more =
                 if names.len() > NAMES_PER_VERSION_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
-            konsul_api::text::escape_name(format!("version {version} on {count}: {shown}{more}").as_bytes())
+            konsul_api::text::escape_single_line(format!("version {version} on {count}: {shown}{more}").as_bytes())
         };
         match self {
             Self::Known(by_version) if by_version.is_empty() => None,

@@ -54,7 +54,7 @@ impl Finding {
     }
 
     pub(crate) fn report_line(&self) -> String {
-        format!("{}: {}", konsul_api::text::escape_name(self.subject.as_bytes()), self.detail)
+        format!("{}: {}", konsul_api::text::escape_single_line(self.subject.as_bytes()), self.detail)
     }
 }
 

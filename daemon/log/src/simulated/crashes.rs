@@ -1,6 +1,6 @@
 //! Power cuts and failed flushes at every operation: nothing that was acknowledged is lost, and the log always opens.
 
-use super::history::RandomWorkload;
+use super::workload::RandomWorkload;
 use rand::RngExt;
 
 /// Crashes in the normal run of the tests; `KONSUL_LOG_CRASHES` asks for more.

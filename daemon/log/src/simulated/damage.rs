@@ -1,6 +1,6 @@
 //! Bytes that change on the disk after they were flushed.
 
-use super::history::{LogModel, RandomWorkload};
+use super::workload::{LogModel, RandomWorkload};
 use crate::format::{ALIGNMENT, BATCH_HEADER_BYTES, BatchPosition, RecordKind, put_record};
 use crate::segment::segment_name;
 use crate::{Batch, OpenError};
@@ -28,7 +28,7 @@ fn open_with_changed_byte(history: &mut RandomWorkload, name: &str, at: usize) -
 }
 
 #[test]
-fn a_changed_byte_is_refused_or_changes_nothing() {
+fn a_log_with_a_changed_byte_fails_to_open_or_returns_the_acknowledged_data() {
     let mut history = closed_log(3);
     let (mut refused, mut unused) = (0, 0);
     for name in history.disk.file_names() {
@@ -48,7 +48,7 @@ fn a_changed_byte_is_refused_or_changes_nothing() {
 }
 
 #[test]
-fn a_missing_segment_is_damage_and_nothing_is_removed() {
+fn a_missing_segment_is_reported_as_damage_and_no_file_is_removed() {
     let mut history = RandomWorkload::new(4);
     let mut running = history.open_log().unwrap();
     let mut batch = Batch::new();
@@ -83,7 +83,7 @@ fn a_missing_newest_segment_is_damage_if_the_next_one_was_prepared() {
 }
 
 /// Whether one changed byte takes something out of the log that was acknowledged.
-pub(super) fn damage_shortens_the_log() -> bool {
+pub(super) fn damage_silently_loses_data() -> bool {
     let mut history = closed_log(3);
     history.disk.file_names().into_iter().any(|name| {
         (64..history.disk.content(&name).len())

@@ -13,9 +13,9 @@ const SECTOR_BYTES: usize = 512;
 
 /// The disk; a clone is the same disk.
 #[derive(Clone)]
-pub(super) struct SimulatedDisk(Arc<Mutex<Machine>>);
+pub(super) struct SimulatedDisk(Arc<Mutex<SimulatedDiskState>>);
 
-struct Machine {
+struct SimulatedDiskState {
     random: StdRng,
     files_by_id: BTreeMap<u64, FileContent>,
     next_file_id: u64,
@@ -23,7 +23,7 @@ struct Machine {
     file_ids_by_name: BTreeMap<String, u64>,
     /// As they were when the directory was flushed last, and what has happened since.
     durable_ids_by_name: BTreeMap<String, u64>,
-    unsynced_name_changes: Vec<NameChange>,
+    unsynced_name_changes: Vec<DirEntryChange>,
     /// Operations until the power is cut.
     ops_until_power_cut: Option<u32>,
     /// One in so many flushes fails.
@@ -50,7 +50,7 @@ struct FileContent {
     allocated_sectors: BTreeSet<usize>,
 }
 
-enum NameChange {
+enum DirEntryChange {
     Create(String, u64),
     Rename(String, String),
     Remove(String),
@@ -60,7 +60,7 @@ fn power_cut_error() -> io::Error {
     io::Error::other("the power is cut")
 }
 
-impl Machine {
+impl SimulatedDiskState {
     /// Each operation may be the last one, and has then not happened.
     fn count_operation(&mut self) -> io::Result<()> {
         match &mut self.ops_until_power_cut {
@@ -81,11 +81,11 @@ impl Machine {
         Ok(())
     }
 
-    fn apply_name_change(names: &mut BTreeMap<String, u64>, change: &NameChange) {
+    fn apply_name_change(names: &mut BTreeMap<String, u64>, change: &DirEntryChange) {
         match change {
-            NameChange::Create(name, file) => drop(names.insert(name.clone(), *file)),
-            NameChange::Remove(name) => drop(names.remove(name)),
-            NameChange::Rename(from, to) => {
+            DirEntryChange::Create(name, file) => drop(names.insert(name.clone(), *file)),
+            DirEntryChange::Remove(name) => drop(names.remove(name)),
+            DirEntryChange::Rename(from, to) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
@@ -107,7 +107,7 @@ impl Machine {
 
 impl SimulatedDisk {
     pub(super) fn new(seed: u64) -> SimulatedDisk {
-        SimulatedDisk(Arc::new(Mutex::new(Machine {
+        SimulatedDisk(Arc::new(Mutex::new(SimulatedDiskState {
             random: StdRng::seed_from_u64(seed),
             files_by_id: BTreeMap::new(),
             next_file_id: 0,
@@ -123,7 +123,7 @@ impl SimulatedDisk {
         })))
     }
 
-    fn machine(&self) -> std::sync::MutexGuard<'_, Machine> {
+    fn machine(&self) -> std::sync::MutexGuard<'_, SimulatedDiskState> {
         self.0.lock().unwrap()
     }
 
@@ -172,8 +172,8 @@ impl SimulatedDisk {
         let happened = machine.random.random_range(0..=machine.unsynced_name_changes.len());
         let mut names = machine.durable_ids_by_name.clone();
         for change in machine.unsynced_name_changes.drain(..).take(happened) {
-            if !matches!(change, NameChange::Remove(_)) || machine.random.random_bool(0.8) {
-                Machine::apply_name_change(&mut names, &change);
+            if !matches!(change, DirEntryChange::Remove(_)) || machine.random.random_bool(0.8) {
+                SimulatedDiskState::apply_name_change(&mut names, &change);
             }
         }
         machine.durable_ids_by_name = names.clone();
@@ -231,12 +231,15 @@ impl SimulatedDisk {
 }
 
 pub(super) struct SimulatedFile {
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<SimulatedDiskState>>,
     id: u64,
 }
 
 impl SimulatedFile {
-    fn with_content<R>(&self, act: impl FnOnce(&mut Machine, &mut FileContent) -> io::Result<R>) -> io::Result<R> {
+    fn with_content<R>(
+        &self,
+        act: impl FnOnce(&mut SimulatedDiskState, &mut FileContent) -> io::Result<R>,
+    ) -> io::Result<R> {
         let mut machine = self.machine.lock().unwrap();
         machine.count_operation()?;
         let mut content = machine.files_by_id.remove(&self.id).unwrap_or_default();
@@ -269,16 +272,16 @@ impl Disk for SimulatedDisk {
         machine.next_file_id += 1;
         machine.files_by_id.insert(id, FileContent::default());
         machine.file_ids_by_name.insert(name.to_owned(), id);
-        machine.unsynced_name_changes.push(NameChange::Create(name.to_owned(), id));
+        machine.unsynced_name_changes.push(DirEntryChange::Create(name.to_owned(), id));
         Ok(SimulatedFile { machine: self.0.clone(), id })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change_name(NameChange::Rename(from.to_owned(), to.to_owned()), from)
+        self.change_name(DirEntryChange::Rename(from.to_owned(), to.to_owned()), from)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.change_name(NameChange::Remove(name.to_owned()), name)
+        self.change_name(DirEntryChange::Remove(name.to_owned()), name)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -296,13 +299,13 @@ impl Disk for SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    fn change_name(&self, change: NameChange, existing: &str) -> io::Result<()> {
+    fn change_name(&self, change: DirEntryChange, existing: &str) -> io::Result<()> {
         let mut machine = self.machine();
         machine.count_operation()?;
         if !machine.file_ids_by_name.contains_key(existing) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        Machine::apply_name_change(&mut machine.file_ids_by_name, &change);
+        SimulatedDiskState::apply_name_change(&mut machine.file_ids_by_name, &change);
         machine.unsynced_name_changes.push(change);
         Ok(())
     }

@@ -3,9 +3,9 @@
 mod crashes;
 mod damage;
 mod disk;
-mod full;
-mod history;
+mod disk_full;
 mod mutants;
 mod readers;
 mod thin_volume;
+mod workload;
 mod write_cost;

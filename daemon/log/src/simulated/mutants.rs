@@ -11,7 +11,7 @@ fn is_detected_by_tests(fault: Mutant) -> bool {
         Mutant::AcksBeforeFlush | Mutant::TrustsPageCache | Mutant::SegmentNameNotDurable => {
             (0..RUNS_PER_MUTANT_MAX).any(|seed| crashes::run_crash_scenario(seed, true).is_err())
         }
-        Mutant::StopsAtInvalidBatch => damage::damage_shortens_the_log(),
+        Mutant::StopsAtInvalidBatch => damage::damage_silently_loses_data(),
         Mutant::ChecksumWithoutPosition => !damage::ignores_forged_batch(),
         Mutant::RecyclesHeldSegment => !readers::read_survives_purge(),
         Mutant::SkipsBlockPrefill | Mutant::SkipsPrefillReadBack => {

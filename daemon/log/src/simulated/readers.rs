@@ -1,8 +1,8 @@
 //! Readers while segments are purged, reused and truncated.
 
 use super::disk::SimulatedDisk;
-use super::history::RandomWorkload;
-use crate::{Batch, OpenedLog, Options, Position};
+use super::workload::RandomWorkload;
+use crate::{Batch, EntryPosition, OpenedLog, Options};
 use std::ops::ControlFlow;
 
 /// Begins to read, and has everything purged and the segments used again before it goes on; whether it read what was there.
@@ -21,7 +21,7 @@ pub(super) fn read_survives_purge() -> bool {
     let mut purged = false;
     let outcome = reader.read(0, 500, |_, body| {
         if !std::mem::replace(&mut purged, true) {
-            batch.purge(&Position { index: 509, id: Vec::new() });
+            batch.purge(&EntryPosition { index: 509, id: Vec::new() });
             log.write(&mut batch).unwrap();
             for index in 510..2100 {
                 batch.append_entry(index, |out| out.extend_from_slice(&[2; 1000]));
@@ -36,7 +36,7 @@ pub(super) fn read_survives_purge() -> bool {
 }
 
 #[test]
-fn a_segment_that_is_read_is_not_used_again() {
+fn a_purged_segment_is_not_reused_while_a_reader_has_it_open() {
     assert!(read_survives_purge());
 }
 
@@ -51,7 +51,7 @@ fn entries_written_after_a_truncation_are_read_instead_of_those_before() {
 }
 
 #[test]
-fn the_first_entry_within_a_number_of_bytes_is_found() {
+fn the_log_finds_the_first_index_from_which_its_tail_fits_a_byte_limit() {
     let mut history = RandomWorkload::new(8);
     let mut running = history.open_log().unwrap();
     let mut batch = Batch::new();

@@ -1,6 +1,6 @@
 //! A device that has less space than it promised, as thin volumes have.
 
-use super::history::RandomWorkload;
+use super::workload::RandomWorkload;
 use rand::RngExt;
 
 /// Starts while the device is full, one after the other.

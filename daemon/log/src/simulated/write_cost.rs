@@ -1,9 +1,9 @@
 //! How many flushes a write takes, and how segments are prepared for a fast writer.
 
-use super::history::{OpenLog, RandomWorkload};
+use super::workload::{RandomWorkload, SimulatedLog};
 use crate::Batch;
 
-fn flushes_of_a_write(history: &RandomWorkload, running: &mut OpenLog, index: u64) -> u64 {
+fn flushes_of_a_write(history: &RandomWorkload, running: &mut SimulatedLog, index: u64) -> u64 {
     let mut batch = Batch::new();
     batch.append_entry(index, |out| out.extend_from_slice(&[1; 1000]));
     let before = history.disk.flush_count();
@@ -24,10 +24,10 @@ fn a_write_takes_one_flush_also_when_it_begins_a_segment() {
 }
 
 #[test]
-fn more_segments_are_ready_after_the_writer_had_to_make_one() {
+fn the_preparer_keeps_more_segments_ready_after_the_writer_had_to_prepare_one_itself() {
     let mut history = RandomWorkload::new(2);
     let mut running = history.open_log().unwrap();
-    let ready = |running: &mut OpenLog| {
+    let ready = |running: &mut SimulatedLog| {
         running.preparer.run_until_idle().unwrap();
         running.log.disk_usage().prepared_segments
     };

@@ -89,7 +89,11 @@ impl RateLimit {
 
 impl Buckets {
     fn source(&self, from: IpAddr) -> BucketKey {
-        BucketKey::Address(if self.is_full.load(Ordering::Relaxed) { coarse_prefix(from) } else { client_prefix(from) })
+        BucketKey::Address(if self.is_full.load(Ordering::Relaxed) {
+            coarse_ip_prefix(from)
+        } else {
+            client_ip_prefix(from)
+        })
     }
 
     fn check(&self, source: BucketKey) -> Result<(), Duration> {
@@ -111,7 +115,7 @@ impl Buckets {
 }
 
 /// Returns the address under which all addresses of one client are counted: a customer of IPv6 has 2^64 of them.
-pub fn client_prefix(address: IpAddr) -> IpAddr {
+pub fn client_ip_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
@@ -119,7 +123,7 @@ pub fn client_prefix(address: IpAddr) -> IpAddr {
 }
 
 /// One of few: the first 8 bits, or the first 16.
-fn coarse_prefix(address: IpAddr) -> IpAddr {
+fn coarse_ip_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(address) => IpAddr::V4(Ipv4Addr::from_bits(address.to_bits() >> 24 << 24)),
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 112 << 112)),
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_has_its_own_bucket_and_learns_how_long_to_wait() {
+    fn each_address_has_its_own_rate_limit_bucket_and_a_refusal_gives_the_retry_delay() {
         let rate = rate_limit(60, 3, &[]);
         let requested: Vec<_> = (0..5).map(|_| rate.check(ipv4_address(1))).collect();
         assert_eq!(requested[..3], [Ok(()); 3]);
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn exempt_addresses_are_never_refused_and_without_a_limit_none_is() {
+    fn no_request_is_refused_from_an_exempt_address_or_without_a_rate_limit() {
         let some = rate_limit(1, 1, &["10.0.0.0/8", "::1/128"]);
         for from in ["10.1.2.3", "::ffff:10.1.2.3", "::1"] {
             assert!((0..100).all(|_| some.check(from.parse().unwrap()).is_ok()), "{from}");

@@ -1,6 +1,6 @@
 //! The files of the raft log.
 
-use super::{Gauge, group_size_histogram, register_given, register_new};
+use super::{Gauge, group_size_histogram, register_default, register_metric};
 use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
 use prometheus_client::registry::Registry;
 
@@ -21,10 +21,10 @@ impl LogMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> LogMetrics {
         LogMetrics {
-            entries_per_batch: register_given(registry, group_size_histogram(), "raft_log_batch_entries", "Log entries in one flush; it rises with the number of simultaneous writers"),
-            segments: register_new(registry, "raft_log_segments", "Files of the log; 0: the node is in no cluster yet"),
-            segments_prepared_late: register_new(registry, "raft_log_late_segments", "Files of the log that were not ready when a write needed them, since the start; a steady rise means that the disk is slow or full"),
-            torn_writes: register_new(registry, "raft_log_torn", "Starts that found an unfinished write at the end of the log, as after a power failure; no data is lost"),
+            entries_per_batch: register_metric(registry, group_size_histogram(), "raft_log_batch_entries", "Log entries in one flush; it rises with the number of simultaneous writers"),
+            segments: register_default(registry, "raft_log_segments", "Files of the log; 0: the node is in no cluster yet"),
+            segments_prepared_late: register_default(registry, "raft_log_late_segments", "Files of the log that were not ready when a write needed them, since the start; a steady rise means that the disk is slow or full"),
+            torn_writes: register_default(registry, "raft_log_torn", "Starts that found an unfinished write at the end of the log, as after a power failure; no data is lost"),
         }
     }
 }

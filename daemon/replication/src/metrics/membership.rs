@@ -1,6 +1,6 @@
 //! Metrics of the cluster version, of join tokens, and of duplicate members.
 
-use super::{Gauge, register_new};
+use super::{Gauge, register_default};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
@@ -19,9 +19,9 @@ impl MembershipMetrics {
     #[rustfmt::skip]
     pub fn new(registry: &mut Registry) -> MembershipMetrics {
         MembershipMetrics {
-            cluster_version: register_new(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
-            supported_version_max: register_new(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
-            valid_join_tokens: register_new(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
+            cluster_version: register_default(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
+            supported_version_max: register_default(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
+            valid_join_tokens: register_default(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
         }
     }
 }
@@ -29,5 +29,5 @@ impl MembershipMetrics {
 /// Registers the counter of processes that were rejected because another one has their identity.
 pub fn duplicate_process_counter(registry: &mut Registry) -> Counter {
     let help = "Processes that this node rejected because another one with the same identity runs; a rise means that the disk of a member was copied and both run";
-    register_new(registry, "duplicate_processes", help)
+    register_default(registry, "duplicate_processes", help)
 }

@@ -34,8 +34,8 @@ pub use log::LogMetrics;
 pub use membership::{MembershipMetrics, duplicate_process_counter};
 pub use peer::{GaugeGuard, PeerMetrics, PurposeLabel};
 pub use raft::{
-    AppliedCounters, CommitLatency, Election, PeerLabel, PeerProgress, ProposalFailure, RaftMetrics, ReadCounters,
-    RoleMetric,
+    AppliedCommandCounters, CommitLatency, Election, PeerLabel, PeerProgress, ProposalFailure, RaftMetrics,
+    ReadCounters, RoleMetric,
 };
 pub use sessions::SessionMetrics;
 pub use storage::{RecoveryProgress, SnapshotMetrics, SnapshotOp, StorageMetrics};
@@ -92,7 +92,7 @@ where
     where
         Family<PeerLabel, IntGauge<V, AtomicU64>>: Metric,
     {
-        PeerGauges { family: register_new(registry, name, help), exported_peer_ids: Arc::default() }
+        PeerGauges { family: register_default(registry, name, help), exported_peer_ids: Arc::default() }
     }
 
     /// Shows these and forgets all others.
@@ -109,8 +109,8 @@ where
 }
 
 /// Creates and registers a metric. The help explains what a rise means.
-pub fn register_new<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
-    register_given(registry, M::default(), name, help)
+pub fn register_default<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    register_metric(registry, M::default(), name, help)
 }
 
 /// Creates and registers a metric with a series for each of these values of a label. They exist from the start: a series that appears with
@@ -125,13 +125,13 @@ pub fn register_family<M: Default>(
 where
     Family<OneLabel, M>: Metric,
 {
-    let family: Family<OneLabel, M> = register_new(registry, name, help);
+    let family: Family<OneLabel, M> = register_default(registry, name, help);
     values.into_iter().for_each(|value| drop(family.get_or_create(&[(label, value)])));
     family
 }
 
 /// Registers a metric that needs parameters.
-pub fn register_given<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
+pub fn register_metric<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
     registry.register(name, help, metric.clone());
     metric
 }

@@ -1,6 +1,6 @@
 //! Sessions, and why they ended.
 
-use super::{Gauge, OneLabel, register_new};
+use super::{Gauge, OneLabel, register_default};
 use konsul_state::SessionEndReason;
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
@@ -19,8 +19,8 @@ impl SessionMetrics {
     /// Creates and registers the metrics.
     #[rustfmt::skip]
     pub fn new(registry: &mut Registry) -> SessionMetrics {
-        let count = register_new(registry, "sessions", "Sessions; at 250,000 no more can be created: clients that stop should end theirs");
-        let ended: Family<OneLabel, Counter> = register_new(registry, "sessions_ended", "Sessions that ended while this node led, by reason; a rise of expired means that clients die, hang or do not reach the cluster");
+        let count = register_default(registry, "sessions", "Sessions; at 250,000 no more can be created: clients that stop should end theirs");
+        let ended: Family<OneLabel, Counter> = register_default(registry, "sessions_ended", "Sessions that ended while this node led, by reason; a rise of expired means that clients die, hang or do not reach the cluster");
         // From the start: a series that appears with its first event hides that event from `rate`.
         let counter = |reason| ended.get_or_create_owned(&[("reason", reason)]);
         SessionMetrics { count, ended_by_client: counter("client"), expired: counter("expired"), ended_by_check: counter("check"), ended_by_node: counter("node") }

@@ -2,7 +2,7 @@
 
 use super::{
     CommitLatency, Gauge, HistogramFamily, LogMetrics, OneLabel, RaftMetrics, SecondsGauge, TwoLabels,
-    flush_seconds_histogram, register_given, register_new, snapshot_seconds_histogram,
+    flush_seconds_histogram, register_default, register_metric, snapshot_seconds_histogram,
 };
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
 use prometheus_client::registry::Registry;
@@ -82,9 +82,9 @@ impl SnapshotMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> SnapshotMetrics {
         let snapshots = SnapshotMetrics {
-            finished_operations: register_new(registry, "raft_snapshots", "Snapshots by operation and result; a steady rise of install means a node that cannot catch up from the log"),
-            duration_seconds: register_given(registry, Family::new_with_constructor(snapshot_seconds_histogram), "raft_snapshot_duration_seconds", "Time of one snapshot operation"),
-            last_restore_seconds: register_new(registry, "raft_snapshot_last_restore_seconds", "Duration of the last restore from a snapshot; 0: none since the start. Above raft_log_oldest_age_seconds of the leader, the log is purged faster than a node can restore"),
+            finished_operations: register_default(registry, "raft_snapshots", "Snapshots by operation and result; a steady rise of install means a node that cannot catch up from the log"),
+            duration_seconds: register_metric(registry, Family::new_with_constructor(snapshot_seconds_histogram), "raft_snapshot_duration_seconds", "Time of one snapshot operation"),
+            last_restore_seconds: register_default(registry, "raft_snapshot_last_restore_seconds", "Duration of the last restore from a snapshot; 0: none since the start. Above raft_log_oldest_age_seconds of the leader, the log is purged faster than a node can restore"),
         };
         for op in SnapshotOp::ALL {
             // From the start: a series that appears with its first failure hides that failure from `rate`.
@@ -117,25 +117,25 @@ impl StorageMetrics {
     /// Creates and registers the metrics.
     #[rustfmt::skip]
     pub fn new(registry: &mut Registry, commit_latency: CommitLatency) -> StorageMetrics {
-        let free_pages: Family<OneLabel, Gauge> = register_new(registry, "store_free_pages", "Free pages of 4 KiB inside the files of log and state, which are reused before a file grows; many for a long time mean that much was deleted, or that a read stays open");
+        let free_pages: Family<OneLabel, Gauge> = register_default(registry, "store_free_pages", "Free pages of 4 KiB inside the files of log and state, which are reused before a file grows; many for a long time mean that much was deleted, or that a read stays open");
         StorageMetrics {
-            log_fsync_seconds: register_given(registry, flush_seconds_histogram(), "raft_log_fsync_seconds", "Time of one flush of the log; above 0.1 s the leader may lose its lease"),
+            log_fsync_seconds: register_metric(registry, flush_seconds_histogram(), "raft_log_fsync_seconds", "Time of one flush of the log; above 0.1 s the leader may lose its lease"),
             log: LogMetrics::new(registry),
             commit_latency,
-            store_commit_seconds: register_given(registry, flush_seconds_histogram(), "store_commit_seconds", "Time of one commit of the state, which does not wait for the disk"),
-            log_size_bytes: register_new(registry, "raft_log_size_bytes", "Bytes used by the log; a rise without end means that purging fails"),
-            snapshot_damaged: register_new(registry, "raft_snapshot_damaged", "Snapshots with a wrong checksum; any rise means a failing disk"),
-            map_bytes: register_new(registry, "store_map_bytes", "Size limit of the state, storage.map_size"),
-            map_used_bytes: register_new(registry, "store_map_used_bytes", "Bytes that the state uses; shortly before the limit the cluster refuses new data: raise storage.map_size"),
+            store_commit_seconds: register_metric(registry, flush_seconds_histogram(), "store_commit_seconds", "Time of one commit of the state, which does not wait for the disk"),
+            log_size_bytes: register_default(registry, "raft_log_size_bytes", "Bytes used by the log; a rise without end means that purging fails"),
+            snapshot_damaged: register_default(registry, "raft_snapshot_damaged", "Snapshots with a wrong checksum; any rise means a failing disk"),
+            map_bytes: register_default(registry, "store_map_bytes", "Size limit of the state, storage.map_size"),
+            map_used_bytes: register_default(registry, "store_map_used_bytes", "Bytes that the state uses; shortly before the limit the cluster refuses new data: raise storage.map_size"),
             log_free_pages: free_pages.get_or_create_owned(&[("env", "log")]),
             state_free_pages: free_pages.get_or_create_owned(&[("env", "state")]),
-            peak_readers: register_new(registry, "store_readers", "Highest number of simultaneous reads of the state; above 1,024, reads fail"),
-            free_bytes: register_new(registry, "store_free_bytes", "Free bytes on the file system of the data directory; below storage.free_reserve the node refuses new data"),
-            read_only: register_new(registry, "store_read_only", "1 while the node refuses new data because its disk or its state is full; deletes still work"),
-            kv_keys: register_new(registry, "kv_keys", "Keys in the store"),
+            peak_readers: register_default(registry, "store_readers", "Highest number of simultaneous reads of the state; above 1,024, reads fail"),
+            free_bytes: register_default(registry, "store_free_bytes", "Free bytes on the file system of the data directory; below storage.free_reserve the node refuses new data"),
+            read_only: register_default(registry, "store_read_only", "1 while the node refuses new data because its disk or its state is full; deletes still work"),
+            kv_keys: register_default(registry, "kv_keys", "Keys in the store"),
             snapshots: SnapshotMetrics::new(registry),
-            recovery_read_bytes: register_new(registry, "store_recovery_read_bytes", "Bytes of them that were read; equal to store_recovery_bytes while no recovery is running"),
-            recovery_total_bytes: register_new(registry, "store_recovery_bytes", "Bytes that recoveries and installed snapshots had to read since the start"),
+            recovery_read_bytes: register_default(registry, "store_recovery_read_bytes", "Bytes of them that were read; equal to store_recovery_bytes while no recovery is running"),
+            recovery_total_bytes: register_default(registry, "store_recovery_bytes", "Bytes that recoveries and installed snapshots had to read since the start"),
         }
     }
 

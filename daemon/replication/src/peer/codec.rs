@@ -2,7 +2,7 @@
 //!
 //! openraft's error types are not sent: an error is a text in a `Failed` frame.
 
-use super::QuorumStatus;
+use super::LeaderQuorumStatus;
 use super::frame::with_writer;
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderError,
@@ -16,7 +16,7 @@ use konsul_state::{DecodeError, Reader, Writer};
 const PAYLOAD_VERSION: u8 = 1;
 /// Version of an append whose leader has lost contact with a majority. The rest of the bytes is the same. Programs from before
 /// cluster version 2 do not know this version and reject such an append.
-const VERSION_LEADER_CUT_OFF: u8 = 2;
+const PAYLOAD_VERSION_LEADER_CUT_OFF: u8 = 2;
 const ENTRY_LENGTH_BYTES: usize = 4;
 
 /// The first message of a snapshot transfer.
@@ -40,14 +40,14 @@ fn reader_after_version<'a>(bytes: &'a [u8], what: &'static str) -> Result<Reade
 /// least one entry is written. Returns the number of entries written.
 pub(super) fn put_append(
     out: &mut Vec<u8>,
-    (request, standing): (&AppendEntriesRequest, QuorumStatus),
+    (request, standing): (&AppendEntriesRequest, LeaderQuorumStatus),
     bytes_max: usize,
 ) -> usize {
     let start = out.len();
     with_writer(out, |out| {
         out.u8(match standing {
-            QuorumStatus::Acknowledged => PAYLOAD_VERSION,
-            QuorumStatus::CutOff => VERSION_LEADER_CUT_OFF,
+            LeaderQuorumStatus::Acknowledged => PAYLOAD_VERSION,
+            LeaderQuorumStatus::CutOff => PAYLOAD_VERSION_LEADER_CUT_OFF,
         });
         stored::put_vote(out, &request.vote);
         stored::put_log_id_opt(out, request.prev_log_id.as_ref());
@@ -72,13 +72,13 @@ pub(super) fn put_append(
 }
 
 /// Decodes an append request. Its entries share the memory of `bytes`.
-pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, QuorumStatus), DecodeError> {
+pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, LeaderQuorumStatus), DecodeError> {
     let mut from = Reader::new(bytes);
     let standing = match from.u8("append version")? {
-        PAYLOAD_VERSION => QuorumStatus::Acknowledged,
-        VERSION_LEADER_CUT_OFF => QuorumStatus::CutOff,
+        PAYLOAD_VERSION => LeaderQuorumStatus::Acknowledged,
+        PAYLOAD_VERSION_LEADER_CUT_OFF => LeaderQuorumStatus::CutOff,
         found => {
-            let known_max = u64::from(VERSION_LEADER_CUT_OFF);
+            let known_max = u64::from(PAYLOAD_VERSION_LEADER_CUT_OFF);
             return Err(DecodeError::Unknown { what: "append version", found: u64::from(found), known_max });
         }
     };
@@ -133,14 +133,14 @@ pub(super) fn decode_append_response(bytes: &[u8]) -> Result<AppendEntriesRespon
 }
 
 /// Writes a vote or pre-vote request.
-pub(super) fn put_vote(out: &mut Writer, request: &VoteRequest) {
+pub(super) fn put_vote_request(out: &mut Writer, request: &VoteRequest) {
     out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &request.vote);
     stored::put_log_id_opt(out, request.last_log_id.as_ref());
     out.bool(request.leadership_transfer);
 }
 
-pub(super) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
+pub(super) fn decode_vote_request(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
     let mut from = reader_after_version(bytes, "vote version")?;
     let request = VoteRequest {
         vote: stored::read_vote(&mut from)?,

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_restored_disk_has_less_than_other_nodes_saw() {
+    fn only_a_rolled_back_disk_state_orders_before_the_state_that_peers_saw() {
         let seen = disk_state((5, 1), Some((5, 100)));
         let table = [
             ("the same", disk_state((5, 1), Some((5, 100))), false),

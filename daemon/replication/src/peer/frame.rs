@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_length_beyond_the_bound_is_refused_before_its_bytes_are_awaited() {
+    async fn an_oversized_frame_is_refused_before_its_body_is_read() {
         let (_, error) = read_all(&u32::MAX.to_le_bytes(), FRAME_BYTES_MAX).await;
         assert!(matches!(error, FrameError::TooLong { bytes: 0xffff_ffff, max: FRAME_BYTES_MAX }), "{error}");
     }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_longer_than_a_frame_leaves_the_buffer_as_it_was() {
+    fn encoding_a_message_too_long_for_a_frame_leaves_the_buffer_unchanged() {
         let mut out = b"before".to_vec();
         let error =
             encode_into(&mut out, FrameKind::Forward, 1, |out| out.resize(out.len() + FRAME_BYTES_MAX, 0)).unwrap_err();

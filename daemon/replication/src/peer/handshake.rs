@@ -9,7 +9,7 @@ mod accept;
 pub(super) use accept::server_handshake;
 
 use super::disk_state::DiskState;
-use super::disks::DiskStates;
+use super::disk_state_tracker::DiskStateTracker;
 use super::frame::{self, Frame, FrameError};
 use super::greeting::Greeting;
 use super::log_throttle::LogThrottle;
@@ -194,7 +194,7 @@ pub(super) struct Dialer {
     pub(super) outdated_epoch_reason: watch::Sender<Option<String>>,
     /// Limits the log lines about nodes that were not reached.
     pub(super) log_throttle: Arc<LogThrottle>,
-    pub(super) disk_states: DiskStates,
+    pub(super) disk_states: DiskStateTracker,
     /// The election grace period of this node; empty until it is a member.
     pub(super) election_grace: Arc<OnceLock<ElectionGrace>>,
 }

@@ -8,7 +8,7 @@ mod client;
 mod codec;
 mod deferred_accept;
 mod disk_state;
-mod disks;
+mod disk_state_tracker;
 mod enrol;
 mod frame;
 mod greeting;
@@ -26,7 +26,7 @@ mod stream;
 
 pub use client::PeerClient;
 pub use disk_state::DiskState;
-pub use disks::DiskStates;
+pub use disk_state_tracker::DiskStateTracker;
 pub use enrol::{EnrolError, EnrolResponse, enrol, fetch_server_identity};
 pub use frame::FrameError;
 pub use greeting::Greeting;
@@ -51,7 +51,7 @@ use tokio::runtime::Handle;
 /// The facts that a leader reports about itself with its entries and heartbeats. A leader that is cut off still tries to reach the
 /// others. A follower that receives its messages must not treat it as one that can acknowledge writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuorumStatus {
+pub enum LeaderQuorumStatus {
     /// As far as the leader knows, a majority acknowledges it.
     Acknowledged,
     /// The leader has had no contact with a majority for longer than a lease.
@@ -69,7 +69,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Returns the disk states that this node remembers of the others; `None` before it is a member.
-    fn disk_states(&self) -> Option<&DiskStates> {
+    fn disk_states(&self) -> Option<&DiskStateTracker> {
         None
     }
 
@@ -79,7 +79,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: QuorumStatus,
+        leader: LeaderQuorumStatus,
     ) -> impl Future<Output = Result<AppendEntriesResponse, String>> + Send;
 
     fn vote(&self, request: VoteRequest) -> impl Future<Output = Result<VoteResponse, String>> + Send;

@@ -1,7 +1,7 @@
 //! All connections that this node opens, by node and purpose.
 
-use super::QuorumStatus;
-use super::disks::DiskStates;
+use super::LeaderQuorumStatus;
+use super::disk_state_tracker::DiskStateTracker;
 use super::frame;
 use super::handshake::{ConnectError, DialTarget, Dialer, LocalIdentity, PeerIdentity};
 use super::link::{Link, TaskSpawner};
@@ -94,7 +94,7 @@ impl Pool {
         ) = Default::default();
         let outdated_epoch_reason = watch::Sender::new(None);
         let local_identity = Arc::new(ArcSwap::from_pointee(local_identity));
-        let (log_throttle, disk_states) = (Arc::default(), DiskStates::default());
+        let (log_throttle, disk_states) = (Arc::default(), DiskStateTracker::default());
         let dialer = Dialer {
             transport,
             local_identity,
@@ -135,7 +135,7 @@ impl Pool {
     }
 
     /// Returns the disk states that this node remembers of the others.
-    pub fn disk_states(&self) -> &DiskStates {
+    pub fn disk_states(&self) -> &DiskStateTracker {
         &self.shared.dialer.disk_states
     }
 
@@ -332,13 +332,13 @@ impl Pool {
     }
 
     /// Sets the standing that every append reports from now on.
-    pub fn set_quorum_status(&self, standing: QuorumStatus) {
-        self.shared.is_leader_cut_off.store(standing == QuorumStatus::CutOff, Ordering::Relaxed);
+    pub fn set_quorum_status(&self, standing: LeaderQuorumStatus) {
+        self.shared.is_leader_cut_off.store(standing == LeaderQuorumStatus::CutOff, Ordering::Relaxed);
     }
 
-    pub(super) fn quorum_status(&self) -> QuorumStatus {
+    pub(super) fn quorum_status(&self) -> LeaderQuorumStatus {
         let cut_off = self.shared.is_leader_cut_off.load(Ordering::Relaxed);
-        if cut_off { QuorumStatus::CutOff } else { QuorumStatus::Acknowledged }
+        if cut_off { LeaderQuorumStatus::CutOff } else { LeaderQuorumStatus::Acknowledged }
     }
 
     /// Withholds the pre-votes of this node while it waits for an election.

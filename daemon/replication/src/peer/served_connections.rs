@@ -28,7 +28,7 @@ struct ConnectionTable {
 
 /// One such connection. It is no longer tracked after this is dropped.
 #[derive(Debug)]
-pub(super) struct ServedConnection {
+pub(super) struct ServedConnectionGuard {
     registry: ServedConnections,
     number: u64,
     /// Cancelled when the connection must be closed.
@@ -37,13 +37,13 @@ pub(super) struct ServedConnection {
 
 impl ServedConnections {
     /// Adds a connection of this node.
-    pub(super) fn register(&self, node_id: u64) -> ServedConnection {
+    pub(super) fn register(&self, node_id: u64) -> ServedConnectionGuard {
         let close_signal = CancellationToken::new();
         let mut connections = self.lock();
         connections.last_number += 1;
         let number = connections.last_number;
         connections.served_by_number.insert(number, (node_id, close_signal.clone()));
-        ServedConnection { registry: self.clone(), number, close_signal }
+        ServedConnectionGuard { registry: self.clone(), number, close_signal }
     }
 
     /// Returns the ids of the connected nodes.
@@ -66,7 +66,7 @@ impl ServedConnections {
     }
 }
 
-impl Drop for ServedConnection {
+impl Drop for ServedConnectionGuard {
     fn drop(&mut self) {
         self.registry.lock().served_by_number.remove(&self.number);
     }

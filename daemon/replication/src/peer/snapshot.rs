@@ -283,7 +283,7 @@ pub(super) async fn receive<H: PeerHandler>(
             first => first.map_err(ReceiveError::Receive)?,
         };
         let mut out = Vec::new();
-        match receive_one(wire, first, peer, handler, metrics).await {
+        match receive_one_snapshot(wire, first, peer, handler, metrics).await {
             Ok(response) => {
                 put_frame(&mut out, FrameKind::Response, |out| {
                     frame::with_writer(out, |out| codec::put_snapshot_response(out, &response));
@@ -308,7 +308,7 @@ async fn drain_before_close(wire: &mut FramedConnection) {
     }
 }
 
-async fn receive_one<H: PeerHandler>(
+async fn receive_one_snapshot<H: PeerHandler>(
     wire: &mut FramedConnection,
     first: Frame,
     peer: &PeerIdentity,

@@ -2,7 +2,7 @@
 
 use super::frame::{Frame, FrameBuffer, FrameError};
 use super::protocol::HANDSHAKE_BYTES_MAX;
-use crate::tls::{self, AcceptedConnection, CertIdentity, Tls};
+use crate::tls::{self, AcceptedConnection, CertIdentity, PeerTls};
 use rustix::net::sockopt;
 use rustls::{CommonState, ProtocolVersion};
 use std::io;
@@ -23,9 +23,9 @@ const KEEPALIVE_PROBES: u32 = 3;
 #[derive(Debug, Clone)]
 pub enum Transport {
     /// Encrypted. Certificates identify both sides.
-    Tls(Tls),
+    Tls(PeerTls),
     /// Encrypted with nodes that support it, unencrypted with others. For the time in which a cluster changes from one to the other.
-    OptionalTls(Tls),
+    OptionalTls(PeerTls),
     /// Unencrypted. Every client of the port is trusted, so this is for trusted networks only.
     Plain,
 }
@@ -82,7 +82,7 @@ pub struct AgentConnection {
 
 impl Transport {
     /// Returns the TLS configuration; `None` if connections are not encrypted.
-    pub fn tls(&self) -> Option<&Tls> {
+    pub fn tls(&self) -> Option<&PeerTls> {
         match self {
             Transport::Tls(tls) | Transport::OptionalTls(tls) => Some(tls),
             Transport::Plain => None,

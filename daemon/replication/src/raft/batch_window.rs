@@ -74,7 +74,7 @@ mod tests {
     use std::future::{pending, ready};
 
     #[tokio::test]
-    async fn a_batch_waits_for_the_clients_of_the_last_one() {
+    async fn a_batch_waits_until_the_expected_requests_arrive_or_its_deadline_passes() {
         let (gathering, waiting) = (BatchWindow::default(), Mutex::new(1));
         let count = || *lock(&waiting);
         gathering.wait(count, |_| pending::<()>()).await;

@@ -27,7 +27,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the response of a member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader whose messages conflict for more leases than this relies on entries that this node lacks.
-const LEASES_IN_CONFLICT_MAX: u32 = 4;
+const CONFLICT_LEASE_PERIODS_MAX: u32 = 4;
 
 /// The leader's knowledge of the disk of each member.
 pub(super) type DiskStatesByNode = Vec<(u64, DiskState)>;
@@ -58,7 +58,7 @@ impl DiskRollbackMonitor {
             self.mark_indispensable_voters(stored.membership());
         }
         let (fence, report) = (self.clone(), self.clone());
-        self.replica.tasks.spawn(async move { fence.withdraw_on_rollback().await });
+        self.replica.tasks.spawn(async move { fence.fence_on_own_rollback().await });
         self.replica.tasks.spawn(async move { report.run_disk_state_reports().await });
     }
 
@@ -67,7 +67,7 @@ impl DiskRollbackMonitor {
         self.replica.pool.disk_states().until_own_rollback().await
     }
 
-    async fn withdraw_on_rollback(self) {
+    async fn fence_on_own_rollback(self) {
         let how = tokio::select! {
             () = self.replica.tasks.stop.cancelled() => return,
             how = self.until_own_rollback() => how,
@@ -86,7 +86,7 @@ impl DiskRollbackMonitor {
     pub(super) fn track_append_conflicts(&self, response: &AppendEntriesResponse, has_entries: bool) {
         let Some(is_conflict) = shows_lost_entries(response, has_entries) else { return };
         let Some(since) = self.replica.leadership.record_log_conflict(is_conflict) else { return };
-        if since >= self.replica.settings.lease * LEASES_IN_CONFLICT_MAX && self.others_are_a_majority() {
+        if since >= self.replica.settings.lease * CONFLICT_LEASE_PERIODS_MAX && self.others_are_a_majority() {
             let how = format!("its leader has counted on entries that it lacks for {} ms", since.as_millis());
             self.replica.pool.disk_states().record_own_rollback(how);
         }
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_searches_for_the_shared_log_does_not_prove_that_entries_were_lost() {
+    fn an_append_conflict_shows_lost_entries_only_in_response_to_a_heartbeat() {
         let table = [
             ("the search of a new leader", AppendEntriesResponse::Conflict, true, None),
             ("a heartbeat that names an acknowledged entry", AppendEntriesResponse::Conflict, false, Some(true)),

@@ -63,7 +63,7 @@ fn timeout_error(what: &'static str, waited: Duration) -> IndexJumpError {
 
 /// Ensures that the log is beyond `least`. If it is not, it continues after `to`.
 pub async fn ensure_log_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), IndexJumpError> {
-    let Inner { replica, proposer, reads: read_gate, membership, .. } = &*consensus.inner;
+    let Inner { replica, proposer, read_gate, membership, .. } = &*consensus.inner;
     IndexJump { replica, proposer, read_gate, membership }.ensure_log_beyond(least, to).await
 }
 
@@ -119,7 +119,7 @@ impl IndexJump<'_> {
     /// Continues the log as the leader. A return without an error does not mean success, so the caller checks the log.
     async fn jump(&self, to: Index) -> Result<(), IndexJumpError> {
         let Some(_turn) = self.membership.acquire_change_permit().await else { return Err(IndexJumpError::Stopping) };
-        let Some(seen) = self.membership.leader_view()?.filter(|seen| seen.is_committed && !seen.is_joint_config)
+        let Some(seen) = self.membership.observe_as_leader()?.filter(|seen| seen.is_committed && !seen.is_joint_config)
         else {
             return Ok(());
         };

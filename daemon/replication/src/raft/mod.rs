@@ -11,13 +11,13 @@ mod config;
 mod consistency;
 mod disks;
 mod index_jump;
-mod members;
+mod member_requests;
 mod membership;
 mod messages;
 mod propose_at;
 mod proposer;
 mod quorum_contact;
-mod reach;
+mod reachability;
 mod reads;
 mod replica;
 mod server;
@@ -34,10 +34,10 @@ pub use comparison::{CompareError, StateComparer};
 pub use config::{RaftConfig, StartError, Timing};
 pub use consistency::Consistency;
 pub use index_jump::{IndexJumpError, ensure_log_beyond};
-pub use members::{MemberCallError, MemberService, RequestingMember};
+pub use member_requests::{MemberCallError, MemberRequestHandler, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, LeaderView, LogPosition, MemberDisks, MemberFault,
-    Membership, ObservedMember, RecordWriteError, StoredAutopilotConfig, TransferError,
+    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, LogPosition, MemberDiskMonitor, MemberFault,
+    Membership, ObservedMember, ObservedMembership, RecordWriteError, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
     Committed, ComparisonResult, Completion, DiskSpeed, EntryRefusal, FenceStatus, MemberDigest, MemberReport,
@@ -46,18 +46,18 @@ pub use messages::{
 pub use propose_at::propose_at_address;
 pub use proposer::ProposeError;
 pub use quorum_contact::QuorumContact;
-pub use reach::probe_member;
+pub use reachability::probe_member;
 pub use reads::{ReadError, ReadPermit};
 pub use replica::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
 pub use server::PeerServer;
-pub use sessions::SessionRenewal;
+pub use sessions::SessionRenewer;
 pub use snapshot::SnapshotInfo;
 pub use upgrade::{BinaryInfo, MemberBinary, UpgradeError, UpgradeState, finalize_upgrade, upgrade_state};
 pub use version_range::{ReportedClusterVersion, SupportedVersions};
 
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
-use crate::peer::{DiskStates, Pool};
+use crate::peer::{DiskStateTracker, Pool};
 use crate::raft_types::{Entry, NodeInfo};
 use crate::storage::{Identity, SpaceMonitor, StateStore, Storage};
 use crate::systemd::WatchedThread;
@@ -99,14 +99,14 @@ pub struct Consensus {
 struct Inner {
     replica: Arc<Replica>,
     proposer: Proposer,
-    reads: ReadGate,
+    read_gate: ReadGate,
     membership: Membership,
     announcer: Announcer,
-    comparison: StateComparer,
-    disk_monitor: DiskRollbackMonitor,
-    member_disks: MemberDisks,
-    sessions: SessionRenewal,
-    server: PeerServer,
+    state_comparer: StateComparer,
+    rollback_monitor: DiskRollbackMonitor,
+    member_disks: MemberDiskMonitor,
+    sessions: SessionRenewer,
+    peer_server: PeerServer,
     liveness: CoreLiveness,
     gauges: Gauges,
 }
@@ -130,13 +130,13 @@ impl Consensus {
     }
 
     /// Returns the part that compares the states of all members.
-    pub fn comparison(&self) -> &StateComparer {
-        &self.inner.comparison
+    pub fn state_comparer(&self) -> &StateComparer {
+        &self.inner.state_comparer
     }
 
     /// Returns the part that answers the other members.
     pub fn peer_server(&self) -> &PeerServer {
-        &self.inner.server
+        &self.inner.peer_server
     }
 
     /// Writes a command. Returns when the leader has committed and applied it. A follower forwards the command to the leader over the peer
@@ -158,7 +158,7 @@ impl Consensus {
     }
 
     /// Returns the part that renews sessions at the leader.
-    pub fn sessions(&self) -> &SessionRenewal {
+    pub fn session_renewer(&self) -> &SessionRenewer {
         &self.inner.sessions
     }
 
@@ -174,12 +174,12 @@ impl Consensus {
     /// Returns a permit to read. Waits until this node may answer with this consistency. Without a leader, it waits as long as `raft.hold`
     /// allows.
     pub async fn permit(&self, consistency: Consistency) -> Result<ReadPermit, ReadError> {
-        self.inner.reads.permit(consistency).await
+        self.inner.read_gate.permit(consistency).await
     }
 
     /// Returns a consistent view of the state, which the permit allows.
     pub fn view(&self, permit: &ReadPermit) -> Result<View, ReadError> {
-        self.inner.reads.view(permit)
+        self.inner.read_gate.view(permit)
     }
 
     /// Returns the state, for parts that measure and check it.
@@ -239,17 +239,17 @@ impl Consensus {
 
     /// Returns whether each of the other members answers this node, by node id, with the reason if it does not.
     pub async fn reachability(&self) -> BTreeMap<u64, Result<(), String>> {
-        reach::reachability(&self.inner.replica).await
+        reachability::reachability(&self.inner.replica).await
     }
 
-    /// Sends a request to another member. Returns the response of its [`MemberService`].
+    /// Sends a request to another member. Returns the response of its [`MemberRequestHandler`].
     pub async fn call_member(
         &self,
         peer: &Peer,
         request: &[u8],
         limit: Duration,
     ) -> Result<bytes::Bytes, MemberCallError> {
-        members::call_member(&self.inner.replica, peer, request, limit).await
+        member_requests::call_member(&self.inner.replica, peer, request, limit).await
     }
 
     /// Builds a snapshot of this node's state now.
@@ -280,18 +280,18 @@ impl Consensus {
     }
 
     /// Returns the part that knows the space and the speed of the members' disks.
-    pub fn member_disks(&self) -> &MemberDisks {
+    pub fn member_disks(&self) -> &MemberDiskMonitor {
         &self.inner.member_disks
     }
 
     /// Returns this node's knowledge of the disks of the other members.
-    pub fn peer_disk_states(&self) -> &DiskStates {
+    pub fn peer_disk_states(&self) -> &DiskStateTracker {
         self.inner.replica.pool.disk_states()
     }
 
     /// Waits until this node detects that its disk was restored to an older state. Returns how it was detected.
     pub async fn until_disk_rollback(&self) -> String {
-        self.inner.disk_monitor.until_own_rollback().await
+        self.inner.rollback_monitor.until_own_rollback().await
     }
 
     /// Waits until this node learns that it no longer belongs to the cluster. Returns the reason as text for users.
@@ -332,7 +332,7 @@ impl Consensus {
         // The raft core may wait for such a write, and has to end first.
         replica.storage.log.stop_waiting_for_space();
         self.inner.membership.stop_changes();
-        self.inner.liveness.until_no_probe_open().await;
+        self.inner.liveness.until_no_probe_pending().await;
         if let Err(error) = replica.raft.shutdown().await {
             tracing::error!(%error, "the raft core ended with an error");
         }
@@ -376,9 +376,9 @@ pub async fn until_outpaced(consensus: &Consensus) {
 /// Prepares for a stop of this node: it transfers leadership, and in an outage its requests no longer wait for a leader.
 pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
-    consensus.membership().hand_over_leadership().await;
+    consensus.membership().transfer_if_leader().await;
     // Distant members may still have writes on the way to this node, if it led a moment ago.
-    tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time()).await;
+    tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time_per_step()).await;
 }
 
 /// Builds the replica and the parts on top of it, and starts their tasks.
@@ -387,29 +387,29 @@ async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus
     let hints = parts.config.address_hints.clone();
     let replica = Arc::new(build_replica(parts).await?);
     let proposer = Proposer::new(Arc::clone(&replica), inflight_bytes_max);
-    let reads = ReadGate::new(Arc::clone(&replica));
+    let read_gate = ReadGate::new(Arc::clone(&replica));
     let membership = Membership::new(Arc::clone(&replica), proposer.clone());
     let announcer = Announcer::new(Arc::clone(&replica), membership.clone(), hints);
-    let comparison = StateComparer::new(Arc::clone(&replica), proposer.clone(), membership.clone());
-    let disk_monitor = DiskRollbackMonitor::new(Arc::clone(&replica));
-    let sessions = SessionRenewal { replica: Arc::clone(&replica) };
-    let server = PeerServer {
+    let state_comparer = StateComparer::new(Arc::clone(&replica), proposer.clone(), membership.clone());
+    let rollback_monitor = DiskRollbackMonitor::new(Arc::clone(&replica));
+    let sessions = SessionRenewer { replica: Arc::clone(&replica) };
+    let peer_server = PeerServer {
         replica: Arc::clone(&replica),
         proposer: proposer.clone(),
-        reads: reads.clone(),
+        read_gate: read_gate.clone(),
         membership: membership.clone(),
         announcer: announcer.clone(),
-        comparison: comparison.clone(),
-        disk_monitor: disk_monitor.clone(),
+        state_comparer: state_comparer.clone(),
+        rollback_monitor: rollback_monitor.clone(),
         sessions: sessions.clone(),
     };
     // This must happen before the first connection.
-    disk_monitor.enable_detection();
+    rollback_monitor.enable_detection();
     replica.raft.run();
     let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
     let liveness = CoreLiveness::start(&replica);
     tracker::start(&replica, &announcer, &gauges, form);
-    let member_disks = MemberDisks::new(Arc::clone(&replica));
+    let member_disks = MemberDiskMonitor::new(Arc::clone(&replica));
     replica.tasks.spawn(member_disks.clone().watch_space_elsewhere());
     if form {
         let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
@@ -419,14 +419,14 @@ async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus
     let inner = Inner {
         replica,
         proposer,
-        reads,
+        read_gate,
         membership,
         announcer,
-        comparison,
-        disk_monitor,
+        state_comparer,
+        rollback_monitor,
         member_disks,
         sessions,
-        server,
+        peer_server,
         liveness,
         gauges,
     };

@@ -22,5 +22,5 @@ pub async fn propose_at_address<P: Proposal>(
     let response =
         PeerResult::<Result<Committed, NotCommitted>>::decode(&response).map_err(|error| error.to_string())?;
     let committed = response.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;
-    P::outcome(committed.outcome).map_err(|error| error.to_string())
+    P::convert_outcome(committed.outcome).map_err(|error| error.to_string())
 }

@@ -36,7 +36,7 @@ impl<I: Instant> QuorumContact<I> {
     }
 
     /// Records the newest acknowledgement of the leader of this term. Returns by how much the contact outlasts the lease.
-    pub fn observe(&mut self, number: u64, acked: Option<I>, now: I) -> Duration {
+    pub fn record_quorum_ack(&mut self, number: u64, acked: Option<I>, now: I) -> Duration {
         self.term.take_if(|term| term.number != number);
         let contact_until = now + self.lease * CONNECT_GRACE_LEASES;
         let term = self.term.get_or_insert(TermContact { number, acked_request_at: None, contact_until });
@@ -65,13 +65,13 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn the_grace_period_follows_the_latency_and_ends_with_the_acknowledgements() {
+    fn the_grace_period_is_twice_the_round_trip_time_and_heartbeats_pause_when_it_ends() {
         let start = TokioInstant::now();
         let at = |ms: u32| start + MS * ms;
         for (round_trip, grace) in [(1, 2), (150, 300)] {
             let mut contact = QuorumContact::new(MS * 350);
-            assert_eq!(contact.observe(1, Some(at(0)), at(round_trip)), MS * grace);
-            assert_eq!(contact.observe(1, Some(at(0)), at(300)), MS * grace, "the same acknowledgement");
+            assert_eq!(contact.record_quorum_ack(1, Some(at(0)), at(round_trip)), MS * grace);
+            assert_eq!(contact.record_quorum_ack(1, Some(at(0)), at(300)), MS * grace, "the same acknowledgement");
             let end = 350 + grace;
             let sends = [end - 1, end, end + 699, end + 700].map(|ms| contact.sends_heartbeats(at(ms)));
             assert_eq!(sends, [true, false, false, true]);
@@ -79,14 +79,14 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_that_grants_no_lease_is_no_contact() {
+    fn an_acknowledgement_too_late_for_a_lease_does_not_count_as_quorum_contact() {
         let start = TokioInstant::now();
         let at = |ms: u32| start + MS * ms;
         let mut contact = QuorumContact::new(MS * 350);
-        contact.observe(1, Some(at(0)), at(0));
-        assert_eq!(contact.observe(1, Some(at(100)), at(450)), Duration::ZERO);
+        contact.record_quorum_ack(1, Some(at(0)), at(0));
+        assert_eq!(contact.record_quorum_ack(1, Some(at(100)), at(450)), Duration::ZERO);
         assert!(!contact.sends_heartbeats(at(450)));
-        contact.observe(2, None, at(500));
+        contact.record_quorum_ack(2, None, at(500));
         assert!(contact.sends_heartbeats(at(1_500)), "a new leader has time to connect");
     }
 }

@@ -3,18 +3,18 @@
 use super::announcer::{Announcer, addresses_in_use};
 use super::comparison::StateComparer;
 use super::disks::DiskRollbackMonitor;
-use super::members::{MemberService, RequestingMember};
-use super::membership::{Membership, begin_transfer, relay_report};
+use super::member_requests::{MemberRequestHandler, RequestingMember};
+use super::membership::{Membership, begin_transfer, fetch_report_for_peer};
 use super::messages::{
-    EncodedAutopilotReport, IsFenced, LastVote, PeerResponse, Refusal, RemainingTtls, Request, ServiceResponse,
-    SessionRenewed,
+    EncodedAutopilotReport, IsFenced, LastVote, MemberServiceResponse, PeerRefusal, PeerResponse, RemainingTtls,
+    Request, SessionRenewed,
 };
 use super::proposer::Proposer;
 use super::reads::ReadGate;
 use super::replica::Replica;
-use super::sessions::SessionRenewal;
+use super::sessions::SessionRenewer;
 use super::slow_flush;
-use crate::peer::QuorumStatus;
+use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
@@ -28,12 +28,12 @@ use std::sync::Arc;
 pub struct PeerServer {
     pub(super) replica: Arc<Replica>,
     pub(super) proposer: Proposer,
-    pub(super) reads: ReadGate,
+    pub(super) read_gate: ReadGate,
     pub(super) membership: Membership,
     pub(super) announcer: Announcer,
-    pub(super) comparison: StateComparer,
-    pub(super) disk_monitor: DiskRollbackMonitor,
-    pub(super) sessions: SessionRenewal,
+    pub(super) state_comparer: StateComparer,
+    pub(super) rollback_monitor: DiskRollbackMonitor,
+    pub(super) sessions: SessionRenewer,
 }
 
 impl PeerServer {
@@ -41,11 +41,11 @@ impl PeerServer {
     pub async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: QuorumStatus,
+        leader: LeaderQuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.check_no_rollback()?;
-        self.replica.progress_meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
-        if !request.entries.is_empty() && self.replica.space.is_critical() {
+        self.replica.progress_meter().record_commit_index(request.leader_commit.map_or(0, |id| id.index));
+        if !request.entries.is_empty() && self.replica.space.is_disk_full() {
             // Sending no response is better than a failed flush, which stops the node.
             let why = self.replica.space.disk_full_reason().unwrap_or_default();
             return Err(format!("no entries are accepted: {why}"));
@@ -53,12 +53,12 @@ impl PeerServer {
         let has_entries = !request.entries.is_empty();
         self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let (election_grace, is_working) =
-            (self.replica.storage.log.election_grace(), || self.replica.disk_meter().flushes_in_time());
+            (self.replica.storage.log.election_grace(), || self.replica.disk_meter().is_flush_within_limit());
         let response = slow_flush::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
-        self.disk_monitor.track_append_conflicts(&response, has_entries);
-        if leader == QuorumStatus::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.replica.leadership.record_contact();
+        self.rollback_monitor.track_append_conflicts(&response, has_entries);
+        if leader == LeaderQuorumStatus::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.replica.leadership.record_leader_message();
         }
         Ok(response)
     }
@@ -70,18 +70,18 @@ impl PeerServer {
 
     /// Answers a candidate that asks for a vote.
     pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.may_vote(&request)?;
+        self.check_may_vote(&request)?;
         self.replica.raft.vote(request).await.map_err(|e| e.to_string())
     }
 
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.may_vote(&request)?;
+        self.check_may_vote(&request)?;
         self.replica.storage.log.election_grace().check_pre_vote_allowed()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
-    fn may_vote(&self, request: &VoteRequest) -> Result<(), String> {
+    fn check_may_vote(&self, request: &VoteRequest) -> Result<(), String> {
         if let Some(why) = self.replica.fence_reason() {
             return Err(format!("fenced: {why}"));
         }
@@ -112,13 +112,18 @@ impl PeerServer {
         file: SnapshotFile,
     ) -> Result<SnapshotResponse, String> {
         self.check_no_rollback()?;
-        self.replica.leadership.record_contact();
+        self.replica.leadership.record_leader_message();
         let snapshot = Snapshot { meta, snapshot: file };
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
     }
 
     /// Answers a request of a member. A request that is not about consensus goes to `others`, once that exists.
-    pub async fn respond(&self, from: RequestingMember, request: Bytes, others: Option<&impl MemberService>) -> Bytes {
+    pub async fn respond(
+        &self,
+        from: RequestingMember,
+        request: Bytes,
+        others: Option<&impl MemberRequestHandler>,
+    ) -> Bytes {
         match Request::decode(&request) {
             Ok(Request::Propose { command }) => {
                 self.proposer.propose_for_peer(request.slice_ref(command), &[]).await.encode()
@@ -129,52 +134,56 @@ impl PeerServer {
             Ok(Request::ReadIndex { consistency, last_vote }) => {
                 let asker = last_vote.map(|last_vote| (from.node_id, last_vote));
                 let index = if self.replica.claims_leadership() {
-                    self.reads.read_index_as_leader(consistency, asker).await
+                    self.read_gate.read_index_as_leader(consistency, asker).await
                 } else {
                     None
                 };
                 self.replica.pool.send_commit_index_now();
-                index.ok_or(Refusal::NotLeader).encode()
+                index.ok_or(PeerRefusal::NotLeader).encode()
             }
             Ok(Request::TransferLeadership { successor_id }) => {
                 begin_transfer(&self.replica, successor_id).await.encode()
             }
-            Ok(Request::ChangeMembership { request }) => self.membership.serve_change(request).await.encode(),
+            Ok(Request::ChangeMembership { request }) => self.membership.change_in_own_task(request).await.encode(),
             Ok(Request::Announce { info, run_id }) => {
                 self.announcer.handle_announcement(from, info, run_id).await.encode()
             }
             Ok(Request::ProcessRunId) => self.announcer.own_process_id().encode(),
             Ok(Request::PeerAddresses) => addresses_in_use(&self.replica).encode(),
             Ok(Request::AutopilotReport) => {
-                self.membership.own_autopilot_report().map(EncodedAutopilotReport).ok_or(Refusal::NotLeader).encode()
+                let report = self.membership.own_autopilot_report();
+                report.map(EncodedAutopilotReport).ok_or(PeerRefusal::NotLeader).encode()
             }
-            Ok(Request::MemberReport) => self.comparison.own_report().encode(),
-            Ok(Request::RelayMemberReport { id }) => relay_report(&self.replica, id).await.encode(),
+            Ok(Request::MemberReport) => self.state_comparer.own_report().encode(),
+            Ok(Request::RelayMemberReport { id }) => fetch_report_for_peer(&self.replica, id).await.encode(),
             Ok(Request::MajorityDigest { majority }) => {
-                IsFenced(self.comparison.apply_majority_digest(&majority).await).encode()
+                IsFenced(self.state_comparer.apply_majority_digest(&majority).await).encode()
             }
             // The vote on a disk that was restored to an older state is not the last vote of this node.
             Ok(Request::LastVote) => {
                 LastVote(self.replica.last_vote().filter(|_| self.replica.rollback_reason().is_none())).encode()
             }
             Ok(Request::ShareDiskStates { disk_by_node }) => {
-                IsFenced(self.disk_monitor.handle_report(&disk_by_node)).encode()
+                IsFenced(self.rollback_monitor.handle_report(&disk_by_node)).encode()
             }
-            Ok(Request::CompareStates) => self.comparison.compare_for_peer().await.encode(),
+            Ok(Request::CompareStates) => self.state_comparer.compare_for_peer().await.encode(),
             Ok(Request::RenewSession { session }) => {
-                self.sessions.renew_as_leader(session).map(SessionRenewed).ok_or(Refusal::NotLeader).encode()
+                self.sessions.renew_as_leader(session).map(SessionRenewed).ok_or(PeerRefusal::NotLeader).encode()
             }
             Ok(Request::RemainingTtls { sessions }) => {
-                self.sessions.remaining_ttls_as_leader(&sessions).map(RemainingTtls).ok_or(Refusal::NotLeader).encode()
+                let ttls = self.sessions.remaining_ttls_as_leader(&sessions);
+                ttls.map(RemainingTtls).ok_or(PeerRefusal::NotLeader).encode()
             }
             Ok(Request::RevocationIndex) => {
-                self.reads.leader_revocation_index().await.ok_or(Refusal::NotLeader).encode()
+                self.read_gate.leader_revocation_index().await.ok_or(PeerRefusal::NotLeader).encode()
             }
             Ok(Request::MemberService { request: inner }) => match others {
-                Some(others) => ServiceResponse(others.respond(from, request.slice_ref(inner)).await).encode(),
-                None => Refusal::UnreadableRequest("this node serves no requests of members yet".to_owned()).encode(),
+                Some(others) => MemberServiceResponse(others.respond(from, request.slice_ref(inner)).await).encode(),
+                None => {
+                    PeerRefusal::UnreadableRequest("this node serves no requests of members yet".to_owned()).encode()
+                }
             },
-            Err(error) => Refusal::UnreadableRequest(error.to_string()).encode(),
+            Err(error) => PeerRefusal::UnreadableRequest(error.to_string()).encode(),
         }
     }
 }

@@ -19,11 +19,11 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Renews sessions, and returns their remaining times. Cheap to clone.
 #[derive(Clone)]
-pub struct SessionRenewal {
+pub struct SessionRenewer {
     pub(super) replica: Arc<Replica>,
 }
 
-impl SessionRenewal {
+impl SessionRenewer {
     /// Restarts the time of a session that has a TTL, on the node that leads. Returns whether the session exists. Without a leader, it
     /// waits as long as `raft.hold` allows.
     pub async fn renew(&self, session: [u8; 16]) -> Result<bool, ReadError> {
@@ -39,14 +39,14 @@ impl SessionRenewal {
             };
             match response {
                 Some(is_there) => return Ok(is_there),
-                None => election_grace.pause(&self.replica).await?,
+                None => election_grace.back_off(&self.replica).await?,
             }
         }
     }
 
     /// Waits until an entry is overdue on this node, and then asks the leader for the index of the newest revocation of permissions. Such a
     /// node cannot catch up with the leader, but it can still check a renewal if it knows that revocation.
-    pub async fn revocation_if_behind(&self) -> Index {
+    pub async fn revocation_index_once_behind(&self) -> Index {
         loop {
             tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
             if self.replica.overdue_entry_wait().is_some()
@@ -81,14 +81,14 @@ impl SessionRenewal {
             };
             match response {
                 Some(left) => return Ok(left),
-                None => election_grace.pause(&self.replica).await?,
+                None => election_grace.back_off(&self.replica).await?,
             }
         }
     }
 
     /// Renews a session as the leader. Returns `None` if this node does not lead, or is not certain of it.
     pub(super) fn renew_as_leader(&self, session: [u8; 16]) -> Option<bool> {
-        if !self.can_respond() {
+        if !self.can_respond_as_leader() {
             return None;
         }
         self.replica.state().session_expiry().renew(session)
@@ -96,13 +96,13 @@ impl SessionRenewal {
 
     /// Returns the remaining times as the leader, or `None` as above.
     pub(super) fn remaining_ttls_as_leader(&self, sessions: &[[u8; 16]]) -> Option<Vec<Option<Duration>>> {
-        if !self.can_respond() {
+        if !self.can_respond_as_leader() {
             return None;
         }
         self.replica.state().session_expiry().remaining_ttls(sessions)
     }
 
-    fn can_respond(&self) -> bool {
+    fn can_respond_as_leader(&self) -> bool {
         self.replica.leadership.has_lease() && !self.replica.is_fenced()
     }
 }
@@ -119,7 +119,7 @@ impl LeaderWait {
     }
 
     /// Waits before the next attempt, or returns an error if the time is used up.
-    async fn pause(&mut self, replica: &Replica) -> Result<(), ReadError> {
+    async fn back_off(&mut self, replica: &Replica) -> Result<(), ReadError> {
         let waited = self.started.elapsed();
         if waited >= replica.leader_wait_max() {
             return Err(ReadError::NoLeader { waited_ms: millis(waited) });

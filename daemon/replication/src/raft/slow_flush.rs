@@ -41,7 +41,7 @@ where
 {
     let (vote, previous) = (request.vote, request.prev_log_id);
     if request.leader_commit.is_some_and(|committed| committed.leader_id == vote.leader_id) {
-        election_grace.leader_established(vote.leader_id.term);
+        election_grace.record_leader_established(vote.leader_id.term);
     }
     if !request.entries.is_empty() {
         return raft.append_entries(request).await;

@@ -19,7 +19,7 @@ pub struct SnapshotInfo {
 }
 
 /// Interval at which the raft core is asked again for the snapshot.
-const TRIGGER_INTERVAL: Duration = Duration::from_millis(200);
+const BUILD_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which the newest snapshot is verified. In a quiet cluster, nothing else reads it for months.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a verification is this many times as long as it took, because a member with a full disk refuses every transfer.
@@ -36,7 +36,7 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
     while metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < applied {
         // The request is repeated, because a snapshot that was already being built may end before this index.
         replica.raft.trigger().snapshot().await.map_err(|_| ReadError::Stopping)?;
-        if let Ok(gone) = timeout(TRIGGER_INTERVAL, metrics.changed()).await {
+        if let Ok(gone) = timeout(BUILD_RETRY_INTERVAL, metrics.changed()).await {
             gone.map_err(|_| ReadError::Stopping)?;
         }
     }

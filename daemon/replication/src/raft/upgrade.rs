@@ -77,7 +77,7 @@ impl UpgradeState {
 pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateError> {
     let members = consensus.status().members;
     let examined = members.into_iter().map(|member| async move {
-        let binary = consensus.comparison().fetch_report(&member.peer).await;
+        let binary = consensus.state_comparer().fetch_report(&member.peer).await;
         let binary = binary
             .map(|found| BinaryInfo { version: found.binary_version, supported_versions: found.supported_versions });
         MemberBinary { peer: member.peer, is_voter: member.is_voter, binary }

@@ -17,7 +17,7 @@ impl SupportedVersions {
     pub const FIRST_RELEASE: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
 
     /// Returns the reason why a node with this binary cannot be a member of a cluster of this version, or `None` if it can.
-    pub fn incompatibility(self, version: u32) -> Option<String> {
+    pub fn incompatibility_reason(self, version: u32) -> Option<String> {
         let SupportedVersions { oldest, newest } = self;
         let ours = env!("CARGO_PKG_VERSION");
         if newest < version {
@@ -81,17 +81,17 @@ mod tests {
     use konsul_state::encoded;
 
     #[test]
-    fn a_binary_that_is_too_old_learns_which_version_is_needed() {
+    fn the_refusal_of_a_binary_that_is_too_old_names_the_required_version() {
         let program = SupportedVersions { oldest: 2, newest: 3 };
-        assert_eq!((program.incompatibility(2), program.incompatibility(3)), (None, None));
-        let old = program.incompatibility(4).unwrap();
+        assert_eq!((program.incompatibility_reason(2), program.incompatibility_reason(3)), (None, None));
+        let old = program.incompatibility_reason(4).unwrap();
         assert!(old.contains("at version 4") && old.contains("up to 3") && old.contains("install konsuld"), "{old}");
-        let new = program.incompatibility(1).unwrap();
+        let new = program.incompatibility_reason(1).unwrap();
         assert!(new.contains("at version 1") && new.contains("from 2") && new.contains("upgrade finalize"), "{new}");
     }
 
     #[test]
-    fn a_node_without_a_version_range_is_from_before_versions_existed() {
+    fn a_missing_version_range_decodes_as_version_1_only() {
         let decoded = |bytes: &[u8]| SupportedVersions::get(&mut Reader::new(bytes), "versions");
         assert_eq!(decoded(&encoded(&SupportedVersions::THIS_BINARY)), Ok(SupportedVersions::THIS_BINARY));
         assert_eq!(decoded(&[]), Ok(SupportedVersions { oldest: 1, newest: 1 }));

@@ -13,7 +13,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct ClusterClock {
     clock: Clock,
-    lock_last_applied: Mutex<LastApplied>,
+    last_applied: Mutex<LastApplied>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -30,45 +30,45 @@ struct LastApplied {
 pub struct ClusterTime {
     /// The cluster clock at `cluster_ms_at`.
     cluster_ms: u64,
-    cluster_ms_at: Timestamp,
+    observed_at: Timestamp,
 }
 
 impl ClusterClock {
     /// Starts the clock at zero. [`ClusterClock::load_from_view`] then sets it from the state.
     pub(super) fn start() -> ClusterClock {
-        ClusterClock { clock: Clock::start(), lock_last_applied: Mutex::default() }
+        ClusterClock { clock: Clock::start(), last_applied: Mutex::default() }
     }
 
     /// Takes the times and the cluster version from a view of the state.
     pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
         let (version, times) = (view.cluster_version()?, view.last_command_times()?);
-        self.lock_last_applied().cluster_version = version;
+        self.last_applied().cluster_version = version;
         self.advance_to(times);
         Ok(())
     }
 
     /// Returns the cluster version as of the last applied entry. Reads only a cached value.
     pub fn cluster_version(&self) -> u32 {
-        self.lock_last_applied().cluster_version
+        self.last_applied().cluster_version
     }
 
     /// Advances the clock to the times of an applied entry.
     pub(super) fn advance_to(&self, times: CommandTimes) {
         let now = self.clock.now();
-        let mut last = self.lock_last_applied();
+        let mut last = self.last_applied();
         last.time.advance_to(times.cluster_ms, now);
         last.wall_ms = times.wall_ms;
     }
 
     /// Returns the age of the newest applied entry by the date of this host; `None`: the entry has no date.
     pub fn newest_entry_age(&self) -> Option<Duration> {
-        let wall_ms = self.lock_last_applied().wall_ms;
+        let wall_ms = self.last_applied().wall_ms;
         (wall_ms > 0).then(|| Duration::from_millis(self.clock.wall().as_millis().saturating_sub(wall_ms)))
     }
 
     /// Returns the current times.
     pub fn now(&self) -> CommandTimes {
-        let cluster_ms = self.lock_last_applied().time.cluster_ms_at(self.clock.now());
+        let cluster_ms = self.last_applied().time.cluster_ms_at(self.clock.now());
         CommandTimes { wall_ms: self.clock.wall().as_millis(), cluster_ms }
     }
 
@@ -78,22 +78,22 @@ impl ClusterClock {
         (self.cluster_version() >= VERSION_OF_SESSIONS).then(|| prepend_times(self.now(), command))
     }
 
-    fn lock_last_applied(&self) -> std::sync::MutexGuard<'_, LastApplied> {
-        lock(&self.lock_last_applied)
+    fn last_applied(&self) -> std::sync::MutexGuard<'_, LastApplied> {
+        lock(&self.last_applied)
     }
 }
 
 impl ClusterTime {
     /// Returns the cluster clock at `now`.
     pub fn cluster_ms_at(self, now: Timestamp) -> u64 {
-        self.cluster_ms.saturating_add(now.as_millis().saturating_sub(self.cluster_ms_at.as_millis()))
+        self.cluster_ms.saturating_add(now.as_millis().saturating_sub(self.observed_at.as_millis()))
     }
 
     /// Advances the clock to that of an applied entry.
     pub fn advance_to(&mut self, cluster_ms: u64, now: Timestamp) {
         // This node may have been ahead: the clock never goes back.
         if cluster_ms > self.cluster_ms_at(now) {
-            *self = ClusterTime { cluster_ms, cluster_ms_at: now };
+            *self = ClusterTime { cluster_ms, observed_at: now };
         }
     }
 }
@@ -112,10 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_times_only_if_every_member_understands_them() {
+    fn entries_carry_timestamps_only_if_every_member_supports_them() {
         let clock = ClusterClock::start();
         assert_eq!(clock.stamped_entry(b"command"), None);
-        clock.lock_last_applied().cluster_version = VERSION_OF_SESSIONS;
+        clock.last_applied().cluster_version = VERSION_OF_SESSIONS;
         assert!(clock.stamped_entry(b"command").is_some_and(|entry| entry.ends_with(b"command")));
     }
 }

@@ -11,10 +11,10 @@ const PERIODS_MAX: usize = 4096;
 
 /// The periods in which entries were processed. Each period covers all entries up to an index.
 #[derive(Debug, Default)]
-pub(super) struct EntryTimes(Mutex<CommitTimes>);
+pub(super) struct EntryTimes(Mutex<RecordedPeriods>);
 
 #[derive(Debug, Default)]
-struct CommitTimes {
+struct RecordedPeriods {
     periods: VecDeque<(u64, SystemTime, SystemTime)>,
     /// The last index whose period was already discarded.
     discarded_upto: u64,

@@ -31,7 +31,7 @@ pub struct EnvOptions {
 
 /// The used and free space in an environment's file. Neither number counts the space after the last page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct FileUse {
+pub struct FileSpaceUsage {
     /// Bytes of pages that hold data.
     pub used_bytes: u64,
     /// Bytes of free pages, which are reused before the file grows.
@@ -179,9 +179,9 @@ pub(super) fn file_bytes(env: &Env<WithoutTls>) -> u64 {
 }
 
 /// Returns the used and free bytes of the file, if `pages_in_use` of its pages hold data.
-pub(super) fn file_use(env: &Env<WithoutTls>, pages_in_use: u64) -> FileUse {
+pub(super) fn file_use(env: &Env<WithoutTls>, pages_in_use: u64) -> FileSpaceUsage {
     let used_bytes = (pages_in_use * page_bytes(env)).min(file_bytes(env));
-    FileUse { used_bytes, free_bytes: file_bytes(env) - used_bytes }
+    FileSpaceUsage { used_bytes, free_bytes: file_bytes(env) - used_bytes }
 }
 
 /// Whether LMDB reports that the content of the file is damaged. Any other error concerns this host and may be temporary: for example a

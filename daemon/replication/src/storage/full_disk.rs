@@ -56,7 +56,7 @@ impl FullDiskRetrier {
         *lock(&self.is_closed)
     }
 
-    fn unless_closed<T>(&self, write: impl FnOnce() -> Result<T, StateError>) -> Result<T, StateError> {
+    fn write_unless_closed<T>(&self, write: impl FnOnce() -> Result<T, StateError>) -> Result<T, StateError> {
         let is_closed = lock(&self.is_closed);
         if *is_closed {
             return Err(StateError::Commit { source: heed::Error::Io(io::Error::other("the state is closed")) });
@@ -73,7 +73,7 @@ impl FullDiskRetrier {
         trim: impl Fn(),
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
-        let mut written = self.unless_closed(|| write(0));
+        let mut written = self.write_unless_closed(|| write(0));
         let (mut had_room, mut failed) = (false, 0);
         while let Err(error) = &written {
             let is_full = self.record_if_unwritable(error);
@@ -88,7 +88,7 @@ impl FullDiskRetrier {
                 std::thread::sleep(RETRY_DELAY);
             }
             pulse.record_retry();
-            match self.unless_closed(|| write(failed)) {
+            match self.write_unless_closed(|| write(failed)) {
                 // LMDB refuses all transactions after it could not write its first pages, which needs space on some file systems. The
                 // state is not damaged, so the error about the disk is returned.
                 Err(StateError::BeginTxn { source: heed::Error::Mdb(MdbError::Panic), .. }) => break,
@@ -116,7 +116,7 @@ impl FullDiskRetrier {
     /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDiskRetrier::clear_waiting`], the node reports it.
     pub(super) fn record_if_unwritable(&self, error: &(dyn Error + 'static)) -> bool {
         // LMDB reports a write that fitted only partly as an I/O error.
-        let is_full = is_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_space());
+        let is_full = is_disk_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_space());
         if is_full && !self.waits_for_space.swap(true, Ordering::Relaxed) {
             tracing::error!(error = %chain(error), "the state waits for space on the disk");
         }
@@ -136,7 +136,7 @@ impl FullDiskRetrier {
         let opened = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&path);
         let written = opened.and_then(|mut file| file.write_all(&vec![1; SPACE_PROBE_BYTES]));
         drop(fs::remove_file(&path));
-        !written.is_err_and(|error| is_full(&error))
+        !written.is_err_and(|error| is_disk_full(&error))
     }
 }
 
@@ -154,7 +154,7 @@ fn find_io_error<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e io::Error> 
 }
 
 /// Returns whether the disk or a quota had no space for a write.
-pub(super) fn is_full(error: &(dyn Error + 'static)) -> bool {
+pub(super) fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     let mut found = error_and_causes(error).filter_map(find_io_error);
     found.any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_state_is_not_written_again() {
+    fn a_closed_retrier_fails_without_attempting_the_write() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FullDiskRetrier::new(dir.path().to_owned());
         disk.close();

@@ -19,8 +19,8 @@
 //! a new directory is filled and synced, and then a new `TRUST` file is written. A crash leaves either the old content or the new one.
 
 use super::env::{self, EnvError, EnvOptions};
-use super::full_disk::{FullDiskRetrier, is_full, is_read_only};
-use super::read_ahead::{ReadAhead, ScanBudget};
+use super::full_disk::{FullDiskRetrier, is_disk_full, is_read_only};
+use super::read_ahead::{ReadAhead, ReadAheadBudget};
 use super::seal::StateChecksum;
 use crate::durable;
 use crate::metrics::StorageMetrics;
@@ -150,7 +150,7 @@ impl StateGeneration {
     }
 
     /// Returns the space that a failed transaction took. On a read-only disk every attempt fails, so only the first one is logged.
-    pub(super) fn trim(&self) {
+    pub(super) fn trim_data_file(&self) {
         let trimmed = env::trim_data_file(&self.path, self.store.env());
         let has_failed_before = self.has_trim_failed.swap(trimmed.is_err(), Ordering::Relaxed);
         if let Some(error) = trimmed.err().filter(|_| !has_failed_before) {
@@ -258,7 +258,7 @@ impl GenerationManager {
             Ok(generation) => {
                 // From here on the generation is written to, so the mark of a clean stop must be removed before the first write.
                 self.write_trust_file(&generation, StateChecksum::OfRecords)?;
-                generation.trim();
+                generation.trim_data_file();
                 Ok(Ok(generation))
             }
             Err(error) if error.is_damage() => Ok(Err(DistrustReason::Damaged(chain(&error)))),
@@ -283,7 +283,7 @@ impl GenerationManager {
         let generation = self.open_dir(number)?;
         let store = generation.store();
         let mut progress = metrics.begin_recovery(env::file_bytes(store.env()));
-        let mut budget = ScanBudget::new(env::file_bytes(store.env()));
+        let mut budget = ReadAheadBudget::new(env::file_bytes(store.env()));
         let mut advance = |record: Record<'_>| {
             let bytes = to_u64(record.key.len() + record.value.len());
             progress.advance(bytes);
@@ -294,7 +294,7 @@ impl GenerationManager {
         let checked = match checksum {
             None => store.reset_checksum(advance),
             Some(_) => store.view().and_then(|view| {
-                view.records(|record| {
+                view.each_record(|record| {
                     advance(record);
                     Ok(())
                 })
@@ -307,7 +307,7 @@ impl GenerationManager {
 
     /// Distrusts the state if a scan has found damage in this generation.
     pub(super) fn distrust_if_damaged(&self, generation: &StateGeneration) {
-        if let Some(why) = generation.store.damage() {
+        if let Some(why) = generation.store.detected_damage() {
             self.distrust(why);
         }
     }
@@ -461,7 +461,7 @@ impl GenerationManager {
         }
         match durable::write(&path, text.as_bytes()) {
             // A full disk must not keep a node from starting. Without the file the state is rebuilt after a crash.
-            Err(error) if is_full(&error) => {
+            Err(error) if is_disk_full(&error) => {
                 tracing::warn!(error = %chain(&error), "the disk is full: after a crash the state will be rebuilt");
                 durable::remove(&path).map(drop)
             }

@@ -22,7 +22,7 @@ pub mod records;
 mod recovery;
 mod scratch;
 mod seal;
-mod session_times;
+mod session_expiry;
 pub mod snapshot;
 pub mod snapshot_file;
 mod space;
@@ -32,7 +32,7 @@ mod waiting_node;
 pub use check_point::IndexedDigest;
 pub use cluster_clock::{ClusterClock, ClusterTime};
 pub use cluster_facts::AclEnforcement;
-pub use env::{EnvError, EnvOptions, FileUse};
+pub use env::{EnvError, EnvOptions, FileSpaceUsage};
 pub use fence::Fence;
 pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
@@ -40,14 +40,14 @@ pub use log::{ElectionGrace, LogReader, LogStore};
 pub use member_name::{member_identity, member_name};
 pub use newer_version::newer_version_reason;
 pub use offline_recovery::{
-    InspectError, OfflineNode, clear_recovery_exclusion, disk_rollback_reason, inspect_node, mark_disk_rollback,
+    InspectError, OfflineNodeSummary, clear_recovery_exclusion, disk_rollback_reason, inspect_node, mark_disk_rollback,
     mark_excluded_by_recovery, quarantine_at_next_start, quarantine_if_requested, recovery_exclusion_reason,
 };
 pub use open_error::OpenError;
 pub use page_size::{PAGE_BYTES, PageSizeError, check_page_size};
 pub use recovery::{StartupReport, Storage, StorageConfig};
 pub use scratch::{ScratchError, ScratchState};
-pub use session_times::{SessionExpiryTracker, SessionQueue};
+pub use session_expiry::{SessionExpiryQueue, SessionExpiryTracker};
 pub use snapshot_file::SnapshotFile;
 pub use space::{SpaceConfig, SpaceMonitor, StorageUsage};
 pub use state_machine::{SnapshotBuilder, StateMachine, StateStore, position_of};

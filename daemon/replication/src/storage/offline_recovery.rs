@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 /// The data that a stopped node has left.
 #[derive(Debug, Clone)]
-pub struct OfflineNode {
+pub struct OfflineNodeSummary {
     /// `None` if the node was never a member.
     pub identity: Option<Identity>,
     pub vote: Option<Vote>,
@@ -57,7 +57,7 @@ pub enum InspectError {
 }
 
 /// Reads every record of the log, and the snapshots. The node must not run.
-pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
+pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError> {
     let path = data_dir.join("raft");
     if !log::exists(&path) {
         return Err(InspectError::NoNodeData { path: data_dir.to_owned() });
@@ -75,7 +75,7 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
         Err(OpenError::DamagedLog { why, .. }) => {
             let none = StoredMembership::default();
             let (identity, vote, committed, last_purged, last) = (None, None, None, None, None);
-            return Ok(OfflineNode {
+            return Ok(OfflineNodeSummary {
                 identity,
                 vote,
                 committed,
@@ -97,7 +97,7 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
             Some(format!("the log begins after {last_purged}, but the newest undamaged snapshot ends at {newest}"));
     }
     let in_log = found.membership;
-    Ok(OfflineNode {
+    Ok(OfflineNodeSummary {
         membership: in_log.filter(|stored| *stored.log_id() > *of_snapshot.log_id()).unwrap_or(of_snapshot),
         last: found.last.max(last_purged).max(newest),
         vote: found.vote,

@@ -54,21 +54,21 @@ impl ReadAhead {
 
 /// Limits what a scan of all records may read from the disk with read-ahead. Records mostly lie in the order of the scan, and read-ahead
 /// then saves most requests to the disk. If they are scattered over a state that does not fit, it reads the file again and again.
-pub(super) struct ScanBudget {
+pub(super) struct ReadAheadBudget {
     /// The value of [`thread_disk_read_bytes`] at which the budget has run out; `None`: it has.
     disk_bytes_max: Option<u64>,
     unchecked_bytes: u64,
 }
 
-impl ScanBudget {
+impl ReadAheadBudget {
     /// The bytes of records between two checks of the counter of the kernel.
     const BYTES_BETWEEN_CHECKS: u64 = 256 << 10;
     /// How many times the scan may read the file.
     const PASSES_MAX: u64 = 3;
 
-    pub(super) fn new(file_bytes: u64) -> ScanBudget {
+    pub(super) fn new(file_bytes: u64) -> ReadAheadBudget {
         let disk_bytes_max = thread_disk_read_bytes().unwrap_or_default() + Self::PASSES_MAX * file_bytes;
-        ScanBudget { disk_bytes_max: Some(disk_bytes_max), unchecked_bytes: 0 }
+        ReadAheadBudget { disk_bytes_max: Some(disk_bytes_max), unchecked_bytes: 0 }
     }
 
     /// Counts a record. Returns `true` once: when the budget runs out, or if the kernel does not count.
@@ -113,17 +113,17 @@ mod tests {
 
     #[test]
     fn a_scan_reads_ahead_until_its_budget_runs_out() {
-        let mut spent = ScanBudget::new(0);
-        let records = [1, ScanBudget::BYTES_BETWEEN_CHECKS, ScanBudget::BYTES_BETWEEN_CHECKS];
+        let mut spent = ReadAheadBudget::new(0);
+        let records = [1, ReadAheadBudget::BYTES_BETWEEN_CHECKS, ReadAheadBudget::BYTES_BETWEEN_CHECKS];
         assert_eq!(records.map(|bytes| spent.count_and_check_exhausted(bytes)), [false, true, false]);
         assert_eq!(
-            ScanBudget::new(1 << 40).count_and_check_exhausted(ScanBudget::BYTES_BETWEEN_CHECKS),
+            ReadAheadBudget::new(1 << 40).count_and_check_exhausted(ReadAheadBudget::BYTES_BETWEEN_CHECKS),
             thread_disk_read_bytes().is_none()
         );
     }
 
     #[test]
-    fn the_kernel_reads_ahead_only_while_the_state_fits() {
+    fn kernel_read_ahead_is_on_only_while_the_state_fits_in_memory() {
         let dir = tempfile::tempdir().unwrap();
         let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, syncs_each_commit: false };
         let store = Store::open(env::open(dir.path(), &options).unwrap()).unwrap();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_length_is_damage_and_takes_no_memory() {
+    fn an_impossible_record_length_is_reported_as_damage_without_allocating_memory() {
         let huge = [&[1][..], &[0xff; 9], &[0x01]].concat();
         assert_eq!(RecordReader::new(&huge[..]).read().unwrap_err().kind(), io::ErrorKind::InvalidData);
         let long = [&[1][..], &[0xff; 11]].concat();

@@ -63,7 +63,7 @@ pub struct Storage {
     pub startup_report: StartupReport,
     pub fence: Fence,
     /// The directory of the state, if no descriptor of it was kept open.
-    open_dir_for_fd_store: Option<PathBuf>,
+    state_dir_for_fd_store: Option<PathBuf>,
     /// Held while the process lives, because two daemons with one directory would destroy it.
     _locks: [File; 2],
 }
@@ -83,9 +83,9 @@ impl Storage {
         let options = EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: 1024, syncs_each_commit: false };
         let state_failed = |source| OpenError::State { source };
         let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
-        let state_lock = lock_state(&config.state_dir)?;
+        let state_lock = lock_state_dir(&config.state_dir)?;
         let generations = generations.with_held_fds(config.held_state_dir_fds.clone());
-        let open_dir_for_fd_store =
+        let state_dir_for_fd_store =
             (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());
         let opened =
             generations.full_disk_retrier().retry_startup_step(|| generations.open(metrics)).map_err(state_failed)?;
@@ -122,7 +122,7 @@ impl Storage {
             identity,
             startup_report,
             fence,
-            open_dir_for_fd_store,
+            state_dir_for_fd_store,
             _locks: [lock, state_lock],
         })
     }
@@ -147,8 +147,8 @@ impl Storage {
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.
     /// While the descriptor is open, the file system stays mounted.
-    pub fn open_dir_for_fd_store(&self) -> Option<io::Result<OwnedFd>> {
-        self.open_dir_for_fd_store.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
+    pub fn state_dir_for_fd_store(&self) -> Option<io::Result<OwnedFd>> {
+        self.state_dir_for_fd_store.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
     }
 
     /// Whether nothing was ever written to the log.
@@ -208,7 +208,7 @@ pub(super) fn lock_data_dir(data_dir: &Path) -> Result<File, OpenError> {
 }
 
 /// Locks the directory of the state. Nodes with different data directories may have the same one by mistake.
-fn lock_state(dir: &Path) -> Result<File, OpenError> {
+fn lock_state_dir(dir: &Path) -> Result<File, OpenError> {
     let opened = File::open(dir).map_err(file_error("open", dir))?;
     match rustix::fs::flock(&opened, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(opened),

@@ -7,7 +7,7 @@
 //! complete. Two snapshots are kept, so that a damaged one can be set aside and the other one used.
 
 use super::codec;
-use super::full_disk::{is_full, is_read_only};
+use super::full_disk::{is_disk_full, is_read_only};
 use super::records::{HashingWriter, RecordReader, RecordWriter};
 use super::snapshot_file::SnapshotFile;
 use crate::durable;
@@ -16,7 +16,7 @@ use crate::raft_types::SnapshotMeta;
 use crate::telemetry::chain;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
-use konsul_state::{DecodeError, Index, Loader, Reader, Record, StateError, Store, View, Writer};
+use konsul_state::{DecodeError, Index, Reader, Record, RecordLoader, StateError, Store, View, Writer};
 use sha2::{Digest as _, Sha256};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write as _};
@@ -67,7 +67,7 @@ pub enum SnapshotError {
 impl SnapshotError {
     /// Whether the disk was full or read-only.
     pub fn is_disk_unwritable(&self) -> bool {
-        matches!(self, SnapshotError::FileIo { .. }) && (is_full(self) || is_read_only(self))
+        matches!(self, SnapshotError::FileIo { .. }) && (is_disk_full(self) || is_read_only(self))
     }
 }
 
@@ -90,7 +90,7 @@ pub struct VerifiedSnapshot {
 pub struct SnapshotDir {
     path: PathBuf,
     /// The reason why no snapshot can be written at present, if there is one.
-    blocked_reason: Arc<Mutex<Option<String>>>,
+    unwritable_reason: Arc<Mutex<Option<String>>>,
 }
 
 fn file_error(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
@@ -127,18 +127,18 @@ impl SnapshotDir {
 
     /// Returns the directory for reading only: nothing is removed.
     pub(super) fn read_only(path: PathBuf) -> SnapshotDir {
-        SnapshotDir { path, blocked_reason: Arc::default() }
+        SnapshotDir { path, unwritable_reason: Arc::default() }
     }
 
     /// Returns the reason why no snapshot can be written at present, if there is one.
-    pub fn blocked_reason(&self) -> Option<String> {
-        lock(&self.blocked_reason).clone()
+    pub fn unwritable_reason(&self) -> Option<String> {
+        lock(&self.unwritable_reason).clone()
     }
 
     /// Records that a snapshot did not fit the disk. Removes the older of the kept snapshots to make space for the next attempt.
     pub(super) fn record_disk_full(&self, error: &SnapshotError) {
         let why = format!("no snapshot can be written, so the log is not purged: {}", chain(error));
-        let before = lock(&self.blocked_reason).replace(why.clone());
+        let before = lock(&self.unwritable_reason).replace(why.clone());
         if before.is_none() {
             tracing::error!(why, "the disk is full; free space in this directory's file system. The node tries again");
         }
@@ -195,12 +195,12 @@ impl SnapshotDir {
 
     /// Writes a snapshot of `view`.
     pub fn write(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
-        self.publish_written(meta, self.write_temporary(meta, view, NextIndex::Consecutive)?)
+        self.publish_written(meta, self.write_temporary(meta, view, LogContinuation::Consecutive)?)
     }
 
     /// Writes the first snapshot of a log that begins at an index which the lost cluster cannot have reached.
     pub fn write_for_bootstrap(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
-        self.publish_written(meta, self.write_temporary(meta, view, NextIndex::Jump)?)
+        self.publish_written(meta, self.write_temporary(meta, view, LogContinuation::Jump)?)
     }
 
     fn publish_written(
@@ -211,20 +211,20 @@ impl SnapshotDir {
         let path = self.final_path(meta);
         self.publish(&verified.file.path, &path)?;
         verified.file.path = path;
-        *lock(&self.blocked_reason) = None;
+        *lock(&self.unwritable_reason) = None;
         Ok(verified)
     }
 
     /// Writes a snapshot that ends after `view`, at the index where the log continues. It can be installed like a received one.
     pub fn write_for_index_jump(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
-        self.write_temporary(meta, view, NextIndex::Jump)
+        self.write_temporary(meta, view, LogContinuation::Jump)
     }
 
     fn write_temporary(
         &self,
         meta: &SnapshotMeta,
         view: &View,
-        log: NextIndex,
+        log: LogContinuation,
     ) -> Result<VerifiedSnapshot, SnapshotError> {
         let path = self.final_path(meta).with_extension("tmp");
         match write_file(&path, meta, view, log) {
@@ -287,7 +287,7 @@ impl SnapshotDir {
 
 /// The index at which the log continues after a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NextIndex {
+enum LogContinuation {
     /// The next index.
     Consecutive,
     /// A much higher index: see [`View::records_after_index_jump`].
@@ -298,7 +298,7 @@ fn write_file(
     tmp: &Path,
     meta: &SnapshotMeta,
     view: &View,
-    log: NextIndex,
+    log: LogContinuation,
 ) -> Result<(u64, [u8; 32], u64), SnapshotError> {
     // The file contains every key, so only its owner may read it. It is synced here, and renamed when it is complete.
     let mut how = OpenOptions::new();
@@ -323,8 +323,8 @@ fn write_file(
         Ok::<(), SnapshotError>(())
     };
     match (log, meta.last_log_id) {
-        (NextIndex::Jump, Some(last)) => view.records_after_index_jump(Index::new(last.index), each)?,
-        (NextIndex::Consecutive, _) | (_, None) => view.records(each)?,
+        (LogContinuation::Jump, Some(last)) => view.records_after_index_jump(Index::new(last.index), each)?,
+        (LogContinuation::Consecutive, _) | (_, None) => view.each_record(each)?,
     }
     stream.finish().map_err(file_error("compress", tmp))?;
 
@@ -429,7 +429,7 @@ pub fn load(verified: &VerifiedSnapshot, store: &Store, metrics: &StorageMetrics
     let content = zstd::Decoder::with_buffer(from).map_err(file_error("decompress", path))?.single_frame();
     let content = BufReader::with_capacity(1 << 20, content);
     let load_failed = |source| SnapshotError::LoadIntoState { path: path.clone(), source };
-    let mut loader = Loader::new(store).map_err(load_failed)?;
+    let mut loader = RecordLoader::new(store).map_err(load_failed)?;
     let mut content = RecordReader::new(content);
     for _ in 0..verified.record_count {
         let record = content.read().map_err(file_error("read", path))?;

@@ -12,7 +12,7 @@
 //! Free pages inside the files count as free space: purging the log returns nothing to the disk, but afterwards the log needs no space from
 //! it.
 
-use super::env::FileUse;
+use super::env::FileSpaceUsage;
 use crate::metrics::StorageMetrics;
 use crate::telemetry::events;
 use konsul_api::number::to_u64;
@@ -40,8 +40,8 @@ pub struct SpaceConfig {
 /// The used and free space in the files of the log and the state.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StorageUsage {
-    pub log: FileUse,
-    pub state: FileUse,
+    pub log: FileSpaceUsage,
+    pub state: FileSpaceUsage,
     /// The maximum size of the state; 0 if it is not known yet.
     pub state_bytes_max: u64,
     /// Whether a write of the log waits for space on the disk.
@@ -115,7 +115,7 @@ struct FreeSpaceByDisk {
 
 /// The result of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Assessment {
+struct SpaceAssessment {
     level: SpaceLevel,
     /// Whether only the file system of the state is short of space.
     is_only_state_disk_low: bool,
@@ -135,7 +135,7 @@ const COPIES_PER_ENTRY: u64 = 2;
 impl FreeSpaceByDisk {
     /// Returns the free space below which writes that add data stop on the file system of the state. A tmpfs may be smaller than the
     /// reserve of the disk.
-    fn reserve_of_state(&self, reserve: u64) -> u64 {
+    fn state_disk_reserve(&self, reserve: u64) -> u64 {
         self.state.map_or(reserve, |disk| reserve.min(disk.total_bytes / 4))
     }
 }
@@ -149,12 +149,12 @@ impl FreeSpace {
     }
 }
 
-fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> Assessment {
+fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> SpaceAssessment {
     let StorageUsage { log, state, state_bytes_max, log_waits_for_space, state_waits_for_space } = *files;
-    let of_data = |level| Assessment { level, is_only_state_disk_low: false };
-    let of_state = |level| Assessment { level, is_only_state_disk_low: true };
+    let of_data = |level| SpaceAssessment { level, is_only_state_disk_low: false };
+    let of_state = |level| SpaceAssessment { level, is_only_state_disk_low: true };
     let FreeSpaceByDisk { data, state: own_disk } = *disks;
-    let reserve_of_state = disks.reserve_of_state(reserve);
+    let reserve_of_state = disks.state_disk_reserve(reserve);
     if log_waits_for_space || data.inodes < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
         return of_data(SpaceLevel::DiskFull);
     }
@@ -209,7 +209,7 @@ impl SpaceMonitor {
         if self.is_short_of_space() { self.read_only_reason() } else { None }
     }
 
-    fn describe_shortage(&self, judgement: Assessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
+    fn describe_shortage(&self, judgement: SpaceAssessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
         let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
         match judgement.level {
             SpaceLevel::Enough => String::new(),
@@ -219,7 +219,7 @@ impl SpaceMonitor {
             ),
             SpaceLevel::DiskLow | SpaceLevel::DiskFull => {
                 let (dir, disk, reserve) = if judgement.is_only_state_disk_low {
-                    (state_dir, disks.state.unwrap_or(disks.data), disks.reserve_of_state(*reserve_bytes))
+                    (state_dir, disks.state.unwrap_or(disks.data), disks.state_disk_reserve(*reserve_bytes))
                 } else {
                     (data_dir, disks.data, *reserve_bytes)
                 };
@@ -254,7 +254,7 @@ impl SpaceMonitor {
     }
 
     /// Whether there is space for old values, which the history of keys would keep.
-    pub fn has_history_space(&self) -> bool {
+    pub fn has_space_for_key_history(&self) -> bool {
         self.level() == SpaceLevel::Enough
     }
 
@@ -271,7 +271,7 @@ impl SpaceMonitor {
     }
 
     /// Whether the disk has no space even for entries from the leader. Sending no response is better than a failed flush.
-    pub fn is_critical(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.level() >= SpaceLevel::DiskFull
     }
 
@@ -439,8 +439,8 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn storage_usage(log_free: u64, state_free: u64, state_used: u64) -> StorageUsage {
-        let log = FileUse { used_bytes: 0, free_bytes: log_free * MIB };
-        let state = FileUse { used_bytes: state_used * MIB, free_bytes: state_free * MIB };
+        let log = FileSpaceUsage { used_bytes: 0, free_bytes: log_free * MIB };
+        let state = FileSpaceUsage { used_bytes: state_used * MIB, free_bytes: state_free * MIB };
         StorageUsage { log, state, state_bytes_max: 1024 * MIB, ..StorageUsage::default() }
     }
 
@@ -464,14 +464,14 @@ mod tests {
         ];
         for (free, inside, before, level) in table {
             let disks = FreeSpaceByDisk { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
-            let expected = Assessment { level, is_only_state_disk_low: level != Enough };
+            let expected = SpaceAssessment { level, is_only_state_disk_low: level != Enough };
             let judged = assess_space(&disks, &storage_usage(0, inside, 0), 256 * MIB, before);
             assert_eq!(judged, expected, "{free} MiB, {inside} inside, before {before:?}");
         }
     }
 
     #[test]
-    fn the_level_depends_on_the_disk_the_files_and_the_previous_level() {
+    fn the_space_level_depends_on_free_disk_space_file_usage_and_the_previous_level() {
         use SpaceLevel::{DiskFull, DiskLow, Enough, StateFull};
         // Columns: MiB free on the disk; MiB free in the log, free and used in the state; level before and after. The reserve is 256 MiB.
         let table = [
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_without_inodes_is_a_full_disk() {
+    fn a_file_system_without_free_inodes_counts_as_a_full_disk() {
         use SpaceLevel::{DiskFull, DiskLow, Enough};
         let table = [
             (64, Enough, Enough),
@@ -529,7 +529,7 @@ mod tests {
         let waiting = StorageUsage { log_waits_for_space: true, ..StorageUsage::default() };
         space.measure(waiting).unwrap();
         let why = space.admit_write(10, || false).unwrap_err();
-        assert!(space.is_critical() && space.is_short_of_space() && space.disk_full_reason() == Some(why.clone()));
+        assert!(space.is_disk_full() && space.is_short_of_space() && space.disk_full_reason() == Some(why.clone()));
         assert_eq!(space.exhausted_reason(), None, "the next measurement may find room");
         space.measure(waiting).unwrap();
         assert_eq!(space.exhausted_reason(), Some(why));
@@ -553,18 +553,18 @@ mod tests {
         let refused = space.admit_write(10, || true).unwrap_err();
         assert!(refused.starts_with("the state is full") && refused.contains("1024 MiB"), "{refused}");
         space.admit_write(10, || false).unwrap();
-        assert!(!space.is_critical(), "what is in the log is applied");
+        assert!(!space.is_disk_full(), "what is in the log is applied");
         assert_eq!(space.disk_full_reason(), None);
     }
 
     #[test]
-    fn a_write_that_waits_for_space_makes_the_disk_full() {
+    fn the_disk_counts_as_full_while_a_write_waits_for_space() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
         space.measure(StorageUsage { log_waits_for_space: true, ..StorageUsage::default() }).unwrap();
-        assert!(space.is_critical() && space.disk_full_reason().is_some_and(|why| !why.contains("/state;")));
+        assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| !why.contains("/state;")));
         space.measure(StorageUsage { state_waits_for_space: true, ..StorageUsage::default() }).unwrap();
-        assert!(space.is_critical() && space.disk_full_reason().is_some_and(|why| why.contains("/state;")));
+        assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| why.contains("/state;")));
         space.measure(StorageUsage::default()).unwrap();
         assert_eq!(space.read_only_reason(), None);
     }

@@ -11,10 +11,10 @@ use super::cluster_clock::ClusterClock;
 use super::cluster_facts::{AclEnforcement, ClusterFactsCache};
 use super::codec;
 use super::commit_times::EntryTimes;
-use super::env::{self, FileUse};
+use super::env::{self, FileSpaceUsage};
 use super::generation::{GenerationError, GenerationManager, StateGeneration};
 use super::newer_version::newer_version_reason;
-use super::session_times::SessionExpiryTracker;
+use super::session_expiry::SessionExpiryTracker;
 use super::snapshot::{SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::snapshot_file::SnapshotFile;
 use crate::metrics::{SnapshotOp, StorageMetrics};
@@ -146,12 +146,12 @@ impl StateStore {
     }
 
     /// Returns the period in which this entry was applied, if it is known.
-    pub fn applied_at(&self, index: u64) -> Option<(SystemTime, SystemTime)> {
+    pub fn apply_period_of(&self, index: u64) -> Option<(SystemTime, SystemTime)> {
         self.apply_times.period_of(index)
     }
 
     /// Returns how much of the file is in use.
-    pub fn file_use(&self) -> Result<FileUse, StateError> {
+    pub fn file_use(&self) -> Result<FileSpaceUsage, StateError> {
         let current = self.current.load();
         let pages = current.store().view()?.pages_in_use()?;
         Ok(env::file_use(current.store().env(), pages))
@@ -252,7 +252,7 @@ impl StateMachine {
     pub(super) fn start(store: Arc<StateStore>) -> io::Result<StateMachine> {
         let applier = Arc::clone(&store);
         let jobs = JobSender::start(Arc::clone(&store.apply_progress), move |jobs| applier.run_apply_loop(jobs))?;
-        store.watches.set_committer(jobs.thread().clone());
+        store.watches.set_apply_thread(jobs.thread().clone());
         Ok(StateMachine { store, jobs })
     }
 

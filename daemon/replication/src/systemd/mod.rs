@@ -5,15 +5,15 @@
 
 mod enabled;
 mod notify;
-mod own_port;
 mod progress_monitor;
-mod pulse;
 mod sockets;
 mod supervisor;
+mod tcp_listener;
+mod thread_progress;
 
 pub use enabled::is_enabled;
-pub use own_port::open_port;
 pub use progress_monitor::ThreadHealth;
-pub use pulse::{ProgressCounters, WatchedThread};
 pub use sockets::{PassedSockets, SocketsError};
 pub use supervisor::{ReadyCondition, Supervisor, UnitStatus};
+pub use tcp_listener::open_port;
+pub use thread_progress::{ProgressCounters, WatchedThread};

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_is_one_line_whatever_is_in_it() {
+    fn a_status_with_any_content_is_sent_as_one_line() {
         assert_eq!(one_line("follows \"a\nREADY=1\r\""), "follows \"a READY=1 \"");
         assert_eq!(one_line(&"ü".repeat(1000)).chars().count(), STATUS_CHARS_MAX);
     }

@@ -3,7 +3,7 @@
 //! Flushing a disk may take many seconds, and a restart would not make it faster. A thread that waits for a disk is therefore slow,
 //! not stalled. A thread is stalled if it has work, does not wait for a disk and does not run. Only a restart helps then.
 
-use super::pulse::ThreadProgress;
+use super::thread_progress::ThreadProgress;
 use std::time::{Duration, Instant};
 
 /// A wait for a disk is reported after this time.
@@ -91,7 +91,7 @@ impl ProgressMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::systemd::pulse::KernelThreadStatus;
+    use crate::systemd::thread_progress::KernelThreadStatus;
 
     /// Takes one sample each second of a pulse with one pending task. Returns the last verdict.
     fn health_after(seconds: u64, seen: impl Fn(u64) -> ThreadProgress, disk_waits: bool) -> ThreadHealth {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_stands_still_with_work_is_stalled() {
+    fn a_thread_with_pending_work_and_no_progress_is_stalled() {
         for (seen, why) in [
             (sample('S', 7, false), "waits for something that is no disk"),
             (sample('t', 7, false), "is stopped"),

@@ -20,26 +20,26 @@ pub struct PassedSockets {
 #[derive(Debug)]
 struct Socket {
     name: String,
-    kind: Kind,
+    kind: SocketKind,
     fd: OwnedFd,
 }
 
 /// The type of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum SocketKind {
     Tcp,
     Udp,
     Unix,
     Other,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for SocketKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Kind::Tcp => "a listening TCP socket",
-            Kind::Udp => "a UDP socket",
-            Kind::Unix => "a listening unix stream socket",
-            Kind::Other => "something else",
+            SocketKind::Tcp => "a listening TCP socket",
+            SocketKind::Udp => "a UDP socket",
+            SocketKind::Unix => "a listening unix stream socket",
+            SocketKind::Other => "something else",
         })
     }
 }
@@ -97,14 +97,14 @@ impl PassedSockets {
 
     /// Takes the TCP listeners with this name.
     pub fn take_tcp(&mut self, name: &str) -> Result<Vec<TcpListener>, SocketsError> {
-        let sockets = self.take_named(name, Kind::Tcp)?;
+        let sockets = self.take_named(name, SocketKind::Tcp)?;
         let listeners = sockets.into_iter().map(TcpListener::from);
         listeners.map(|listener| make_non_blocking(name, listener, TcpListener::set_nonblocking)).collect()
     }
 
     /// Takes the UDP sockets with this name. There may be listeners with the same name.
     pub fn take_udp(&mut self, name: &str) -> Result<Vec<UdpSocket>, SocketsError> {
-        let is_wanted = |socket: &Socket| socket.name == name && socket.kind == Kind::Udp;
+        let is_wanted = |socket: &Socket| socket.name == name && socket.kind == SocketKind::Udp;
         let (wanted, others) = std::mem::take(&mut self.sockets).into_iter().partition(is_wanted);
         self.sockets = others;
         let sockets = Vec::into_iter(wanted).map(|socket: Socket| UdpSocket::from(socket.fd));
@@ -113,14 +113,14 @@ impl PassedSockets {
 
     /// Takes the unix listeners with this name.
     pub fn take_unix(&mut self, name: &str) -> Result<Vec<UnixListener>, SocketsError> {
-        let sockets = self.take_named(name, Kind::Unix)?;
+        let sockets = self.take_named(name, SocketKind::Unix)?;
         let listeners = sockets.into_iter().map(UnixListener::from);
         listeners.map(|listener| make_non_blocking(name, listener, UnixListener::set_nonblocking)).collect()
     }
 
     /// Takes the descriptors that an earlier process of this service stored under this name.
     pub fn take_stored_fds(&mut self, name: &str) -> Result<Vec<OwnedFd>, SocketsError> {
-        self.take_named(name, Kind::Other)
+        self.take_named(name, SocketKind::Other)
     }
 
     /// Closes the sockets with this name, and returns their number. The service manager still listens on them.
@@ -130,7 +130,7 @@ impl PassedSockets {
         before - self.sockets.len()
     }
 
-    fn take_named(&mut self, name: &str, wanted: Kind) -> Result<Vec<OwnedFd>, SocketsError> {
+    fn take_named(&mut self, name: &str, wanted: SocketKind) -> Result<Vec<OwnedFd>, SocketsError> {
         let (of_name, others) = std::mem::take(&mut self.sockets).into_iter().partition(|socket| socket.name == name);
         self.sockets = others;
         let owned = |socket: Socket| match socket.kind {
@@ -150,15 +150,15 @@ fn make_non_blocking<L>(name: &str, listener: L, set: fn(&L, bool) -> io::Result
 }
 
 /// Returns the type of a descriptor. `Other` includes descriptors that are not sockets.
-fn socket_kind_of(fd: impl AsFd) -> Kind {
+fn socket_kind_of(fd: impl AsFd) -> SocketKind {
     let listens = sockopt::socket_acceptconn(&fd).unwrap_or(false);
     let family = sockopt::socket_domain(&fd);
     let is_inet = matches!(family, Ok(AddressFamily::INET | AddressFamily::INET6));
     match sockopt::socket_type(&fd) {
-        Ok(SocketType::STREAM) if is_inet && listens => Kind::Tcp,
-        Ok(SocketType::STREAM) if family == Ok(AddressFamily::UNIX) && listens => Kind::Unix,
-        Ok(SocketType::DGRAM) if is_inet => Kind::Udp,
-        Ok(_) | Err(_) => Kind::Other,
+        Ok(SocketType::STREAM) if is_inet && listens => SocketKind::Tcp,
+        Ok(SocketType::STREAM) if family == Ok(AddressFamily::UNIX) && listens => SocketKind::Unix,
+        Ok(SocketType::DGRAM) if is_inet => SocketKind::Udp,
+        Ok(_) | Err(_) => SocketKind::Other,
     }
 }
 
@@ -180,17 +180,17 @@ mod tests {
         let six = TcpListener::bind("[::1]:0");
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let unix = UnixListener::bind(dir.path().join("s")).unwrap();
-        assert_eq!(socket_kind_of(&tcp), Kind::Tcp);
-        assert_eq!(six.map_or(Kind::Tcp, |six| socket_kind_of(&six)), Kind::Tcp);
-        assert_eq!(socket_kind_of(&udp), Kind::Udp);
-        assert_eq!(socket_kind_of(&unix), Kind::Unix);
-        assert_eq!(socket_kind_of(UnixDatagram::unbound().unwrap()), Kind::Other);
+        assert_eq!(socket_kind_of(&tcp), SocketKind::Tcp);
+        assert_eq!(six.map_or(SocketKind::Tcp, |six| socket_kind_of(&six)), SocketKind::Tcp);
+        assert_eq!(socket_kind_of(&udp), SocketKind::Udp);
+        assert_eq!(socket_kind_of(&unix), SocketKind::Unix);
+        assert_eq!(socket_kind_of(UnixDatagram::unbound().unwrap()), SocketKind::Other);
         assert_eq!(
             socket_kind_of(TcpStream::connect(tcp.local_addr().unwrap()).unwrap()),
-            Kind::Other,
+            SocketKind::Other,
             "it does not listen"
         );
-        assert_eq!(socket_kind_of(std::fs::File::open("/dev/null").unwrap()), Kind::Other);
+        assert_eq!(socket_kind_of(std::fs::File::open("/dev/null").unwrap()), SocketKind::Other);
     }
 
     #[test]

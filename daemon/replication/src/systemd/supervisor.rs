@@ -6,7 +6,7 @@
 
 use super::notify::{Message, Notifier};
 use super::progress_monitor::{ProgressMonitor, ThreadHealth};
-use super::pulse::{KernelThreadStatus, WatchedThread};
+use super::thread_progress::{KernelThreadStatus, WatchedThread};
 use konsul_api::sync::lock;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,7 +21,7 @@ const STATUS_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The service manager extends the start by this time while the start makes progress.
 const START_EXTENSION_TIME: Duration = Duration::from_secs(30);
 /// How long a thread may make no progress if no time is configured (`WatchdogSec=`).
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,11 +53,11 @@ pub struct ReadyCondition {
 
 #[derive(Default)]
 struct SupervisorState {
-    lock_watched_threads: Mutex<Vec<(WatchedThread, ProgressMonitor)>>,
-    unit_status: Mutex<Option<StatusProvider>>,
-    report_health: Mutex<Option<HealthObserver>>,
+    watched_threads: Mutex<Vec<(WatchedThread, ProgressMonitor)>>,
+    status_provider: Mutex<Option<StatusProvider>>,
+    health_observer: Mutex<Option<HealthObserver>>,
     /// The conditions that are not met yet; `None`: the node has been reported as ready.
-    lock_unmet_conditions: Mutex<Option<Vec<&'static str>>>,
+    unmet_conditions: Mutex<Option<Vec<&'static str>>>,
 }
 
 enum Command {
@@ -70,21 +70,21 @@ enum Command {
 }
 
 impl SupervisorState {
-    fn lock_watched_threads(&self) -> MutexGuard<'_, Vec<(WatchedThread, ProgressMonitor)>> {
-        lock(&self.lock_watched_threads)
+    fn watched_threads(&self) -> MutexGuard<'_, Vec<(WatchedThread, ProgressMonitor)>> {
+        lock(&self.watched_threads)
     }
 
-    fn lock_unmet_conditions(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
-        lock(&self.lock_unmet_conditions)
+    fn unmet_conditions(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
+        lock(&self.unmet_conditions)
     }
 
     fn unit_status(&self) -> UnitStatus {
-        let describe = lock(&self.unit_status);
+        let describe = lock(&self.status_provider);
         describe.as_ref().map(|describe| describe()).unwrap_or_default()
     }
 
     fn report_health(&self, name: &'static str, verdict: ThreadHealth) {
-        if let Some(observe) = lock(&self.report_health).as_mut() {
+        if let Some(observe) = lock(&self.health_observer).as_mut() {
             observe(name, verdict);
         }
     }
@@ -94,7 +94,7 @@ impl Supervisor {
     /// Starts the thread. `conditions` names the conditions for a ready node. The latches are returned in the same order.
     pub fn start<const N: usize>(conditions: [&'static str; N]) -> io::Result<(Supervisor, [ReadyCondition; N])> {
         let shared = Arc::new(SupervisorState::default());
-        *shared.lock_unmet_conditions() = Some(conditions.to_vec());
+        *shared.unmet_conditions() = Some(conditions.to_vec());
         let (commands, queue) = mpsc::channel();
         let supervisor = Supervisor { commands, shared: Arc::clone(&shared) };
         let watchdog_interval = Notifier::watchdog_interval();
@@ -115,31 +115,31 @@ impl Supervisor {
 
     /// Sets the function that describes the node.
     pub fn set_status_provider(&self, describe: impl Fn() -> UnitStatus + Send + 'static) {
-        *lock(&self.shared.unit_status) = Some(Box::new(describe));
+        *lock(&self.shared.status_provider) = Some(Box::new(describe));
         self.send(Command::CheckNow);
     }
 
     /// Sets a function that also receives each verdict.
     pub fn set_health_observer(&self, observe: impl FnMut(&'static str, ThreadHealth) + Send + 'static) {
-        *lock(&self.shared.report_health) = Some(Box::new(observe));
+        *lock(&self.shared.health_observer) = Some(Box::new(observe));
     }
 
     /// Starts to monitor the progress of this thread.
     pub fn watch(&self, watched: WatchedThread) {
-        let bound = Notifier::watchdog_interval().map_or(STALL_TIMEOUT, |every| every / 2);
-        self.shared.lock_watched_threads().push((watched, ProgressMonitor::new(bound, Instant::now())));
+        let bound = Notifier::watchdog_interval().map_or(DEFAULT_STALL_TIMEOUT, |every| every / 2);
+        self.shared.watched_threads().push((watched, ProgressMonitor::new(bound, Instant::now())));
     }
 
     /// Reports the node as ready although some conditions are not met, because it waits for an operator.
     pub fn force_ready_for_operator(&self) {
-        if self.shared.lock_unmet_conditions().take().is_some() {
+        if self.shared.unmet_conditions().take().is_some() {
             self.send(Command::Ready);
         }
     }
 
     /// Returns whether the node has been reported as ready.
     pub fn is_ready(&self) -> bool {
-        self.shared.lock_unmet_conditions().is_none()
+        self.shared.unmet_conditions().is_none()
     }
 
     /// Asks the service manager to keep this descriptor until the service is stopped, and to pass it to the next process under this
@@ -169,7 +169,7 @@ impl Supervisor {
     }
 
     fn mark_met(&self, what: &'static str) {
-        let mut missing = self.shared.lock_unmet_conditions();
+        let mut missing = self.shared.unmet_conditions();
         let Some(conditions) = missing.as_mut() else { return };
         conditions.retain(|condition| *condition != what);
         if conditions.is_empty() {
@@ -254,7 +254,7 @@ impl SupervisorThread {
         });
         if let Phase::Starting { progress: before } = &mut self.phase {
             // A member that is not ready yet waits for its leader, or is still catching up.
-            let is_member = !self.shared.lock_watched_threads().is_empty();
+            let is_member = !self.shared.watched_threads().is_empty();
             if startup_progress > *before || waits_for_other_nodes || (is_member && alive) {
                 *before = startup_progress;
                 self.notifier.send(&Message::ExtendTimeout(START_EXTENSION_TIME));
@@ -266,7 +266,7 @@ impl SupervisorThread {
     /// Checks all pulses. Returns whether all threads are alive, and a description of the trouble.
     fn check_threads(&self, now: Instant) -> (bool, Option<String>) {
         let (mut alive, mut trouble) = (true, None);
-        let mut watched = self.shared.lock_watched_threads();
+        let mut watched = self.shared.watched_threads();
         watched.retain(|(watched, _)| !watched.progress.has_exited());
         for (watched, judge) in watched.iter_mut() {
             let name = watched.progress.name();

@@ -1,10 +1,10 @@
 //! Sends log lines in the journal's native protocol: a message for people, and a fixed set of fields for searches.
 //!
 //! Lines are encoded here, where the event occurs and its position in the code is known. Another thread sends them, because a journal
-//! that does not respond blocks the sender (`relay`). Existing crates send at once, and ignore errors.
+//! that does not respond blocks the sender (`journal_writer`). Existing crates send at once, and ignore errors.
 
+use super::journal_writer::JournalWriter;
 use super::line::{common_fields, put_field, syslog_priority};
-use super::relay::JournalRelay;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::os::fd::AsFd;
@@ -47,21 +47,21 @@ pub(super) fn is_stderr_the_journal(stderr: impl AsFd) -> bool {
 
 /// Sends each event to the journal.
 pub(super) struct JournalLayer {
-    relay: JournalRelay,
+    writer: JournalWriter,
     /// The fields that every line has.
     common_fields: Vec<u8>,
 }
 
 impl JournalLayer {
-    pub(super) fn open(node: &str) -> io::Result<(JournalLayer, JournalRelay)> {
-        let relay = JournalRelay::start(Path::new(SOCKET_PATH), node)?;
-        Ok((JournalLayer { relay: relay.clone(), common_fields: common_fields(node) }, relay))
+    pub(super) fn open(node: &str) -> io::Result<(JournalLayer, JournalWriter)> {
+        let relay = JournalWriter::start(Path::new(SOCKET_PATH), node)?;
+        Ok((JournalLayer { writer: relay.clone(), common_fields: common_fields(node) }, relay))
     }
 }
 
 impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-        self.relay.enqueue_or_drop(encode(event, &self.common_fields));
+        self.writer.enqueue_or_drop(encode(event, &self.common_fields));
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_one_text_for_people_and_fields_to_search_by() {
+    fn a_journal_entry_has_a_readable_message_and_a_fixed_set_of_searchable_fields() {
         let fields = logged_fields(|| {
             tracing::warn!(message_id = events::LEADER_WON, term = 7, leader = %"n2\nREADY=1", took_ms = 12, "leader won");
         });

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_survives_encoding_and_zero_ids_are_none() {
+    fn a_parent_span_round_trips_and_zero_ids_decode_as_none() {
         let parent = Parent::remote([7; 16], [8; 8]).unwrap();
         assert_eq!(Parent::from_bytes(&parent.to_bytes()), Some(parent));
         assert_eq!(Parent::from_bytes(&[0; Parent::BYTES]), None);

@@ -5,7 +5,7 @@
 
 use super::certificate::{CertInfo, NODE_URI_PREFIX, is_node_name};
 use super::verify::JoinTrust;
-use super::{TlsError, dial, join_client_builder};
+use super::{TlsError, connect_with_alpn, join_client_builder};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::ring::kx_group;
@@ -80,7 +80,7 @@ impl AgentTls {
         let OwnCertificate { certificate, key } = &*self.0;
         let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?
             .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
-        dial(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
+        connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
     }
 }
 

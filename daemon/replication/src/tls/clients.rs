@@ -4,8 +4,8 @@
 //! addresses, and it is replaced while the node runs.
 
 use super::files::{read_private_key, read_valid_certs};
-use super::verify::store_of;
-use super::{Tls, TlsError, warn_if_exposed};
+use super::verify::root_store_of;
+use super::{PeerTls, TlsError, warn_if_exposed};
 use arc_swap::ArcSwap;
 use konsul_api::error::chain;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -47,10 +47,10 @@ pub struct ClientTlsConfig {
 
 /// The server's end of TLS for clients. Cheap to clone; all clones see an exchange.
 #[derive(Debug, Clone)]
-pub struct ClientTls {
+pub struct ApiServerTls {
     config: ClientTlsConfig,
     /// This node's own.
-    node_tls: Option<Tls>,
+    node_tls: Option<PeerTls>,
     active: Arc<ArcSwap<ActiveConfig>>,
 }
 
@@ -64,10 +64,10 @@ struct ActiveConfig {
     client_cas: Option<Arc<RootCertStore>>,
 }
 
-impl ClientTls {
+impl ApiServerTls {
     /// Reads and checks the files, if there are some. `node_tls`: the node's own end of TLS, if it has one.
-    pub fn open(config: ClientTlsConfig, node_tls: Option<Tls>) -> Result<ClientTls, TlsError> {
-        let this = ClientTls { config, node_tls, active: Arc::default() };
+    pub fn open(config: ClientTlsConfig, node_tls: Option<PeerTls>) -> Result<ApiServerTls, TlsError> {
+        let this = ApiServerTls { config, node_tls, active: Arc::default() };
         this.reload_files()?;
         Ok(this)
     }
@@ -112,7 +112,7 @@ impl ClientTls {
         if let (Some(server), Some(_)) = (&loaded.server_config, &self.config.files) {
             return Ok(Arc::clone(server));
         }
-        let material = self.node_tls.as_ref().and_then(Tls::credentials).ok_or_else(|| {
+        let material = self.node_tls.as_ref().and_then(PeerTls::credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
         if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
@@ -154,7 +154,7 @@ impl ClientTls {
 
     fn client_cas(&self) -> Result<Option<RootCertStore>, TlsError> {
         let Some(path) = &self.config.client_ca_file else { return Ok(None) };
-        let roots = store_of(read_valid_certs("authority", path)?);
+        let roots = root_store_of(read_valid_certs("authority", path)?);
         roots.map(Some).map_err(|source| TlsError::UnusableCa { path: path.clone(), source })
     }
 

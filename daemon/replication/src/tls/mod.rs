@@ -20,7 +20,7 @@ pub use agents::{AgentProtocol, AgentTls};
 pub use certificate::{
     CertIdentity, CertInfo, MemberId, NODE_URI_PREFIX, NotX509, Validity, fingerprint, is_node_name, peer_identity_of,
 };
-pub use clients::{CertAndKeyFiles, ClientTls, ClientTlsConfig};
+pub use clients::{ApiServerTls, CertAndKeyFiles, ClientTlsConfig};
 pub use files::{TlsConfig, TlsError, skipped_cert_warning};
 pub use outgoing::{CheckTls, ServerTrust, connect_to_server};
 pub use secret_file::{ExposedSecret, exposed_secret, warn_if_exposed};
@@ -42,7 +42,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_util::task::AbortOnDropHandle;
-use verify::{ServerChainVerifier, Trust, store_of};
+use verify::{ServerChainVerifier, Trust, root_store_of};
 
 /// Returns the cryptography of all connections.
 #[expect(
@@ -110,7 +110,7 @@ impl Clone for TlsCredentials {
 
 /// Both ends of TLS between nodes. Cheap to clone; all clones see an exchange. Connections that exist are not touched.
 #[derive(Debug, Clone)]
-pub struct Tls {
+pub struct PeerTls {
     configs: Arc<ArcSwap<LoadedConfigs>>,
 }
 
@@ -167,19 +167,19 @@ pub struct JoinStream {
     pub server_identity: Option<CertIdentity>,
 }
 
-impl Tls {
+impl PeerTls {
     /// Reads and checks the files.
-    pub fn open(config: TlsConfig) -> Result<Tls, TlsError> {
-        build_configs(&files::read_credentials(&config)?, CredentialSource::Files(config)).map(Tls::from_configs)
+    pub fn open(config: TlsConfig) -> Result<PeerTls, TlsError> {
+        build_configs(&files::read_credentials(&config)?, CredentialSource::Files(config)).map(PeerTls::from_configs)
     }
 
     /// From memory; whether the dates are good is for the caller to know.
-    pub fn from_credentials(material: &TlsCredentials, min_version: TlsVersion) -> Result<Tls, TlsError> {
-        build_configs(material, CredentialSource::InMemory { min_version }).map(Tls::from_configs)
+    pub fn from_credentials(material: &TlsCredentials, min_version: TlsVersion) -> Result<PeerTls, TlsError> {
+        build_configs(material, CredentialSource::InMemory { min_version }).map(PeerTls::from_configs)
     }
 
     /// TLS for a node that has no certificate yet: it accepts joining nodes only, with a temporary certificate.
-    pub fn without_certificate(min_version: TlsVersion) -> Result<Tls, TlsError> {
+    pub fn without_certificate(min_version: TlsVersion) -> Result<PeerTls, TlsError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "Konsul node without a cluster");
         let passing = |source| TlsError::CreateTemporaryCert { source };
@@ -190,15 +190,15 @@ impl Tls {
         let shown = PresentedChain { chain: vec![certificate.into()], key: &key, config: &config, provider: &provider };
         let join_server =
             shown.server_config(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
-        Ok(Tls::from_configs(LoadedConfigs {
+        Ok(PeerTls::from_configs(LoadedConfigs {
             source: CredentialSource::InMemory { min_version },
             join_server,
             member: None,
         }))
     }
 
-    fn from_configs(loaded: LoadedConfigs) -> Tls {
-        Tls { configs: Arc::new(ArcSwap::from_pointee(loaded)) }
+    fn from_configs(loaded: LoadedConfigs) -> PeerTls {
+        PeerTls { configs: Arc::new(ArcSwap::from_pointee(loaded)) }
     }
 
     /// Reads and checks files that may take the place of those in use; uses nothing yet. They have to be this node's.
@@ -227,7 +227,7 @@ impl Tls {
     }
 
     /// The files it reads, if it reads files.
-    pub fn files(&self) -> Option<TlsConfig> {
+    pub fn file_config(&self) -> Option<TlsConfig> {
         match &self.configs.load().source {
             CredentialSource::Files(config) => Some(config.clone()),
             CredentialSource::InMemory { .. } => None,
@@ -317,8 +317,13 @@ impl Tls {
 
 /// The client's side of a handshake with a node one wants to join; needs no certificate.
 pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTrust) -> io::Result<JoinStream> {
-    let stream =
-        dial(join_client_builder(trust, crypto_provider())?.with_no_client_auth(), JOIN_ALPN, address, stream).await?;
+    let stream = connect_with_alpn(
+        join_client_builder(trust, crypto_provider())?.with_no_client_auth(),
+        JOIN_ALPN,
+        address,
+        stream,
+    )
+    .await?;
     let connection = stream.get_ref().1;
     let channel_binding =
         export_channel_binding(|out| connection.export_keying_material(out, JOIN_EXPORTER_LABEL, None))?;
@@ -340,7 +345,7 @@ fn join_client_builder(
 }
 
 /// Connects to a node that has to support this protocol.
-async fn dial(
+async fn connect_with_alpn(
     mut client: ClientConfig,
     protocol: &[u8],
     address: IpAddr,
@@ -396,7 +401,7 @@ fn build_configs(material: &TlsCredentials, source: CredentialSource) -> Result<
         reason: error.reason,
     })?;
     let identity = cert_info.identity.clone().ok_or_else(nameless)?;
-    let roots = store_of(material.roots.iter().cloned());
+    let roots = root_store_of(material.roots.iter().cloned());
     let roots = roots.map_err(|source| TlsError::UnusableCa { path: config.ca_file.clone(), source })?;
     let (roots, provider) = (Arc::new(roots), crypto_provider());
     // A client that pinned a CA looks for it among what is presented.

@@ -60,14 +60,16 @@ pub fn verify_chain(
     between: &[CertificateDer<'_>],
     cas: &[CertificateDer<'static>],
 ) -> Result<(), rustls::Error> {
-    let roots = store_of(cas.iter().cloned())?;
+    let roots = root_store_of(cas.iter().cloned())?;
     let algorithms = super::crypto_provider().signature_verification_algorithms;
     let certificate = ParsedCertificate::try_from(end_entity)?;
     verify_server_cert_signed_by_trust_anchor(&certificate, &roots, between, UnixTime::now(), algorithms.all)
 }
 
 /// Returns a store of these CAs.
-pub(super) fn store_of(cas: impl IntoIterator<Item = CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
+pub(super) fn root_store_of(
+    cas: impl IntoIterator<Item = CertificateDer<'static>>,
+) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     cas.into_iter().try_for_each(|ca| roots.add(ca))?;
     Ok(roots)
@@ -77,7 +79,7 @@ pub(super) fn store_of(cas: impl IntoIterator<Item = CertificateDer<'static>>) -
 fn pinned_root_store(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
     let is_pinned =
         |certificate: &&CertificateDer<'_>| CertInfo::parse(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
-    let roots = store_of(presented.iter().filter(is_pinned).map(|ca| ca.clone().into_owned()))?;
+    let roots = root_store_of(presented.iter().filter(is_pinned).map(|ca| ca.clone().into_owned()))?;
     match roots.is_empty() {
         true => Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)),
         false => Ok(roots),

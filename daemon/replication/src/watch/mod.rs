@@ -9,15 +9,15 @@
 //!
 //! The number of topics is not limited here: each belongs to a query, and `http` limits those (`http.watches_max`).
 
-mod positions;
+mod index_waiters;
 mod topics;
 
 #[cfg(test)]
 mod tests;
 
 use futures_util::future::select_all;
+use index_waiters::IndexWaiters;
 use konsul_state::{Changes, Index, WatchKind};
-use positions::IndexWaiters;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::thread::Thread;
@@ -28,7 +28,7 @@ use topics::Topics;
 /// The topic of a query: one name of a kind, or every name with a prefix. Names of things other than keys are in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Topic {
-    table: WatchKind,
+    kind: WatchKind,
     name: TopicName,
 }
 
@@ -40,13 +40,13 @@ enum TopicName {
 
 impl Topic {
     /// One key.
-    pub fn key(table: WatchKind, key: &[u8]) -> Topic {
-        Topic { table, name: TopicName::Key(key.into()) }
+    pub fn key(kind: WatchKind, key: &[u8]) -> Topic {
+        Topic { kind, name: TopicName::Key(key.into()) }
     }
 
     /// Every key with this prefix.
-    pub fn prefix(table: WatchKind, prefix: &[u8]) -> Topic {
-        Topic { table, name: TopicName::Prefix(prefix.into()) }
+    pub fn prefix(kind: WatchKind, prefix: &[u8]) -> Topic {
+        Topic { kind, name: TopicName::Prefix(prefix.into()) }
     }
 }
 
@@ -67,7 +67,7 @@ pub struct Watch {
 
 /// When any of the topics of a watch changed last, while it or another one for the same topics exists. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct LastChange {
+pub struct LastChangeTracker {
     topics: Arc<[Arc<Subscribers>]>,
 }
 
@@ -142,13 +142,13 @@ impl Watches {
     }
 
     /// The callers of the entries up to `index` are answered before the state is committed.
-    pub(crate) fn mark_acked(&self, index: Index) {
-        self.registry.index_waiters.mark_acked(index);
+    pub(crate) fn mark_acked_before_commit(&self, index: Index) {
+        self.registry.index_waiters.mark_acked_before_commit(index);
     }
 
     /// Names the thread that commits the state. It is unparked when a task begins to wait for an index.
-    pub(crate) fn set_committer(&self, thread: Thread) {
-        self.registry.index_waiters.set_committer(thread);
+    pub(crate) fn set_apply_thread(&self, thread: Thread) {
+        self.registry.index_waiters.set_apply_thread(thread);
     }
 
     /// Returns whether a task waits for this index, or for an earlier one.
@@ -157,15 +157,15 @@ impl Watches {
     }
 
     /// Waits until the state has every write that this node answered.
-    pub async fn until_acked_applied(&self) {
-        self.registry.index_waiters.until_acked_applied().await;
+    pub async fn until_acked_writes_visible(&self) {
+        self.registry.index_waiters.until_acked_writes_visible().await;
     }
 
     /// Registers for these topics; look at the state after this, never before.
     pub fn subscribe(&self, topics: Vec<Topic>) -> Watch {
         self.registry.watch_count.fetch_add(1, Ordering::SeqCst);
         let register = |topic: Topic| {
-            let subscribers = self.registry.topics_of(topic.table).register(&topic.name);
+            let subscribers = self.registry.topics_of(topic.kind).register(&topic.name);
             (topic, subscribers)
         };
         let topics = topics.into_iter().map(register).collect();
@@ -212,8 +212,8 @@ impl Watch {
     }
 
     /// When a topic changed last.
-    pub fn last_change(&self) -> LastChange {
-        LastChange { topics: self.topics.iter().map(|(_, subscribers)| subscribers.clone()).collect() }
+    pub fn last_change(&self) -> LastChangeTracker {
+        LastChangeTracker { topics: self.topics.iter().map(|(_, subscribers)| subscribers.clone()).collect() }
     }
 
     fn version_sum(&self) -> u64 {
@@ -221,7 +221,7 @@ impl Watch {
     }
 }
 
-impl LastChange {
+impl LastChangeTracker {
     /// The index published with the last change since the topics have had a watch; zero if there was none. What was read at
     /// this index or later, after a registration that still exists, is what the state holds.
     pub fn index(&self) -> Index {
@@ -233,7 +233,7 @@ impl LastChange {
 impl Drop for Watch {
     fn drop(&mut self) {
         for (topic, subscribers) in &self.topics {
-            self.registry.topics_of(topic.table).unregister(&topic.name, subscribers);
+            self.registry.topics_of(topic.kind).unregister(&topic.name, subscribers);
         }
         self.registry.watch_count.fetch_sub(1, Ordering::SeqCst);
     }

@@ -76,7 +76,7 @@ fn prefixes_are_matched_bytewise() {
 }
 
 #[test]
-fn a_deleted_tree_wakes_every_watch_inside_and_around_it() {
+fn deleting_a_prefix_wakes_every_watch_that_overlaps_it() {
     let watches = Watches::new();
     let table = [
         (key("a/b"), true),
@@ -142,7 +142,7 @@ fn a_watch_of_the_cluster_is_woken_by_its_changes_only() {
 }
 
 #[test]
-fn a_dropped_watch_leaves_nothing_behind() {
+fn a_dropped_watch_is_unregistered() {
     let watches = Watches::new();
     let one = watches.subscribe(prefix("x/"));
     let mut two = watches.subscribe(prefix("x/"));
@@ -208,15 +208,15 @@ fn no_wake_up_is_lost_between_threads() {
 }
 
 #[tokio::test]
-async fn a_read_waits_for_an_answered_write_until_the_disk_takes_too_long() {
+async fn a_read_waits_until_acknowledged_writes_are_applied_or_a_timeout_passes() {
     let watches = Watches::new();
-    watches.mark_acked(Index::new(5));
-    let mut read = Box::pin(watches.until_acked_applied());
+    watches.mark_acked_before_commit(Index::new(5));
+    let mut read = Box::pin(watches.until_acked_writes_visible());
     assert!(read.as_mut().now_or_never().is_none());
     watches.publish(Index::new(5), &Changes::default());
     assert!(read.now_or_never().is_some());
 
-    watches.mark_acked(Index::new(6));
-    watches.until_acked_applied().await;
-    assert!(watches.until_acked_applied().now_or_never().is_some());
+    watches.mark_acked_before_commit(Index::new(6));
+    watches.until_acked_writes_visible().await;
+    assert!(watches.until_acked_writes_visible().now_or_never().is_some());
 }

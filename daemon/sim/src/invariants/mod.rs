@@ -1,16 +1,16 @@
 //! The invariants that hold in every run, one in each file.
 
 mod acked_write_survives;
-mod deleted_tokens_are_worth_nothing;
+mod deleted_tokens_are_rejected;
 mod ended_sessions_hold_nothing;
-mod guarded_writes_are_judged;
 mod leader_completeness;
 mod log_matching;
-mod newcomers_know_enough;
-mod one_holder;
+mod new_members_catch_up_first;
+mod no_write_bypasses_acl;
+mod one_lock_holder;
 mod reads_are_linearizable;
 mod states_agree;
-mod writes_have_indexes_of_their_own;
+mod writes_have_distinct_indexes;
 
 use crate::event::Invariant;
 
@@ -22,11 +22,11 @@ pub(crate) fn all() -> Vec<Box<dyn Invariant>> {
         Box::<acked_write_survives::AckedWriteSurvives>::default(),
         Box::<reads_are_linearizable::ReadsAreLinearizable>::default(),
         Box::<states_agree::StatesAgree>::default(),
-        Box::<one_holder::OneLockHolder>::default(),
-        Box::<newcomers_know_enough::NewcomersCatchUpFirst>::default(),
-        Box::<deleted_tokens_are_worth_nothing::DeletedTokensAreWorthNothing>::default(),
+        Box::<one_lock_holder::OneLockHolder>::default(),
+        Box::<new_members_catch_up_first::NewMembersCatchUpFirst>::default(),
+        Box::<deleted_tokens_are_rejected::DeletedTokensAreRejected>::default(),
         Box::<ended_sessions_hold_nothing::EndedSessionsHoldNothing>::default(),
-        Box::<writes_have_indexes_of_their_own::WritesHaveIndexesOfTheirOwn>::default(),
-        Box::<guarded_writes_are_judged::NoWriteBypassesAcl>::default(),
+        Box::<writes_have_distinct_indexes::WritesHaveDistinctIndexes>::default(),
+        Box::<no_write_bypasses_acl::NoWriteBypassesAcl>::default(),
     ]
 }

@@ -128,7 +128,7 @@ fn is_failed_attempt(event: &str, outcome: &str) -> bool {
 
 /// Returns how many more rows of refused attempts the table may take.
 fn refusal_rows_left(view: &View, now_ms: u64) -> Result<usize, StateError> {
-    let rows = view.audit(None, usize::try_from(AUDIT_ROWS_MAX).unwrap_or(usize::MAX))?;
+    let rows = view.audit_rows(None, usize::try_from(AUDIT_ROWS_MAX).unwrap_or(usize::MAX))?;
     let attempts = rows.iter().map(|row| row.event).filter(|event| is_failed_attempt(event.event, event.outcome));
     let times: Vec<u64> = attempts.map(|event| event.time_ms).collect();
     Ok(quota_left(&times, now_ms))

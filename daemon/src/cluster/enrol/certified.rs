@@ -33,7 +33,7 @@ impl Enroller {
 
     async fn decide_without_token(&self, request: JoinRequest) -> JoinResponse {
         let consensus = &self.deps.consensus;
-        match consensus.cluster_version().map(|version| request.versions.incompatibility(version)) {
+        match consensus.cluster_version().map(|version| request.versions.incompatibility_reason(version)) {
             Ok(None) => {}
             Ok(Some(why)) => return JoinResponse::Refused { why },
             Err(error) => return JoinResponse::Refused { why: chain(&error) },

@@ -303,7 +303,7 @@ impl Enroller {
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
     fn check_versions(&self, request: &EnrolRequest) -> Result<(), Denied> {
         let version = self.deps.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
-        match request.versions.incompatibility(version) {
+        match request.versions.incompatibility_reason(version) {
             None => Ok(()),
             Some(why) => Err(denied(RefusalCode::IncompatibleVersion, JoinRefusalReason::NodeIdNotAllowed, why)),
         }

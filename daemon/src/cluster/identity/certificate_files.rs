@@ -6,7 +6,7 @@
 
 use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, StagedTls, Tls, TlsConfig, TlsError, format_date};
+use crate::tls::{CertInfo, PeerTls, StagedTls, TlsConfig, TlsError, format_date};
 use konsul_api::sync::lock;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub struct CertificateFiles {
 }
 
 struct Inner {
-    tls: Tls,
+    tls: PeerTls,
     metrics: Metrics,
     state: Mutex<PollState>,
 }
@@ -59,8 +59,8 @@ impl FileStamp {
 
 impl CertificateFiles {
     /// Creates this for a node that has just read its files; `None`: it uses no files.
-    pub fn if_configured(tls: &Tls, metrics: &Metrics) -> Option<CertificateFiles> {
-        let config = tls.files()?;
+    pub fn if_configured(tls: &PeerTls, metrics: &Metrics) -> Option<CertificateFiles> {
+        let config = tls.file_config()?;
         let seen = PollState { stamp_at_last_read: Some(FileStamp::of(&config)), ..PollState::default() };
         let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
         let cert_files = CertificateFiles { inner: Arc::new(inner) };
@@ -112,7 +112,7 @@ impl CertificateFiles {
     }
 
     fn poll(&self) {
-        let Some(config) = self.inner.tls.files() else { return };
+        let Some(config) = self.inner.tls.file_config() else { return };
         let now = FileStamp::of(&config);
         let mut seen = self.state();
         let quiet = seen.stamp_at_last_poll.as_ref() == Some(&now);

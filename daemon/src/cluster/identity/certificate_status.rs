@@ -6,14 +6,14 @@ use super::join_setup::JoinSetup;
 use crate::clock::Clock;
 use crate::cluster::ca::lifetime_of;
 use crate::peer::{Encryption, Pool};
-use crate::tls::{CertInfo, Tls, Validity, exposed_secret, format_date};
+use crate::tls::{CertInfo, PeerTls, Validity, exposed_secret, format_date};
 use std::time::Duration;
 
 /// Reports the state of this node's identity. Cheap to clone.
 #[derive(Clone)]
 pub struct CertificateStatus {
     /// TLS of this node; `None`: its connections are not encrypted.
-    pub tls: Option<Tls>,
+    pub tls: Option<PeerTls>,
     /// The cluster's CA; `None`: certificates come from files, or there are none.
     pub ca: Option<ClusterCa>,
     /// The certificate files, if the operator provides them.
@@ -79,7 +79,7 @@ impl CertificateStatus {
     }
 
     fn exposed_secret_warnings(&self) -> impl Iterator<Item = String> {
-        let key = self.tls.as_ref().and_then(Tls::files).map(|files| ("the private key", files.key_file));
+        let key = self.tls.as_ref().and_then(PeerTls::file_config).map(|files| ("the private key", files.key_file));
         let sealing = self.ca.as_ref().map(|ca| ("the sealing key", ca.sealing_key_file()));
         let secrets = key.into_iter().chain(sealing);
         secrets.filter_map(|(what, path)| exposed_secret(what, &path)).map(|exposed| exposed.to_string())

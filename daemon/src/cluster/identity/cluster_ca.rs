@@ -12,10 +12,10 @@ use crate::cluster::ca::{
     CA_RECORD_KEY, CROSS_CERTS_KEY, Ca, CaError, CaRecord, Generation, IssuePeriod, RotationError, RotationStage,
     SealingError, SealingKey, SealingKeyId, SealingKeys, Subject,
 };
-use crate::raft::{Consensus, MemberCallError, MemberService, Peer, ProposeError, RequestingMember};
+use crate::raft::{Consensus, MemberCallError, MemberRequestHandler, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, MemberId, Tls, TlsError, Validity, fingerprint};
+use crate::tls::{CertInfo, MemberId, PeerTls, TlsError, Validity, fingerprint};
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_state::{DecodeError, StateError, WriteClusterRecord};
@@ -90,7 +90,7 @@ pub struct ClusterCa {
 
 struct Inner {
     consensus: Consensus,
-    tls: Tls,
+    tls: PeerTls,
     cert_lifetime: Duration,
     clock: Clock,
     keys: Mutex<SealingKeys>,
@@ -105,7 +105,13 @@ struct Inner {
 impl ClusterCa {
     /// Creates the access of this node. `tls`: its certificate, and the CAs that it trusts. `cert_lifetime`: how long certificates that it
     /// signs are valid.
-    pub fn new(consensus: Consensus, tls: Tls, keys: SealingKeys, cert_lifetime: Duration, clock: Clock) -> ClusterCa {
+    pub fn new(
+        consensus: Consensus,
+        tls: PeerTls,
+        keys: SealingKeys,
+        cert_lifetime: Duration,
+        clock: Clock,
+    ) -> ClusterCa {
         let (unsealed_ca, rotation_blockers, premature_cert_validity) = Default::default();
         let keys = Mutex::new(keys);
         ClusterCa {
@@ -126,7 +132,7 @@ impl ClusterCa {
         &self.inner.consensus
     }
 
-    pub fn tls(&self) -> &Tls {
+    pub fn tls(&self) -> &PeerTls {
         &self.inner.tls
     }
 
@@ -335,7 +341,7 @@ impl ClusterCa {
     }
 }
 
-impl MemberService for ClusterCa {
+impl MemberRequestHandler for ClusterCa {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let response = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,

@@ -8,7 +8,7 @@ use crate::leader::CONSUL_VERSION;
 use crate::raft::{Consistency, Role, node_uuid};
 use crate::raft_types::NodeInfo;
 use konsul_api::agent::{AgentConfig, AgentMember, AgentSelf};
-use konsul_state::{AgentHost, CheckStatus, Node, Origin, SERF_HEALTH, View};
+use konsul_state::{AgentHost, CheckStatus, Node, RegistrationOrigin, SERF_HEALTH, View};
 use std::collections::BTreeMap;
 
 /// Values of a member's status in Consul.
@@ -95,7 +95,7 @@ pub(super) fn describe_self(context: &MemberContext) -> Result<AgentSelf, ApiErr
 /// Counts the services and checks that are registered on this host.
 fn registration_stats(context: &MemberContext) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
     let (view, node) = (context.cluster.consensus.state().view()?, &context.host.node_name);
-    let is_own = |origin| matches!(origin, Origin::Agent | Origin::ConfigFile);
+    let is_own = |origin| matches!(origin, RegistrationOrigin::Agent | RegistrationOrigin::ConfigFile);
     let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
     let checks = view.checks_of_node(node)?;
     let kinds: Vec<&str> = checks.iter().filter(|row| is_own(row.value.origin)).map(|row| row.value.kind).collect();

@@ -11,7 +11,7 @@ use crate::http::routes::cluster::membership;
 use crate::http::servers::{AgentContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
-use konsul_state::{AclMode, CatalogTable, Origin, StateError, View};
+use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, StateError, View};
 use permissions::PermissionChecker;
 
 impl MemberContext {
@@ -102,11 +102,13 @@ impl ServiceOrCheck<'_> {
     fn is_on_host(self, view: &View, host: &str, guard: &Guard) -> Result<bool, StateError> {
         Ok(match self {
             ServiceOrCheck::Service(id) => view.service(host, id)?.is_some_and(|row| {
-                row.value.origin == Origin::Agent && guard.may_see_node(host) && guard.may_see_service(row.value.name)
+                row.value.origin == RegistrationOrigin::Agent
+                    && guard.may_see_node(host)
+                    && guard.may_see_service(row.value.name)
             }),
             ServiceOrCheck::Check(id) => view
                 .check(host, id)?
-                .is_some_and(|row| row.value.origin == Origin::Agent && guard.may_see_check(&row.value)),
+                .is_some_and(|row| row.value.origin == RegistrationOrigin::Agent && guard.may_see_check(&row.value)),
         })
     }
 }

@@ -192,9 +192,9 @@ mod tests {
             (name::LEADER_URL, api::LEADER_URL),
             (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
             (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
-            (name::DROPPED_REFUSALS, api::DROPPED_REFUSALS),
+            (name::DROPPED_REFUSALS, api::DROPPED_DENIAL_COUNT),
             (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),
-            (name::REFUSALS_RECORDED_SINCE, api::REFUSALS_RECORDED_SINCE),
+            (name::REFUSALS_RECORDED_SINCE, api::DENIALS_RECORDED_SINCE),
             (name::ARCHIVE_INFO, konsul_api::archive::ARCHIVE_INFO_HEADER),
             (name::LOG_SEGMENT_INFO, konsul_api::archive::SEGMENT_INFO_HEADER),
         ] {

@@ -4,7 +4,7 @@ use crate::acl::{Principal, Refusals};
 use crate::clock::Clock;
 use crate::upstream::{self, LastResponses, Upstream};
 use hyper::Method;
-use konsul_api::acl::AgentPermissions;
+use konsul_api::acl::AgentEnforcedPermissions;
 use konsul_api::sync::lock;
 use konsul_state::Index;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ pub(crate) struct PermissionCache {
 }
 
 struct CacheEntry {
-    permissions: Arc<AgentPermissions>,
+    permissions: Arc<AgentEnforcedPermissions>,
     /// The newest change that took permissions from clients, as far as this host knew when it asked.
     revocation_index: Index,
     fetched_at: Instant,
@@ -32,16 +32,22 @@ struct CacheEntry {
 impl PermissionCache {
     /// Returns the permissions of a client and their age, unless its token has expired, or clients have lost permissions since. `revoked`:
     /// the index of the newest such change.
-    pub(crate) fn get(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentPermissions>, Duration)> {
+    pub(crate) fn get(
+        &self,
+        who: Principal,
+        revoked: Index,
+        now_ms: u64,
+    ) -> Option<(Arc<AgentEnforcedPermissions>, Duration)> {
         let mut known = lock(&self.by_client);
-        let is_valid = |permissions: &AgentPermissions| permissions.expires_ms == 0 || now_ms < permissions.expires_ms;
+        let is_valid =
+            |permissions: &AgentEnforcedPermissions| permissions.expires_ms == 0 || now_ms < permissions.expires_ms;
         let holds = |known: &CacheEntry| is_valid(&known.permissions) && known.revocation_index >= revoked;
         let CacheEntry { permissions, fetched_at, .. } = known.get_if_permitted(&who, Instant::now(), holds)?;
         Some((Arc::clone(permissions), fetched_at.elapsed()))
     }
 
     /// Keeps new permissions.
-    pub(crate) fn insert(&self, who: Principal, permissions: Arc<AgentPermissions>, revocation_index: Index) {
+    pub(crate) fn insert(&self, who: Principal, permissions: Arc<AgentEnforcedPermissions>, revocation_index: Index) {
         let now = Instant::now();
         lock(&self.by_client).insert(who, CacheEntry { permissions, revocation_index, fetched_at: now }, 0, now);
     }

@@ -18,7 +18,7 @@ use crate::http::read::query::{CallerQuery, QueryResponse, ReadResult};
 use crate::http::read::reader::{FinishedRead, LargeReader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
-use crate::watch::{LastChange, Watch};
+use crate::watch::{LastChangeTracker, Watch};
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
 use konsul_state::Index;
@@ -77,7 +77,7 @@ struct EqualQueryGroup {
     query: CallerQuery,
     /// Only changed while the lock of `groups` is held.
     client_count: AtomicUsize,
-    last_change: LastChange,
+    last_change: LastChangeTracker,
     latest_result: LatestResult,
     refresh_task: OnceLock<AbortHandle>,
     /// The last response was large, so the next one is not tried on the threads that serve requests.

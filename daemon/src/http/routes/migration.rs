@@ -212,7 +212,7 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
 async fn list_definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let own = context.host_checks.agent_rows().await?;
     let list = move || {
-        let is_in_file = |origin| origin == konsul_state::Origin::ConfigFile;
+        let is_in_file = |origin| origin == konsul_state::RegistrationOrigin::ConfigFile;
         let services = own.services()?;
         let services = services.iter().map(|row| &row.value);
         let services =

@@ -10,7 +10,7 @@ use crate::leader::last_heard_in_output;
 use crate::watch::Topic;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
 use konsul_state::{
-    CheckStatus, Index, Level, NodeSummary, Origin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
+    CheckStatus, Index, Level, NodeSummary, RegistrationOrigin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
 };
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ fn service_overview(service: ServiceSummary<'_>) -> ServiceOverview {
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
 fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateError> {
     let health = view.check(node.name, SERF_HEALTH)?.map(|row| row.value);
-    let health = health.filter(|check| check.origin == Origin::Cluster);
+    let health = health.filter(|check| check.origin == RegistrationOrigin::Cluster);
     let kind = match (view.agent_host(node.name)?, &health) {
         (Some(_), _) => NodeKind::Agent,
         (None, Some(_)) => NodeKind::Server,

@@ -19,7 +19,7 @@ use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problem_
 use crate::raft::Consensus;
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
-use konsul_api::problems::{Problems, Reason};
+use konsul_api::problems::{ProblemReason, Problems};
 use konsul_state::{Index, StateError, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ pub(crate) async fn run_problem_counter(context: &MemberContext) {
     }
 }
 
-async fn problem_reasons_if_leader(context: &MemberContext) -> Result<Vec<Reason>, ApiError> {
+async fn problem_reasons_if_leader(context: &MemberContext) -> Result<Vec<ProblemReason>, ApiError> {
     let consensus = context.cluster.consensus.clone();
     if consensus.leading_term().is_none() {
         return Ok(Vec::new());

@@ -1,7 +1,7 @@
 //! Limits the number of open connections, in total and per client, and closes idle ones when the limit is reached.
 //! This module does not depend on sockets or requests.
 
-use crate::clock::rate::client_prefix;
+use crate::clock::rate::client_ip_prefix;
 use crate::http::limits::LiveLimits;
 use crate::open_files;
 use konsul_api::number::to_u64;
@@ -125,7 +125,7 @@ impl ConnectionLimiter {
             let limits = self.limits.current();
             (limits.connections_max.min(open_files::connections_max()), limits.connections_per_client_max)
         };
-        let client = client_prefix(client.to_canonical());
+        let client = client_ip_prefix(client.to_canonical());
         let mut open = lock(&self.open_connections);
         let of_client = open.connections_by_client.get(&client).map_or(0, BTreeMap::len);
         if per_client_max > 0 && of_client >= per_client_max.min(slots_per_client_max(max)) {

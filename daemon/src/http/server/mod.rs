@@ -25,7 +25,7 @@ use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
-use crate::tls::ClientTls;
+use crate::tls::ApiServerTls;
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
@@ -78,7 +78,7 @@ pub struct Listeners {
 #[derive(Debug)]
 pub struct TlsPort {
     pub listeners: Vec<TcpListener>,
-    pub tls: ClientTls,
+    pub tls: ApiServerTls,
     pub kind: PortKind,
 }
 

@@ -6,7 +6,7 @@ use super::shared_stream::SharedStream;
 use super::wire::TlsConnection;
 use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
-use crate::tls::ClientTls;
+use crate::tls::ApiServerTls;
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use std::io;
@@ -23,7 +23,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The TLS settings of a port, and the routes that it serves.
 #[derive(Clone)]
 pub(super) struct PortSettings {
-    pub(super) tls: ClientTls,
+    pub(super) tls: ApiServerTls,
     pub(super) kind: PortKind,
 }
 

@@ -3,14 +3,14 @@
 use super::super::LeaderDeps;
 use super::plan::{RemovalReason, Step};
 use crate::cluster::audit::{Event, Outcome, event};
-use crate::raft::{Change, ChangeError, LeaderView};
+use crate::raft::{Change, ChangeError, ObservedMembership};
 use crate::telemetry::events;
 
 /// Applies the change, and reports the result to the log and the metrics.
-pub(super) async fn apply(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
+pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let change = match step {
         Step::HandOver { to } => {
-            if let Err(error) = deps.consensus.membership().step_down(*to).await {
+            if let Err(error) = deps.consensus.membership().step_down_to(*to).await {
                 tracing::warn!(to, %error, "leadership was not transferred; autopilot tries again");
             }
             return;
@@ -39,7 +39,7 @@ fn record_in_audit(deps: &LeaderDeps, kind: &'static str, target: String) {
     deps.audit.record(Event { kind, actor: "autopilot".to_owned(), client_address, target, outcome: Outcome::Done });
 }
 
-fn count_step(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
+fn count_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let metrics = &deps.metrics.autopilot;
     let name = |id: u64| seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default();
     let demoted = |id: u64| {

@@ -7,7 +7,7 @@ use super::HealthLimits;
 use super::plan::{Inputs, Server};
 use super::report::{Report, ServerReport};
 use crate::clock::Timestamp;
-use crate::raft::{LeaderView, ObservedMember};
+use crate::raft::{ObservedMember, ObservedMembership};
 use konsul_api::time::millis;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl HealthTracker {
     }
 
     /// Records a new observation.
-    pub(super) fn observe(&mut self, seen: &LeaderView, limits: &HealthLimits, now: Timestamp) {
+    pub(super) fn observe(&mut self, seen: &ObservedMembership, limits: &HealthLimits, now: Timestamp) {
         self.recent_last_indexes.push_back((now, seen.last_index));
         // Keeps the newest end that is old enough, and all younger ones.
         while self.recent_last_indexes.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
@@ -85,7 +85,7 @@ impl HealthTracker {
     }
 
     /// Returns the inputs of the plan.
-    pub(super) fn inputs(&self, seen: &LeaderView, seats: usize) -> Inputs {
+    pub(super) fn inputs(&self, seen: &ObservedMembership, seats: usize) -> Inputs {
         let server = |member: &ObservedMember| {
             let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
             Server {
@@ -105,7 +105,7 @@ impl HealthTracker {
     }
 
     /// Returns the report for other nodes. `wall`: the present time in milliseconds since 1970.
-    pub(super) fn report(&self, seen: &LeaderView, now: Timestamp, wall: u64, notes: &[String]) -> Report {
+    pub(super) fn report(&self, seen: &ObservedMembership, now: Timestamp, wall: u64, notes: &[String]) -> Report {
         let server = |member: &ObservedMember| {
             let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
             let stable_ms = millis(now.since(stable_since));
@@ -164,11 +164,11 @@ mod tests {
         }
     }
 
-    fn leader_view(last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
-        LeaderView::settled_for_test(2, last_index, members)
+    fn leader_view(last_index: u64, members: Vec<ObservedMember>) -> ObservedMembership {
+        ObservedMembership::settled_for_test(2, last_index, members)
     }
 
-    fn server(tracker: &HealthTracker, seen: &LeaderView, id: u64) -> Server {
+    fn server(tracker: &HealthTracker, seen: &ObservedMembership, id: u64) -> Server {
         tracker.inputs(seen, 3).servers.into_iter().find(|server| server.id == id).unwrap()
     }
 

@@ -73,7 +73,7 @@ impl Autopilot {
         // Held until the change is made, so that the observations remain true until then.
         let Some(_turn) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
         let policy = consensus.membership().autopilot_config()?.config;
-        let Some(seen) = consensus.membership().leader_view()?.filter(|seen| seen.term == self.term) else {
+        let Some(seen) = consensus.membership().observe_as_leader()?.filter(|seen| seen.term == self.term) else {
             return Ok(());
         };
         let now = self.deps.clock.now();
@@ -89,7 +89,7 @@ impl Autopilot {
         Ok(())
     }
 
-    fn publish_report(&self, seen: &crate::raft::LeaderView, plan: &Plan) {
+    fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.deps.clock.now(), wall, &plan.notes);
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::cluster::take_over::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::{Args, Config, LoadedConfig, OfflineData};
 use crate::raft_types::{LogId, NodeInfo};
-use crate::storage::{self, Identity, OfflineNode};
+use crate::storage::{self, Identity, OfflineNodeSummary};
 use crate::telemetry::chain;
 use konsul_api::epoch::recovery_count;
 use konsul_api::recover::{LogPosition, RecoverResponse, StoppedNode};
@@ -54,7 +54,7 @@ fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     Ok(StoppedNode { left_behind, ..describe_stopped_node(&inspect_node(dir)?, dir) })
 }
 
-fn describe_stopped_node(left: &OfflineNode, dir: &Path) -> StoppedNode {
+fn describe_stopped_node(left: &OfflineNodeSummary, dir: &Path) -> StoppedNode {
     let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
     let identity = left.identity.as_ref();
     StoppedNode {

@@ -8,7 +8,7 @@ use crate::cluster::take_over::{LastRetainedEntry, QuorumLossRecovery, ReportedR
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::{Entry, EntryPayload, LogId};
-use crate::storage::{Identity, LogStore, OfflineNode};
+use crate::storage::{Identity, LogStore, OfflineNodeSummary};
 use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::epoch::recovery_count;
@@ -31,7 +31,7 @@ const LOG_READ_BYTES_MAX: usize = 4 << 20;
 /// from joining, because its data is kept.
 pub(super) fn save_list(
     config: &Config,
-    left: &OfflineNode,
+    left: &OfflineNodeSummary,
     joined: &Identity,
     reported: ReportedRetainedEntry,
 ) -> DiscardedWrites {

@@ -16,7 +16,9 @@ pub(super) fn run(dir: &Path) -> ExitCode {
     match write_pages(dir) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::print_early(&command_failure(format!("write manual pages to {}", dir.display()), &error).1);
+            telemetry::print_before_logging(
+                &command_failure(format!("write manual pages to {}", dir.display()), &error).1,
+            );
             ExitCode::from(EXIT_FAILED)
         }
     }

@@ -18,7 +18,7 @@ mod units;
 
 use crate::config::{Args, Config, Offline};
 use crate::metrics::Metrics;
-use crate::storage::{self, InspectError, OfflineNode, OpenError, Storage};
+use crate::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage};
 use crate::telemetry::{self, chain};
 use crate::watch::Watches;
 use konsul_api::epoch;
@@ -61,14 +61,14 @@ fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
             }
         }
         Err((code, why)) => {
-            telemetry::print_early(&why);
+            telemetry::print_before_logging(&why);
             ExitCode::from(code)
         }
     }
 }
 
 /// Inspects the data of the node in this data directory.
-fn inspect_node(dir: &Path) -> CommandResult<OfflineNode> {
+fn inspect_node(dir: &Path) -> CommandResult<OfflineNodeSummary> {
     storage::inspect_node(dir).map_err(|error| {
         let code = match &error {
             InspectError::NoNodeData { .. } | InspectError::Open { source: OpenError::DataDirInUse { .. }, .. } => {

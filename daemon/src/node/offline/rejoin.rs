@@ -17,7 +17,7 @@ use crate::metrics::Metrics;
 use crate::node::build;
 use crate::node::rejoin::{self, admitted_key_dir, store_token};
 use crate::peer;
-use crate::storage::{self, OfflineNode};
+use crate::storage::{self, OfflineNodeSummary};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::recover::RejoinResponse;
@@ -116,7 +116,7 @@ fn ensure_same_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
 }
 
 /// Returns whether the cluster would end with this node. A node that another host or an earlier run has given up does not count.
-fn is_only_voter(left: &OfflineNode, dir: &Path) -> bool {
+fn is_only_voter(left: &OfflineNodeSummary, dir: &Path) -> bool {
     let is_given_up = matches!(storage::recovery_exclusion_reason(dir), Ok(Some(_)))
         || matches!(rejoin::load_token(dir), Ok(Some(_)));
     !is_given_up && left.identity.as_ref().is_some_and(|own| left.membership.voter_ids().eq([own.node_id]))

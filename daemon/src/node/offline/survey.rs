@@ -14,7 +14,7 @@ use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::archive::ArchivedMember;
-use konsul_api::recover::{MemberReply, MemberSurvey, SurveyedMember};
+use konsul_api::recover::{PreRecoverySurvey, SurveyReply, SurveyedMember};
 use std::io;
 use std::path::Path;
 
@@ -26,7 +26,7 @@ const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
 ];
 
 /// Reads the members from standard input.
-pub(super) fn survey_members(config: Config) -> CommandResult<MemberSurvey> {
+pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey> {
     let members: Vec<ArchivedMember> =
         serde_json::from_reader(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
@@ -56,7 +56,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<MemberSurvey> {
     let requested = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
         let reply = match pool {
             Ok(pool) => probe(pool, &member.rpc).await,
-            Err(error) => MemberReply::Silent(format!("read the certificates of this node: {}", chain(error))),
+            Err(error) => SurveyReply::Silent(format!("read the certificates of this node: {}", chain(error))),
         };
         SurveyedMember { name: member.name, voter: member.voter, reply }
     });
@@ -65,7 +65,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<MemberSurvey> {
     let missing_bytes =
         safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
-    Ok(MemberSurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+    Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.

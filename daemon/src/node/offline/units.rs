@@ -52,7 +52,7 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host) {
         if let Err(error) = write_drop_in(&dir.join(&name), &text) {
             // The boot continues without this drop-in.
-            telemetry::print_early(&format!("write {name}: {error}"));
+            telemetry::print_before_logging(&format!("write {name}: {error}"));
         }
     }
     ExitCode::SUCCESS

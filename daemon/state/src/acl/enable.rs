@@ -27,11 +27,11 @@ impl Encode for EnableAcl<'_> {
 
 impl Proposal for EnableAcl<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = Some(TAG_GROUP);
-    const LABELS: &'static [&'static str] = &["acl"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
+    const METRIC_LABELS: &'static [&'static str] = &["acl"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         match reply {
             Outcome::Group(each) => each.into_iter().next().map_or_else(|| Err(Outcome::None.into()), expect_written),
             other => Err(other.into()),

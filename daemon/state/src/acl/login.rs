@@ -3,7 +3,7 @@
 use super::permission_check::record_acl_change;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
-use crate::rows::{self, PutEffect, invalid_key_name_reason, too_large_reason};
+use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{ACL_BINDINGS, ACL_METHODS, ACL_SECRETS, ACL_TOKENS};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
@@ -65,7 +65,7 @@ fields!(AclBindingRule<'a> { id, description, method, selector, bind_type, name 
 
 pub(super) fn put_method(w: &mut Writes<'_>, index: Index, method: &AclAuthMethod<'_>) -> Result<Outcome, StateError> {
     if let Some(why) =
-        invalid_key_name_reason("the name", method.name).or_else(|| too_large_reason("the method", method))
+        empty_or_invalid_name_reason("the name", method.name).or_else(|| too_large_reason("the method", method))
     {
         return Ok(Outcome::Refused(why));
     }

@@ -8,9 +8,9 @@ mod enable;
 mod login;
 mod permission_check;
 mod permissions;
+mod policy_parser;
 mod row;
 mod rule;
-mod text;
 mod view;
 mod write;
 
@@ -25,4 +25,6 @@ pub use view::{
 };
 pub use write::{ACL_ROWS_MAX, AclWrite};
 
-pub(crate) use permission_check::{EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_AUTHOR, no_revocation_since};
+pub(crate) use permission_check::{
+    EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, no_revocation_since,
+};

@@ -12,19 +12,19 @@ use crate::{Index, NotApplied, Outcome, Proposal};
 /// The number of the command. A number is never reused.
 pub(crate) const TAG_ACL_CHECKED: u8 = 31;
 /// The number of the command if it names its author.
-pub(crate) const TAG_ACL_CHECKED_AUTHOR: u8 = 34;
+pub(crate) const TAG_ACL_CHECKED_WITH_AUTHOR: u8 = 34;
 
 /// Writes the number of the command and its fields.
 pub(crate) struct EncodedAclChecked<'a> {
-    pub(crate) known_revocation: u64,
+    pub(crate) known_revocation_index: u64,
     pub(crate) attribution: Option<Attribution<'a>>,
     pub(crate) command: &'a [u8],
 }
 
 impl Encode for EncodedAclChecked<'_> {
     fn put(&self, to: &mut Writer) {
-        to.u8(if self.attribution.is_some() { TAG_ACL_CHECKED_AUTHOR } else { TAG_ACL_CHECKED });
-        self.known_revocation.put(to);
+        to.u8(if self.attribution.is_some() { TAG_ACL_CHECKED_WITH_AUTHOR } else { TAG_ACL_CHECKED });
+        self.known_revocation_index.put(to);
         self.attribution.iter().for_each(|by| by.put(to));
         self.command.put(to);
     }
@@ -35,7 +35,7 @@ impl Encode for EncodedAclChecked<'_> {
 #[derive(Debug, Clone, Copy)]
 pub struct AclChecked<'p, P> {
     /// The result of [`crate::View::revocation_index`] at the time of the check.
-    pub known_revocation: Index,
+    pub known_revocation_index: Index,
     /// The author of the command. The log contains it since cluster version 4.
     pub attribution: Option<Attribution<'p>>,
     /// The proposed command.
@@ -46,7 +46,7 @@ impl<P: Proposal> Encode for AclChecked<'_, P> {
     fn put(&self, to: &mut Writer) {
         let command = encoded_command(self.proposal);
         EncodedAclChecked {
-            known_revocation: self.known_revocation.get(),
+            known_revocation_index: self.known_revocation_index.get(),
             attribution: self.attribution,
             command: &command,
         }
@@ -56,22 +56,22 @@ impl<P: Proposal> Encode for AclChecked<'_, P> {
 
 impl<P: Proposal> Proposal for AclChecked<'_, P> {
     type Outcome = Option<P::Outcome>;
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = P::LABELS;
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = P::METRIC_LABELS;
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = P::GROUPABLE;
 
     fn metric_label_position(&self) -> usize {
         self.proposal.metric_label_position()
     }
 
-    fn since(&self) -> u32 {
+    fn cluster_version_min(&self) -> u32 {
         let of_check = if self.attribution.is_some() { VERSION_OF_AGENTS } else { VERSION_OF_SESSIONS };
-        of_check.max(self.proposal.since())
+        of_check.max(self.proposal.cluster_version_min())
     }
 
-    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
-        if reply == Outcome::Outdated { Ok(None) } else { P::outcome(reply).map(Some) }
+    fn convert_outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
+        if reply == Outcome::Outdated { Ok(None) } else { P::convert_outcome(reply).map(Some) }
     }
 }
 

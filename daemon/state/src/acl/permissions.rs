@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_and_services_are_the_same_in_upper_and_lower_case() {
+    fn node_and_service_rules_match_case_insensitively() {
         let granted = permissions(&[
             "service \"Web\" { policy = \"deny\" } service_prefix \"\" { policy = \"write\" }",
             "operator = \"read\"",

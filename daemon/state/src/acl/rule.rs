@@ -1,6 +1,6 @@
 //! Rules: the resources that a client may use, and the level of access.
 
-use super::text::{Field, Value, parse};
+use super::policy_parser::{Field, Value, parse};
 
 /// The kind of resource that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,7 +69,7 @@ const RESOURCE_KEYWORDS: [(&str, Resource, bool); 10] = [
 /// Rules of newer versions of Consul, for features that Konsul does not have. They have no effect.
 const IGNORED_RESOURCES: [&str; 3] = ["mesh", "peering", "intentions"];
 /// Settings that a rule may contain in addition to `policy`. They have no effect.
-const IGNORED_SETTINGS: [&str; 2] = ["intentions", "sentinel"];
+const IGNORED_RULE_FIELDS: [&str; 2] = ["intentions", "sentinel"];
 
 impl Resource {
     /// Returns the spelling in policies.
@@ -199,7 +199,7 @@ fn level_of_block(resource: Resource, rule: &Field, value: &Value) -> Result<Lev
     for field in fields {
         match field.name.to_ascii_lowercase().as_str() {
             "policy" => found = Some(parse_level(resource, field, &field.value)?),
-            other if IGNORED_SETTINGS.contains(&other) => {}
+            other if IGNORED_RULE_FIELDS.contains(&other) => {}
             _ => return Err(format!("line {}: unknown field {:?}", field.line, field.name)),
         }
     }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_rules_are_read_in_every_spelling_that_consul_takes() {
+    fn every_rule_syntax_that_consul_accepts_parses_to_the_same_rules() {
         let expected = vec![
             (Resource::Key, "a \"b\"".to_owned(), false, Level::Read),
             (Resource::Key, String::new(), true, Level::Write),

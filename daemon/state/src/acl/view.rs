@@ -141,28 +141,28 @@ impl View {
     }
 
     /// Returns the auth method with this name.
-    pub fn acl_method(&self, name: &str) -> Result<Option<Row<AclAuthMethod<'_>>>, StateError> {
+    pub fn acl_auth_method(&self, name: &str) -> Result<Option<Row<AclAuthMethod<'_>>>, StateError> {
         self.row(ACL_METHODS, name.as_bytes())
     }
 
     /// Returns all auth methods, ordered by name.
-    pub fn acl_methods(&self) -> Result<Vec<Row<AclAuthMethod<'_>>>, StateError> {
+    pub fn acl_auth_methods(&self) -> Result<Vec<Row<AclAuthMethod<'_>>>, StateError> {
         self.rows(ACL_METHODS, &[])
     }
 
     /// Returns the binding rule with this id.
-    pub fn acl_binding(&self, id: &[u8; 16]) -> Result<Option<Row<AclBindingRule<'_>>>, StateError> {
+    pub fn acl_binding_rule(&self, id: &[u8; 16]) -> Result<Option<Row<AclBindingRule<'_>>>, StateError> {
         self.row(ACL_BINDINGS, id)
     }
 
     /// Returns all binding rules, ordered by id.
-    pub fn acl_bindings(&self) -> Result<Vec<Row<AclBindingRule<'_>>>, StateError> {
+    pub fn acl_binding_rules(&self) -> Result<Vec<Row<AclBindingRule<'_>>>, StateError> {
         self.rows(ACL_BINDINGS, &[])
     }
 
     /// Returns the token whose secret has this hash, or without a hash the anonymous token. `None`: no token has this secret. The caller
     /// checks whether the token has expired.
-    pub fn acl_resolve(
+    pub fn resolve_acl_token(
         &self,
         secret: Option<&[u8; 32]>,
         datacenter: &str,

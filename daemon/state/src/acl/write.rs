@@ -7,7 +7,7 @@ use super::rule::Rule;
 use super::view::{ANONYMOUS_ACCESSOR, AclMode, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME};
 use crate::fields::{Encode, encoded, variants};
 use crate::proposal::{LogCommand, expect_written, proposal};
-use crate::rows::{self, PutEffect, invalid_key_name_reason, too_large_reason};
+use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{
     ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS, ACL_TOKENS, SM, sm,
 };
@@ -169,7 +169,7 @@ fn put_policy_or_role(
     (id, name): ([u8; 16], &str),
     row: &impl Encode,
 ) -> Result<Outcome, StateError> {
-    if let Some(why) = invalid_key_name_reason("the name", name).or_else(|| too_large_reason("it", row)) {
+    if let Some(why) = empty_or_invalid_name_reason("the name", name).or_else(|| too_large_reason("it", row)) {
         return Ok(Outcome::Refused(why));
     }
     if let Some(refused) = refuse_if_full(w, table, &id)? {

@@ -1,6 +1,6 @@
 //! Writes the health checks of a host, or of one service on it.
 
-use super::{Service, record_service_change, service_names};
+use super::{Service, record_service_change, service_names_of_node};
 use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::rows::{self, PutEffect, Row};
@@ -59,7 +59,7 @@ pub(super) fn record_check_change(w: &mut Writes<'_>, index: Index, check: &Chec
     }
     // Clients that watch all checks are notified even if the host has no service.
     w.changes.rows.push((WatchKind::Checks, Box::default()));
-    for name in service_names(w, check.node)? {
+    for name in service_names_of_node(w, check.node)? {
         record_service_change(w, index, WatchKind::Checks, &name)?;
     }
     Ok(())

@@ -49,7 +49,7 @@ fn record_service_change(w: &mut Writes<'_>, index: Index, what: WatchKind, name
 }
 
 /// Returns the names of the services on a host, as spelled in its rows.
-fn service_names(w: &Writes<'_>, node: &str) -> Result<Vec<String>, StateError> {
+fn service_names_of_node(w: &Writes<'_>, node: &str) -> Result<Vec<String>, StateError> {
     let mut names = Vec::new();
     for record in w.tables.at(SERVICES).scan_prefix(&w.txn, &rows::prefix(&[node]))? {
         let (_, record) = record?;
@@ -63,7 +63,12 @@ fn service_names(w: &Writes<'_>, node: &str) -> Result<Vec<String>, StateError> 
 
 /// Removes an instance from a service, because it is deleted or gets another service name. The index of the removal
 /// of a last instance is kept for the whole table, so that a client that waits for the service does not see a lower index.
-fn unlink_service(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {
+fn remove_from_name_index(
+    w: &mut Writes<'_>,
+    index: Index,
+    node: &str,
+    service: &Service<'_>,
+) -> Result<(), StateError> {
     w.delete(SERVICES_BY_NAME, &rows::key(&[service.name, node, service.id]))?;
     let is_last = w.tables.at(SERVICES_BY_NAME).scan_prefix(&w.txn, &rows::prefix(&[service.name]))?.next().is_none();
     if is_last {

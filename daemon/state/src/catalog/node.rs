@@ -1,7 +1,7 @@
 //! Hosts of the catalog.
 
 use super::remove::remove_node;
-use super::{node_id, record_service_change, service_names};
+use super::{node_id, record_service_change, service_names_of_node};
 use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::codec::DecodeError;
@@ -45,7 +45,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
         w.indexes.set(NODES, index.get());
         w.changes.rows.push((WatchKind::Nodes, key.into()));
         // Answers about these services contain the address of the host.
-        for name in service_names(w, node.name)? {
+        for name in service_names_of_node(w, node.name)? {
             record_service_change(w, index, WatchKind::Services, &name)?;
         }
     }

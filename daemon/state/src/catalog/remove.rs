@@ -2,7 +2,7 @@
 
 use super::check::record_check_change;
 use super::service::{check_ids, ids_under_name_prefix};
-use super::{Service, node_id, unlink_service};
+use super::{Service, node_id, remove_from_name_index};
 use crate::changes::WatchKind;
 use crate::check::Check;
 use crate::rows;
@@ -42,7 +42,7 @@ pub(crate) fn remove_service(w: &mut Writes<'_>, index: Index, node: &str, id: &
     }
     w.delete(SERVICES, &key)?;
     w.indexes.set(SERVICES, index.get());
-    unlink_service(w, index, node, &service)?;
+    remove_from_name_index(w, index, node, &service)?;
     Ok(true)
 }
 

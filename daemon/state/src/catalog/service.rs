@@ -1,8 +1,8 @@
 //! Services: one row for each instance of a service.
 
-use super::{record_service_change, unlink_service};
+use super::{record_service_change, remove_from_name_index};
 use crate::changes::WatchKind;
-use crate::check::{Check, Origin};
+use crate::check::{Check, RegistrationOrigin};
 use crate::codec::DecodeError;
 use crate::fields::fields;
 use crate::rows::{self, PutEffect, StringPairs};
@@ -35,7 +35,7 @@ pub struct Service<'a> {
     /// Whether the agent keeps tags that clients changed in the catalog.
     pub enable_tag_override: bool,
     /// The source of the registration.
-    pub origin: Origin,
+    pub origin: RegistrationOrigin,
 }
 
 impl Default for Service<'_> {
@@ -51,7 +51,7 @@ impl Default for Service<'_> {
             weight_passing: 1,
             weight_warning: 1,
             enable_tag_override: false,
-            origin: Origin::Catalog,
+            origin: RegistrationOrigin::Catalog,
         }
     }
 }
@@ -73,7 +73,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &str, service: &Servic
     let Some(old) = old else { return Ok(()) };
     let old = rows::decode::<Service<'_>>(&old).map_err(|e| SERVICES.damaged(e))?.value;
     if !old.name.eq_ignore_ascii_case(service.name) {
-        unlink_service(w, index, node, &old)?;
+        remove_from_name_index(w, index, node, &old)?;
     }
     if old.name != service.name || old.tags != service.tags {
         update_service_in_checks(w, index, node, service)?;

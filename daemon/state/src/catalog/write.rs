@@ -2,7 +2,7 @@
 
 use super::register::{Registration, register};
 use super::{put_check, remove_check, remove_node, remove_service};
-use crate::check::{Check, CheckStatus, Origin};
+use crate::check::{Check, CheckStatus, RegistrationOrigin};
 use crate::fields::{fields, variants};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_none_or_written};
 use crate::rows::{self, too_large_reason};
@@ -57,7 +57,7 @@ impl CatalogWrite<'_> {
     pub(crate) fn adds_data(&self) -> bool {
         match self {
             CatalogWrite::Register(registration) => {
-                !registration.checks.iter().any(|check| check.origin == Origin::Cluster)
+                !registration.checks.iter().any(|check| check.origin == RegistrationOrigin::Cluster)
             }
             CatalogWrite::Deregister(_) | CatalogWrite::ReportCheck(_) => false,
         }
@@ -67,9 +67,9 @@ impl CatalogWrite<'_> {
 /// The outcome is whether the row to remove or to report on existed.
 impl Proposal for CatalogWrite<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = &["register", "deregister", "check_report"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = &["register", "deregister", "check_report"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -80,7 +80,7 @@ impl Proposal for CatalogWrite<'_> {
         }
     }
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         expect_none_or_written(reply)
     }
 }

@@ -23,7 +23,7 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 /// Stands for any number of nodes. Only tokens for agents may have it.
 pub const JOIN_TOKEN_USES_UNLIMITED: u32 = u32::MAX;
 /// Stands for a token without an end. Only tokens for agents have it: those for the hosts of an autoscaling group.
-pub const JOIN_TOKEN_UNTIL_REVOKED: u64 = u64::MAX;
+pub const JOIN_TOKEN_NO_EXPIRY: u64 = u64::MAX;
 /// The largest number of tokens.
 pub const JOIN_TOKENS_MAX: u64 = 1_000;
 
@@ -40,7 +40,7 @@ pub struct CreateJoinToken<'a> {
     pub uses_max: u32,
     /// The creation time. Tokens that have expired by then are deleted.
     pub created_ms: u64,
-    /// The time from which no node can join with the token, or [`JOIN_TOKEN_UNTIL_REVOKED`].
+    /// The time from which no node can join with the token, or [`JOIN_TOKEN_NO_EXPIRY`].
     pub expires_ms: u64,
     /// The client that requested the token.
     pub requested_by: &'a str,
@@ -70,15 +70,15 @@ impl CreateJoinToken<'_> {
 
 impl Proposal for CreateJoinToken<'_> {
     type Outcome = ();
-    const NUMBER: Option<u8> = Some(10);
-    const LABELS: &'static [&'static str] = &["token_create"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(10);
+    const METRIC_LABELS: &'static [&'static str] = &["token_create"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn since(&self) -> u32 {
-        if self.role == JoinRole::Agent { VERSION_OF_AGENTS } else { Self::SINCE }
+    fn cluster_version_min(&self) -> u32 {
+        if self.role == JoinRole::Agent { VERSION_OF_AGENTS } else { Self::CLUSTER_VERSION_MIN }
     }
 
-    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         expect_no_result(reply)
     }
 }
@@ -179,11 +179,11 @@ fields!(UseJoinToken<'a> { id, now_ms, name, spki_hash, node_address });
 /// The outcome is the role in which the node joins, or the reason why it may not join.
 impl Proposal for UseJoinToken<'_> {
     type Outcome = Result<JoinRole, JoinTokenRefusal>;
-    const NUMBER: Option<u8> = Some(12);
-    const LABELS: &'static [&'static str] = &["token_use"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(12);
+    const METRIC_LABELS: &'static [&'static str] = &["token_use"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
         if let Outcome::JoinTokenUsed(used) = reply { Ok(used) } else { Err(reply.into()) }
     }
 }

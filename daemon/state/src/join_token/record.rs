@@ -1,6 +1,6 @@
 //! The record of a join token. It does not contain the secret of the token, but the public key that belongs to the secret.
 
-use super::JOIN_TOKEN_UNTIL_REVOKED;
+use super::JOIN_TOKEN_NO_EXPIRY;
 use crate::codec::DecodeError;
 use crate::fields::{decode_versioned, encode_versioned, fields};
 use crate::outcome::{JoinRole, JoinTokenRefusal};
@@ -20,7 +20,7 @@ pub struct JoinToken {
     pub uses_max: u32,
     /// The time at which the token was created.
     pub created_ms: u64,
-    /// The time from which no node can join with the token; [`crate::JOIN_TOKEN_UNTIL_REVOKED`]: there is none.
+    /// The time from which no node can join with the token; [`crate::JOIN_TOKEN_NO_EXPIRY`]: there is none.
     pub expires_ms: u64,
     /// The client that created the token.
     pub created_by: String,
@@ -77,7 +77,7 @@ impl JoinToken {
 
     /// Whether the token is for the hosts of an autoscaling group. They are removed after a long silence.
     pub fn is_for_autoscaling(&self) -> bool {
-        self.role == JoinRole::Agent && self.expires_ms == JOIN_TOKEN_UNTIL_REVOKED
+        self.role == JoinRole::Agent && self.expires_ms == JOIN_TOKEN_NO_EXPIRY
     }
 
     /// Whether the maximum number of nodes has joined with the token.

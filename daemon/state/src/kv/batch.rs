@@ -37,11 +37,11 @@ impl KvBatch<'_> {
 
 impl Proposal for KvBatch<'_> {
     type Outcome = KvBatchOutcome;
-    const NUMBER: Option<u8> = Some(3);
-    const LABELS: &'static [&'static str] = &["batch"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(3);
+    const METRIC_LABELS: &'static [&'static str] = &["batch"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
-    fn outcome(reply: Outcome) -> Result<KvBatchOutcome, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<KvBatchOutcome, NotApplied> {
         match reply {
             Outcome::Batch { applied, results: conditions_held } => Ok(KvBatchOutcome { applied, conditions_held }),
             other => Err(other.into()),

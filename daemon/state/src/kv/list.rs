@@ -1,7 +1,7 @@
 //! Lists of entries and keys. A small list is read at once, and a large one in pieces.
 //!
 //! The index of a list is that of its newest entry or tombstone, so all of them have to be read. A reader that cannot afford this at
-//! once reads the index in steps ([`ListIndexScan`]), and the entries in pieces, each after the last entry it has ([`View::kv_after`]).
+//! once reads the index in steps ([`ListIndexScan`]), and the entries in pieces, each after the last entry it has ([`View::kv_entries_after`]).
 
 use super::record::{Entry, decode_entry, entries_under, list_index};
 use super::tombstone;
@@ -126,7 +126,7 @@ impl View {
     }
 
     /// Returns the entries under a prefix after the key `after`, in key order; `None`: from the first one.
-    pub fn kv_after<'v, 'p>(
+    pub fn kv_entries_after<'v, 'p>(
         &'v self,
         prefix: &'p [u8],
         after: Option<&[u8]>,
@@ -204,7 +204,7 @@ impl ListIndexScan {
             // The list of all keys has the index of the table. One entry is read only to find out whether the list is empty.
             let read_max = if self.prefix.is_empty() { 1 } else { left };
             let mut last = None;
-            for entry in view.kv_after(&self.prefix, after.as_deref())?.take(read_max) {
+            for entry in view.kv_entries_after(&self.prefix, after.as_deref())?.take(read_max) {
                 let entry = entry?;
                 self.newest_index = self.newest_index.max(Some(entry.modify_index.get()));
                 self.entry_count += 1;

@@ -5,15 +5,15 @@ mod dry_run;
 pub(crate) mod history;
 mod list;
 mod record;
-mod sweep;
 pub(crate) mod tombstone;
+mod tree_deletion;
 mod write;
 
 pub use batch::{KvBatch, KvBatchOutcome};
 pub use history::{ChangeKind, EXCLUSIONS_MAX, ForgetHistory, KeyChange, OldValue, WriteInfo};
 pub use list::{EntryList, KeyList, ListIndexScan, ListLimit};
 pub use record::Entry;
-pub use sweep::{DeletionTarget, STEP_KEYS_MAX};
+pub use tree_deletion::{DeletionTarget, STEP_KEYS_MAX};
 pub use write::KvWrite;
 
 pub(crate) use dry_run::DryRun;

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_reads_as_it_was_written_with_and_without_a_session() {
+    fn a_record_round_trips_with_and_without_a_session() {
         for session in [None, Some([7; SESSION_BYTES])] {
             let head = EntryHead { flags: u64::MAX, create_index: 3, modify_index: 9, lock_index: 2, session };
             for stamp in [&b""[..], b"\x02st"] {

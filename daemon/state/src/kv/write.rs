@@ -67,9 +67,10 @@ impl<'a> KvWrite<'a> {
 /// The outcome is whether the condition held.
 impl Proposal for KvWrite<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = Some(1);
-    const LABELS: &'static [&'static str] = &["kv_set", "kv_cas", "kv_delete", "kv_delete_cas", "kv_delete_tree"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(1);
+    const METRIC_LABELS: &'static [&'static str] =
+        &["kv_set", "kv_cas", "kv_delete", "kv_delete_cas", "kv_delete_tree"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -82,7 +83,7 @@ impl Proposal for KvWrite<'_> {
         }
     }
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         expect_written(reply)
     }
 }

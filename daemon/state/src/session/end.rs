@@ -1,6 +1,6 @@
 //! Ends sessions, and releases or deletes the keys that they hold.
 
-use super::{Behavior, Session, dependency_key, record_session_change};
+use super::{Session, SessionBehavior, dependency_key, record_session_change};
 use crate::changes::{SessionChange, SessionEndReason};
 use crate::codec::DecodeError;
 use crate::kv::{self, EntryHead};
@@ -24,14 +24,14 @@ pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEn
             continue;
         }
         match session.behavior {
-            Behavior::Release => {
+            SessionBehavior::Release => {
                 let head = EntryHead { session: None, modify_index: index.get(), ..head };
                 let value = value.to_vec();
                 kv::put_with_lock_change(w, index, &key, &head, &value)?;
                 w.indexes.set(KV, index.get());
                 w.changes.keys.push(key.as_slice().into());
             }
-            Behavior::Delete => {
+            SessionBehavior::Delete => {
                 kv::write(w, index, &KvWrite::Delete { key: &key })?;
             }
         }

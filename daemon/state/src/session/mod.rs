@@ -7,7 +7,7 @@ mod end;
 mod record;
 
 pub(crate) use end::{end, end_sessions_of_check, end_sessions_of_node};
-pub use record::{Behavior, Session};
+pub use record::{Session, SessionBehavior};
 
 use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};
@@ -50,9 +50,9 @@ variants!(SessionWrite<'a> { 23 => Create(session), 24 => End { id, is_expired }
 /// The outcome is whether the session to end existed.
 impl Proposal for SessionWrite<'_> {
     type Outcome = bool;
-    const NUMBER: Option<u8> = None;
-    const LABELS: &'static [&'static str] = &["session_create", "session_end"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = None;
+    const METRIC_LABELS: &'static [&'static str] = &["session_create", "session_end"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
     fn metric_label_position(&self) -> usize {
@@ -62,7 +62,7 @@ impl Proposal for SessionWrite<'_> {
         }
     }
 
-    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<bool, NotApplied> {
         expect_none_or_written(reply)
     }
 }
@@ -99,11 +99,11 @@ impl Encode for ExpireSessions<'_> {
 
 impl Proposal for ExpireSessions<'_> {
     type Outcome = ();
-    const NUMBER: Option<u8> = Some(TAG_GROUP);
-    const LABELS: &'static [&'static str] = &["session_end"];
-    const SINCE: u32 = VERSION_OF_SESSIONS;
+    const COMMAND_TAG: Option<u8> = Some(TAG_GROUP);
+    const METRIC_LABELS: &'static [&'static str] = &["session_end"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {
         let Outcome::Group(each) = reply else { return Err(reply.into()) };
         each.into_iter().try_for_each(|outcome| expect_written(outcome).map(drop))
     }

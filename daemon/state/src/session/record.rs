@@ -4,7 +4,7 @@ use crate::fields::{fields, variants};
 
 /// The effect of a session's end on the keys that it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Behavior {
+pub enum SessionBehavior {
     /// The keys are unlocked.
     #[default]
     Release,
@@ -12,17 +12,17 @@ pub enum Behavior {
     Delete,
 }
 
-impl Behavior {
+impl SessionBehavior {
     /// Returns the word that clients use.
     pub const fn api_name(self) -> &'static str {
         match self {
-            Behavior::Release => "release",
-            Behavior::Delete => "delete",
+            SessionBehavior::Release => "release",
+            SessionBehavior::Delete => "delete",
         }
     }
 }
 
-variants!(Behavior { 1 => Release, 2 => Delete });
+variants!(SessionBehavior { 1 => Release, 2 => Delete });
 
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -36,7 +36,7 @@ pub struct Session<'a> {
     /// The lock delay: the time after the session's end for which its keys cannot be locked, in nanoseconds as clients see it.
     pub lock_delay_ns: u64,
     /// The effect of the session's end on its keys.
-    pub behavior: Behavior,
+    pub behavior: SessionBehavior,
     /// The time for which the session lasts without a renewal, as the client wrote it.
     pub ttl: &'a str,
     /// The same time in milliseconds; 0: the session does not expire.

@@ -6,10 +6,10 @@
 //! A transaction in the log may read trees. Its writes are the same on every node. Its results are collected only on the node where a
 //! caller waits for them, and only up to a limit, because the node applies nothing else at the same time.
 
+mod apply_with_rollback;
 mod op;
 mod quoted;
 mod results;
-mod steps;
 
 pub use op::TxnOp;
 
@@ -35,16 +35,16 @@ pub type TxnOutcome = Result<Vec<TxnResult>, Vec<TxnFailure>>;
 /// A transaction: all operations or none.
 impl Proposal for Vec<TxnOp<'_>> {
     type Outcome = TxnOutcome;
-    const NUMBER: Option<u8> = Some(2);
-    const LABELS: &'static [&'static str] = &["txn"];
-    const SINCE: u32 = VERSION_MIN;
+    const COMMAND_TAG: Option<u8> = Some(2);
+    const METRIC_LABELS: &'static [&'static str] = &["txn"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
 
-    fn since(&self) -> u32 {
+    fn cluster_version_min(&self) -> u32 {
         if self.iter().any(TxnOp::is_non_kv) { VERSION_OF_SESSIONS } else { VERSION_MIN }
     }
 
-    fn outcome(reply: Outcome) -> Result<TxnOutcome, NotApplied> {
+    fn convert_outcome(reply: Outcome) -> Result<TxnOutcome, NotApplied> {
         if let Outcome::Txn(result) = reply { Ok(result) } else { Err(reply.into()) }
     }
 }
@@ -60,7 +60,7 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
             return Ok(Outcome::Refused(why));
         }
         if self.iter().any(TxnOp::is_non_kv) {
-            return steps::apply(w, index, self);
+            return apply_with_rollback::apply(w, index, self);
         }
         let failures = dry_run_failures(&w.tables, &w.txn, index, self)?;
         if !failures.is_empty() {
@@ -185,7 +185,7 @@ fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<
             }
             None => Some(format!("failed to check session, key {} doesn't exist", quoted(key))),
         },
-        TxnOp::Catalog(ref op) => steps::not_found_reason(run.tables(), op)?,
+        TxnOp::Catalog(ref op) => apply_with_rollback::not_found_reason(run.tables(), op)?,
         TxnOp::Lock(_) => unreachable!("it is a step of its own"),
     })
 }

@@ -44,7 +44,7 @@ mod tests {
     use super::quoted;
 
     #[test]
-    fn keys_in_texts_are_quoted_as_go_quotes_them() {
+    fn keys_in_error_messages_are_quoted_like_go() {
         // Left: the key. Right: the output of `fmt.Sprintf("%q", key)`.
         let table: [(&[u8], &str); 8] = [
             (b"ct/a", r#""ct/a""#),

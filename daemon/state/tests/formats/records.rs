@@ -7,7 +7,7 @@ use super::{
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, CommandTimes, Event,
-    FormCluster, Index, JoinRole, KeepHistory, KvWrite, Loader, LockWrite, Outcome, PreparedQueryWrite, Record,
+    FormCluster, Index, JoinRole, KeepHistory, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Record, RecordLoader,
     Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
     WriteClusterRecord, prepend_times,
 };
@@ -87,12 +87,12 @@ fn loaded_from(file: &str, node: &TestStore) -> TestStore {
         named.push((format!("{} {}", r.table, hex(r.key)), r.value.to_vec()));
         Ok::<(), konsul_state::StateError>(())
     };
-    node.store.view().unwrap().records(collect).unwrap();
+    node.store.view().unwrap().each_record(collect).unwrap();
     let current = named.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
     let recorded = recorded(file, &current);
 
     let loaded = TestStore::new();
-    let mut loader = Loader::new(&loaded.store).unwrap();
+    let mut loader = RecordLoader::new(&loaded.store).unwrap();
     let mut records: Vec<(u8, Vec<u8>, &Vec<u8>)> = Vec::new();
     for (name, value) in &recorded {
         let (table, key) = name.split_once(' ').unwrap();
@@ -133,8 +133,8 @@ fn records_of_the_cluster_load_and_read_as_they_were_written() {
     let tokens = loaded.join_tokens().unwrap();
     assert_eq!(tokens, written.join_tokens().unwrap());
     assert!(tokens[0].revoked.is_some() && tokens[0].uses.len() == 1);
-    assert_eq!(loaded.audit(None, 99).unwrap(), written.audit(None, 99).unwrap());
-    assert_eq!(loaded.audit(None, 99).unwrap().len(), 5);
+    assert_eq!(loaded.audit_rows(None, 99).unwrap(), written.audit_rows(None, 99).unwrap());
+    assert_eq!(loaded.audit_rows(None, 99).unwrap().len(), 5);
     assert_eq!(loaded.cluster_record(b"ca").unwrap(), Some((&b"value"[..], Index::new(9))));
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
     let digest = "f780d0c882bc3d6f7568520210f25fb80f36a25f97a02b3a050b6af52904795e";
@@ -171,11 +171,11 @@ fn records_of_access_control_load_and_read_as_they_were_written() {
     assert_eq!(loaded.acl_mode().unwrap(), AclMode::On);
     assert!(loaded.acl_bootstrap_index().unwrap().is_some());
     assert_eq!(loaded.acl_tokens().unwrap(), written.acl_tokens().unwrap());
-    assert_eq!(loaded.acl_methods().unwrap(), written.acl_methods().unwrap());
-    assert_eq!(loaded.acl_bindings().unwrap(), written.acl_bindings().unwrap());
-    let holder = loaded.acl_resolve(Some(&[7; 32]), "dc1").unwrap();
+    assert_eq!(loaded.acl_auth_methods().unwrap(), written.acl_auth_methods().unwrap());
+    assert_eq!(loaded.acl_binding_rules().unwrap(), written.acl_binding_rules().unwrap());
+    let holder = loaded.resolve_acl_token(Some(&[7; 32]), "dc1").unwrap();
     assert!(holder.is_some());
-    assert_eq!(holder, written.acl_resolve(Some(&[7; 32]), "dc1").unwrap());
+    assert_eq!(holder, written.resolve_acl_token(Some(&[7; 32]), "dc1").unwrap());
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }
 

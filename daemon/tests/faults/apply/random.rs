@@ -4,7 +4,7 @@ use super::{run_expecting, write};
 use crate::support::{Cluster, Node, konsulctl, send_as};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::kv::KvEntry;
-use konsul_api::text::escape_name;
+use konsul_api::text::escape_single_line;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -45,7 +45,7 @@ fn entries(node: &Node) -> BTreeMap<String, KvEntry> {
 
 fn lines(entry: &KvEntry) -> Vec<String> {
     let lines = entry.value.split_inclusive(|byte| *byte == b'\n');
-    lines.map(|line| escape_name(line.strip_suffix(b"\n").unwrap_or(line))).collect()
+    lines.map(|line| escape_single_line(line.strip_suffix(b"\n").unwrap_or(line))).collect()
 }
 
 /// Returns the lines that a reader of this step expects afterwards.

@@ -62,8 +62,8 @@ fn transfer_responses() -> impl Strategy<Value = TransferLeaderResponse> {
     ]
 }
 
-fn quorum_statuses() -> impl Strategy<Value = QuorumStatus> {
-    prop_oneof![Just(QuorumStatus::Acknowledged), Just(QuorumStatus::CutOff)]
+fn quorum_statuses() -> impl Strategy<Value = LeaderQuorumStatus> {
+    prop_oneof![Just(LeaderQuorumStatus::Acknowledged), Just(LeaderQuorumStatus::CutOff)]
 }
 
 fn written(write: impl FnOnce(&mut Writer)) -> Vec<u8> {
@@ -103,7 +103,7 @@ proptest! {
     ) {
         let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
         let mut out = Vec::new();
-        let count = put_append(&mut out, (&request, QuorumStatus::Acknowledged), bytes_max);
+        let count = put_append(&mut out, (&request, LeaderQuorumStatus::Acknowledged), bytes_max);
         prop_assert!(count >= request.entries.len().min(1));
         prop_assert!(count <= 1 || out.len() <= bytes_max);
         prop_assert_eq!(&decode_append(&out.into()).unwrap().0.entries, &request.entries[..count]);
@@ -114,7 +114,7 @@ proptest! {
         vote_value in votes(), last_log_id in option::of(log_ids()), flag: bool, to: u64, reply in transfer_responses(),
     ) {
         let request = VoteRequest { vote: vote_value, last_log_id, leadership_transfer: flag };
-        prop_assert_eq!(decode_vote(&written(|out| put_vote(out, &request))).unwrap(), request);
+        prop_assert_eq!(decode_vote_request(&written(|out| put_vote_request(out, &request))).unwrap(), request);
         let response = VoteResponse { vote: vote_value, last_log_id, vote_granted: flag };
         prop_assert_eq!(decode_vote_response(&written(|out| put_vote_response(out, &response))).unwrap(), response);
         let request = TransferLeaderRequest::new(vote_value, to, last_log_id);
@@ -138,7 +138,7 @@ proptest! {
         if right_version && let Some(version) = bytes.first_mut() {
             *version = PAYLOAD_VERSION;
         }
-        let _ = (decode_append_response(&bytes), decode_vote(&bytes), decode_vote_response(&bytes), decode_transfer(&bytes), decode_transfer_response(&bytes));
+        let _ = (decode_append_response(&bytes), decode_vote_request(&bytes), decode_vote_response(&bytes), decode_transfer(&bytes), decode_transfer_response(&bytes));
         let _ = (decode_snapshot_begin(&bytes), decode_snapshot_response(&bytes), decode_append(&bytes.into()));
     }
 }
@@ -156,7 +156,7 @@ fn an_append_uses_version_1_unless_its_leader_is_cut_off() {
         put_append(&mut out, (&request, standing), usize::MAX);
         out
     };
-    let (before, cut_off) = (bytes(QuorumStatus::Acknowledged), bytes(QuorumStatus::CutOff));
+    let (before, cut_off) = (bytes(LeaderQuorumStatus::Acknowledged), bytes(LeaderQuorumStatus::CutOff));
     assert_eq!((before[0], cut_off[0], &before[1..]), (1, 2, &cut_off[1..]));
     // Older binaries read the vote directly after the version.
     let mut vote = Writer::new();
@@ -184,7 +184,7 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let entries = payloads.map(|payload| Entry { log_id: id, payload }).to_vec();
     let request = AppendEntriesRequest { vote: vote_value, prev_log_id: Some(id), entries, leader_commit: Some(id) };
     let mut out = Vec::new();
-    put_append(&mut out, (&request, QuorumStatus::CutOff), usize::MAX);
+    put_append(&mut out, (&request, LeaderQuorumStatus::CutOff), usize::MAX);
     fuzz(&[out], |bytes| drop(decode_append(&Bytes::copy_from_slice(bytes))));
     let meta = SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::new(Some(id), membership) };
     let begin = SnapshotBegin { vote: vote_value, meta, len: 5, sha256: [7; 32] };
@@ -193,7 +193,7 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let reported = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
     let hand_over = TransferLeaderRequest::new(vote_value, 2, Some(id));
     let samples = [
-        written(|out| put_vote(out, &ask)),
+        written(|out| put_vote_request(out, &ask)),
         written(|out| put_vote_response(out, &reported)),
         written(|out| put_transfer(out, &hand_over)),
         written(|out| put_append_response(out, &AppendEntriesResponse::PartialSuccess(Some(id)))),
@@ -201,7 +201,7 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     ];
     fuzz(&samples, |bytes| {
         let _ = (
-            decode_vote(bytes),
+            decode_vote_request(bytes),
             decode_vote_response(bytes),
             decode_transfer(bytes),
             decode_transfer_response(bytes),

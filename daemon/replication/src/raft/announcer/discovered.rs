@@ -23,7 +23,7 @@ impl Announcer {
                 Ok(answered) => answered,
                 Err(error) => {
                     if is_refused_as_removed(&error) {
-                        self.handle_reported_status(address, MembershipStatus::Removed);
+                        self.handle_own_membership_status(address, MembershipStatus::Removed);
                     }
                     tracing::debug!(address, %error, "no member there");
                     return;
@@ -34,7 +34,7 @@ impl Announcer {
                                                                              discovery");
         }
         if let Some(standing) = decode_reported_status(&response) {
-            self.handle_reported_status(&peer.name, standing);
+            self.handle_own_membership_status(&peer.name, standing);
         }
     }
 }

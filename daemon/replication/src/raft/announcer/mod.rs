@@ -15,15 +15,15 @@ mod process;
 pub(super) use address_lookup::addresses_in_use;
 pub use process::DuplicateProcess;
 
-use super::members::RequestingMember;
+use super::member_requests::RequestingMember;
 use super::membership::{Change, ChangeError, Membership};
-use super::messages::{MembershipStatus, PeerResponse, PeerResult, ProcessRunId, Refusal, Request};
+use super::messages::{MembershipStatus, PeerRefusal, PeerResponse, PeerResult, ProcessRunId, Request};
 use super::replica::{Peer, Replica};
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, RefusedCode};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use process::MemberProcesses;
+use process::MemberProcessTracker;
 use rand::RngExt;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -57,7 +57,7 @@ pub struct Announcer {
     membership: Membership,
     /// The addresses of members in the configuration of this node, by member name.
     address_hints_by_name: Arc<HashMap<String, String>>,
-    processes: Arc<MemberProcesses>,
+    processes: Arc<MemberProcessTracker>,
     /// The last address of this node about which the log says that a member has refused it.
     last_refused_address: Arc<Mutex<String>>,
 }
@@ -148,7 +148,7 @@ impl Announcer {
         let before = self.replica.info();
         let info = NodeInfo { peer_address: rpc.to_owned(), ..before.clone() };
         self.replica.info.store(Arc::new(info.clone()));
-        let is_written = tokio::time::timeout(limit, self.until_in_membership(&info)).await.is_ok();
+        let is_written = tokio::time::timeout(limit, self.until_membership_has_own_info(&info)).await.is_ok();
         if !is_written {
             self.replica.info.store(Arc::new(before));
         }
@@ -162,7 +162,7 @@ impl Announcer {
     }
 
     /// Waits until the membership has this information about this node, or the node is stopping.
-    async fn until_in_membership(&self, info: &NodeInfo) {
+    async fn until_membership_has_own_info(&self, info: &NodeInfo) {
         let myself = self.replica.identity.node_id;
         while self.member_info(myself).as_ref() != Some(info) && !self.replica.tasks.stop.is_cancelled() {
             if self.replica.leading_term().is_some() {
@@ -198,7 +198,7 @@ impl Announcer {
         }
         while let Some(greeted) = greetings.join_next().await {
             let Ok(Some((by, standing))) = greeted else { continue };
-            if self.handle_reported_status(&by, standing) {
+            if self.handle_own_membership_status(&by, standing) {
                 return;
             }
             if standing == MembershipStatus::Member && std::mem::take(&mut is_unwritten) {
@@ -212,12 +212,12 @@ impl Announcer {
         let lost = address_lookup::look_up_silent_members(&self.replica).await;
         let greetings = lost.into_iter().map(|(member, address)| self.announce_to(member, Some(address)));
         for (by, standing) in join_all(greetings).await.into_iter().flatten() {
-            self.handle_reported_status(&by, standing);
+            self.handle_own_membership_status(&by, standing);
         }
     }
 
     /// Handles what another member reports about this node. Returns whether that is final, so that this node departs.
-    pub(super) fn handle_reported_status(&self, by: &str, standing: MembershipStatus) -> bool {
+    pub(super) fn handle_own_membership_status(&self, by: &str, standing: MembershipStatus) -> bool {
         match standing {
             MembershipStatus::Member | MembershipStatus::Unknown => return false,
             MembershipStatus::Removed => {
@@ -258,8 +258,8 @@ impl Announcer {
         {
             tracing::info!(node = other.id, %name, %address, "found a member at another address");
         }
-        if let Ok(Err(Refusal::UnreadableRequest(why))) = PeerResult::<MembershipStatus>::decode(&response) {
-            self.log_refusal(&name, &why);
+        if let Ok(Err(PeerRefusal::UnreadableRequest(why))) = PeerResult::<MembershipStatus>::decode(&response) {
+            self.log_address_refusal(&name, &why);
         }
         decode_reported_status(&response).map(|standing| (name, standing))
     }
@@ -275,7 +275,7 @@ impl Announcer {
         match self.replica.is_removed(id) {
             Ok(true) => return Ok(MembershipStatus::Removed),
             Ok(false) => {}
-            Err(error) => return Err(Refusal::UnreadableRequest(error.to_string())),
+            Err(error) => return Err(PeerRefusal::UnreadableRequest(error.to_string())),
         }
         let Some(member) = self.replica.peer(id) else { return Ok(MembershipStatus::Unknown) };
         let seat = async {
@@ -288,7 +288,7 @@ impl Announcer {
             return Ok(MembershipStatus::Duplicate);
         }
         // Every released version decodes this refusal, and repeats its greeting after it.
-        reached.map_err(Refusal::UnreadableRequest)?;
+        reached.map_err(PeerRefusal::UnreadableRequest)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.
         let is_renamed = from.is_id_certified && from.name == info.name;
@@ -305,7 +305,7 @@ impl Announcer {
     /// Writes the announced name and addresses of a member into the membership, as the leader.
     async fn write_member_address(&self, id: u64, info: NodeInfo) {
         let Some(_turn) = self.membership.acquire_change_permit().await else { return };
-        let seen = match self.membership.leader_view() {
+        let seen = match self.membership.observe_as_leader() {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
             Err(error) => {

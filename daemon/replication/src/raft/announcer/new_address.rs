@@ -1,7 +1,7 @@
 //! Checks the new address of a member: each other member connects to it there before it uses that address.
 
 use super::super::messages::Request;
-use super::super::reach::reachability;
+use super::super::reachability::reachability;
 use super::super::replica::Peer;
 use super::Announcer;
 use crate::raft_types::NodeInfo;
@@ -42,7 +42,7 @@ impl Announcer {
     }
 
     /// Logs that a member has refused the greeting of this node, once for each address.
-    pub(super) fn log_refusal(&self, by: &str, why: &str) {
+    pub(super) fn log_address_refusal(&self, by: &str, why: &str) {
         let rpc = self.replica.info().peer_address;
         if std::mem::replace(&mut *lock(&self.last_refused_address), rpc.clone()) != rpc {
             tracing::warn!(

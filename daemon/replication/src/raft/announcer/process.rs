@@ -6,7 +6,7 @@
 //! stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and the new process
 //! is accepted.
 
-use super::super::messages::{ProcessRunId, Refusal, Request};
+use super::super::messages::{PeerRefusal, ProcessRunId, Request};
 use super::super::replica::{CallFailed, Peer};
 use super::Announcer;
 use crate::telemetry::events;
@@ -33,7 +33,7 @@ pub struct DuplicateProcess {
 }
 
 /// The process number of this node, and those of the other members.
-pub(super) struct MemberProcesses {
+pub(super) struct MemberProcessTracker {
     own_id: ProcessRunId,
     /// The process that is accepted as each member, as far as it was checked.
     accepted_by_node: Mutex<HashMap<u64, ProcessRunId>>,
@@ -43,10 +43,10 @@ pub(super) struct MemberProcesses {
     is_own_process_rejected: AtomicBool,
 }
 
-impl Default for MemberProcesses {
-    fn default() -> MemberProcesses {
+impl Default for MemberProcessTracker {
+    fn default() -> MemberProcessTracker {
         let (accepted_by_node, last_duplicate) = (Mutex::default(), watch::Sender::new(None));
-        MemberProcesses {
+        MemberProcessTracker {
             own_id: ProcessRunId::random(),
             accepted_by_node,
             last_duplicate,
@@ -117,7 +117,7 @@ impl Announcer {
     async fn fetch_process_id(&self, member: &Peer) -> Option<ProcessRunId> {
         match self.replica.call(member, &Request::ProcessRunId, RESPONSE_TIMEOUT).await {
             Ok(process) => Some(process),
-            Err(CallFailed::Refused(Refusal::UnreadableRequest(_))) => Some(ProcessRunId(0)),
+            Err(CallFailed::Refused(PeerRefusal::UnreadableRequest(_))) => Some(ProcessRunId(0)),
             // The process at that address may be starting, and is not a member yet.
             Err(_) => None,
         }

@@ -105,7 +105,7 @@ impl StateComparer {
     async fn step_down_while_fenced(self) {
         while self.replica.is_fenced() && self.replica.role() == Role::Leader && !self.replica.tasks.stop.is_cancelled()
         {
-            self.membership.hand_over_leadership().await;
+            self.membership.transfer_if_leader().await;
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(TRANSFER_RETRY_INTERVAL) => {}

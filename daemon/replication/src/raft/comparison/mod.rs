@@ -7,11 +7,11 @@
 
 mod fence;
 
-use super::members::failure_cause;
+use super::member_requests::failure_cause;
 use super::membership::Membership;
 use super::messages::{
-    ComparisonResult, FenceStatus, IsFenced, MajorityDigest, MemberDigest, MemberReport, NotCommitted, NotCompared,
-    PeerResult, Refusal, Request,
+    ComparisonResult, FenceStatus, IsFenced, MajorityDigest, MemberDigest, MemberReport, NotCommitted,
+    NotComparedReason, PeerRefusal, PeerResult, Request,
 };
 use super::proposer::{AttemptResult, Proposer};
 use super::replica::{CallFailed, Peer, Replica};
@@ -86,11 +86,11 @@ pub struct StateComparer {
     replica: Arc<Replica>,
     proposer: Proposer,
     membership: Membership,
-    runs: Arc<ComparisonRuns>,
+    runs: Arc<ComparisonTracker>,
 }
 
 /// The comparisons of this node.
-struct ComparisonRuns {
+struct ComparisonTracker {
     /// Held during a comparison, so that only one runs at a time.
     run_lock: Mutex<()>,
     /// The last comparison that this node made as the leader.
@@ -102,8 +102,11 @@ struct ComparisonRuns {
 impl StateComparer {
     pub(super) fn new(replica: Arc<Replica>, proposer: Proposer, membership: Membership) -> StateComparer {
         let needs_fence_recheck = AtomicBool::new(replica.storage.fence.is_fenced());
-        let progress =
-            ComparisonRuns { run_lock: Mutex::default(), last_result: watch::Sender::new(None), needs_fence_recheck };
+        let progress = ComparisonTracker {
+            run_lock: Mutex::default(),
+            last_result: watch::Sender::new(None),
+            needs_fence_recheck,
+        };
         StateComparer { replica, proposer, membership, runs: Arc::new(progress) }
     }
 
@@ -129,8 +132,8 @@ impl StateComparer {
         match self.replica.call(&leader, &Request::CompareStates, COLLECT_DIGESTS_TIMEOUT + RESPONSE_TIMEOUT * 4).await
         {
             Ok(Ok(comparison)) => Ok(comparison),
-            Ok(Err(NotCompared(why))) => Err(CompareError::Failed(why)),
-            Err(CallFailed::Refused(Refusal::NotLeader)) => Err(CompareError::NoLeader),
+            Ok(Err(NotComparedReason(why))) => Err(CompareError::Failed(why)),
+            Err(CallFailed::Refused(PeerRefusal::NotLeader)) => Err(CompareError::NoLeader),
             Err(error) => Err(CompareError::Failed(format!("ask {}: {error}", leader.info.name))),
         }
     }
@@ -142,11 +145,11 @@ impl StateComparer {
     }
 
     /// Compares the states at the request of another member, as the leader.
-    pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<ComparisonResult, NotCompared>> {
+    pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<ComparisonResult, NotComparedReason>> {
         match self.compare_as_leader().await {
             Ok(comparison) => Ok(Ok(comparison)),
-            Err(CompareError::NoLeader) => Err(Refusal::NotLeader),
-            Err(error) => Ok(Err(NotCompared(error.to_string()))),
+            Err(CompareError::NoLeader) => Err(PeerRefusal::NotLeader),
+            Err(error) => Ok(Err(NotComparedReason(error.to_string()))),
         }
     }
 
@@ -156,7 +159,7 @@ impl StateComparer {
     }
 
     /// Asks every member for its status, as the leader. Returns whether a fenced member is waiting for a comparison.
-    pub async fn poll_for_fence_recheck(&self) -> bool {
+    pub async fn any_member_needs_fence_recheck(&self) -> bool {
         if self.replica.cluster_version().is_ok_and(|version| version < VERSION_OF_CHECK_POINTS) {
             return false;
         }
@@ -289,7 +292,7 @@ impl StateComparer {
             self.replica.participation.set_fenced(member.id, member.is_fenced);
         }
         if comparison.majority_digest.is_some() {
-            self.replica.metrics.raft.agreed_comparisons.inc();
+            self.replica.metrics.raft.comparisons_with_majority.inc();
         }
         if !comparison.states_differ() {
             tracing::info!(index, "all members have the same state");

@@ -62,7 +62,7 @@ impl Membership {
                                                                                                                   was \
                                                                                                                   admitted to the cluster");
         if role == JoinRole::Learner {
-            self.set_stays_learner(node_id, true)
+            self.set_permanent_learner(node_id, true)
                 .await
                 .map_err(|source| AdmitError::RecordPermanentLearner { source })?;
         }

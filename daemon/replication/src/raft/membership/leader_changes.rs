@@ -56,7 +56,7 @@ pub struct ObservedMember {
 
 /// The membership and its members, at one point in time, as the leader sees them.
 #[derive(Debug, Clone)]
-pub struct LeaderView {
+pub struct ObservedMembership {
     pub term: u64,
     pub last_index: u64,
     /// Whether a change was begun and not finished.
@@ -112,11 +112,11 @@ pub enum ChangeError {
     TimedOut { waited_ms: u64 },
 }
 
-impl LeaderView {
+impl ObservedMembership {
     /// Returns a settled membership, for tests.
-    pub fn settled_for_test(term: u64, last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
+    pub fn settled_for_test(term: u64, last_index: u64, members: Vec<ObservedMember>) -> ObservedMembership {
         let target_voters = members.iter().filter(|member| member.is_voter).map(|member| member.peer.id).collect();
-        LeaderView {
+        ObservedMembership {
             term,
             last_index,
             is_joint_config: false,
@@ -151,7 +151,7 @@ impl Membership {
     }
 
     /// Returns the members as this leader sees them, or `None` if this node does not lead.
-    pub fn leader_view(&self) -> Result<Option<LeaderView>, StateError> {
+    pub fn observe_as_leader(&self) -> Result<Option<ObservedMembership>, StateError> {
         let now = self.replica.raft.metrics().borrow_watched().clone();
         if now.state != ServerState::Leader || !self.replica.leader_contact().is_leader {
             return Ok(None);
@@ -182,7 +182,7 @@ impl Membership {
             });
         }
         let joint = membership.get_joint_config();
-        Ok(Some(LeaderView {
+        Ok(Some(ObservedMembership {
             term: now.current_term,
             last_index: now.last_log_index.unwrap_or(0),
             is_joint_config: joint.len() > 1,
@@ -201,11 +201,11 @@ impl Membership {
 
     /// Returns the members, and checks again which of them answer: a voter that died a moment ago must not be counted on when another voter
     /// loses its vote. Waits for the next heartbeat, or until it is clear which members missed it.
-    pub(super) async fn fresh_leader_view(&self) -> Result<Option<LeaderView>, StateError> {
+    pub(super) async fn observe_fresh_as_leader(&self) -> Result<Option<ObservedMembership>, StateError> {
         let (started, longest) = (Instant::now(), self.silence_threshold(SILENCE_THRESHOLD));
         loop {
             let waited = started.elapsed();
-            let Some(mut seen) = self.leader_view()? else { return Ok(None) };
+            let Some(mut seen) = self.observe_as_leader()? else { return Ok(None) };
             for member in &mut seen.members {
                 member.is_responsive = member.is_leader || member.silent_for.is_some_and(|silent| silent < waited);
             }
@@ -219,7 +219,7 @@ impl Membership {
 
     /// Makes this change as the leader, if the membership is still the one that was seen. Ids that are removed are retired first: from then
     /// on every later leader removes them, and no member connects to them again.
-    pub async fn apply_change(&self, seen: &LeaderView, change: &Change) -> Result<(), ChangeError> {
+    pub async fn apply_change(&self, seen: &ObservedMembership, change: &Change) -> Result<(), ChangeError> {
         for gone in removed_node_ids(change) {
             self.retire_node_id(gone).await?;
         }
@@ -267,7 +267,7 @@ fn removed_node_ids(change: &Change) -> Vec<u64> {
 }
 
 /// Translates a change for openraft. Also returns whether removed voters stay as learners.
-fn to_openraft(seen: &LeaderView, change: &Change) -> (ChangeMembers<u64, NodeInfo>, bool) {
+fn to_openraft(seen: &ObservedMembership, change: &Change) -> (ChangeMembers<u64, NodeInfo>, bool) {
     let voters = &seen.target_voters;
     let without = |gone: &BTreeSet<u64>| voters.difference(gone).copied().collect::<BTreeSet<u64>>();
     match change {

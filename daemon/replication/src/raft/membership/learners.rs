@@ -80,7 +80,7 @@ impl Membership {
     }
 
     /// Records whether the node `id` is meant to stay a learner. This also removes retired ids from the record.
-    pub(super) async fn set_stays_learner(&self, id: u64, stays: bool) -> Result<(), RecordWriteError> {
+    pub(super) async fn set_permanent_learner(&self, id: u64, stays: bool) -> Result<(), RecordWriteError> {
         for _ in 0..WRITE_ATTEMPTS_MAX {
             let PermanentLearners { mut ids, index } =
                 self.current_permanent_learners().map_err(|source| RecordWriteError::ReadState { source })?;

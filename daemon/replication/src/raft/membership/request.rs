@@ -1,20 +1,20 @@
 //! Changes of the membership that an operator requests on any node: leave, remove, promote, demote.
 //!
-//! The leader makes the change if the rules of `guard` and the configuration of autopilot allow it. Each request names the desired state,
+//! The leader makes the change if the rules of `removal_guard` and the configuration of autopilot allow it. Each request names the desired state,
 //! not the change, so it can be repeated when a response was lost or the leader changed. A leader that is about to lose its own vote
 //! transfers leadership first, and the next leader completes the request.
 
 use super::super::messages::{
-    Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, NotCommitted, PeerResponse,
-    PeerResult, Refusal, Request,
+    Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, NotCommitted, PeerRefusal,
+    PeerResponse, PeerResult, Request,
 };
 use super::super::proposer::ProposeError;
 use super::super::replica::{MemberStatus, RETRY_BACKOFF_MIN};
 use super::Membership;
 use super::autopilot_config::AutopilotConfig;
-use super::guard::{self, Voter};
-use super::leader_changes::{Change, ChangeError, LeaderView, ObservedMember};
+use super::leader_changes::{Change, ChangeError, ObservedMember, ObservedMembership};
 use super::learners::RecordWriteError;
+use super::removal_guard::{self, Voter};
 use super::transfer::TransferError;
 use crate::peer::CallError;
 use crate::telemetry::chain;
@@ -93,11 +93,11 @@ impl Membership {
         let leaves =
             request.op == MembershipOp::Leave && request.node_id_or_name == self.replica.identity.node_id.to_string();
         if !leaves {
-            return self.request_change(request).await;
+            return self.request_change_with_retry(request).await;
         }
         // Set before the request, because the node may learn of its removal before it receives the response.
         self.replica.participation.set_leaving(true);
-        let done = self.request_change(request).await;
+        let done = self.request_change_with_retry(request).await;
         self.replica.participation.set_leaving(done.is_ok());
         done
     }
@@ -114,11 +114,14 @@ impl Membership {
         }
     }
 
-    async fn request_change(&self, request: MembershipRequest) -> Result<MembershipOutcome, MembershipError> {
+    async fn request_change_with_retry(
+        &self,
+        request: MembershipRequest,
+    ) -> Result<MembershipOutcome, MembershipError> {
         let (started, mut backoff, mut requested) = (Instant::now(), RETRY_BACKOFF_MIN, false);
         loop {
             let response = if self.replica.claims_leadership() {
-                Some(self.serve_change(request.clone()).await)
+                Some(self.change_in_own_task(request.clone()).await)
             } else {
                 self.forward_to_leader(&request, &mut requested).await
             };
@@ -128,11 +131,11 @@ impl Membership {
                     return Ok(done);
                 }
                 Some(Ok(Err(error))) => return Err(error),
-                Some(Err(Refusal::UnreadableRequest(why))) => {
+                Some(Err(PeerRefusal::UnreadableRequest(why))) => {
                     let why = format!("the leader does not support the request, and may run an older version: {why}");
                     return Err(MembershipError::Failed { why });
                 }
-                Some(Err(Refusal::NotLeader)) | None => {}
+                Some(Err(PeerRefusal::NotLeader)) | None => {}
             }
             let waited = started.elapsed();
             let election_grace =
@@ -181,16 +184,16 @@ impl Membership {
     }
 
     /// Makes the change as the leader, in a separate task, so that a client that disconnects does not leave it half done.
-    pub(in crate::raft) async fn serve_change(&self, request: MembershipRequest) -> PeerResult<ChangeResult> {
+    pub(in crate::raft) async fn change_in_own_task(&self, request: MembershipRequest) -> PeerResult<ChangeResult> {
         let this = self.clone();
         let change = async move { this.change_as_leader(&request).await };
         let done = self.replica.tasks.spawn(change).await;
         // The task ends early only if the runtime stops.
-        done.unwrap_or(Err(Refusal::NotLeader))
+        done.unwrap_or(Err(PeerRefusal::NotLeader))
     }
 
     async fn change_as_leader(&self, request: &MembershipRequest) -> PeerResult<ChangeResult> {
-        let Some(_turn) = self.acquire_change_permit().await else { return Err(Refusal::NotLeader) };
+        let Some(_turn) = self.acquire_change_permit().await else { return Err(PeerRefusal::NotLeader) };
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             match self.try_change(request).await {
                 Ok(done) => {
@@ -198,7 +201,7 @@ impl Membership {
                     return Ok(Ok(done));
                 }
                 Err(AttemptError::ConcurrentChange) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
-                Err(AttemptError::NotLeader) => return Err(Refusal::NotLeader),
+                Err(AttemptError::NotLeader) => return Err(PeerRefusal::NotLeader),
                 Err(AttemptError::Failed(error)) => {
                     tracing::warn!(op = ?request.op, node = %request.node_id_or_name, %error, "a membership request failed");
                     return Ok(Err(error));
@@ -210,7 +213,7 @@ impl Membership {
     }
 
     async fn try_change(&self, request: &MembershipRequest) -> Result<MembershipOutcome, AttemptError> {
-        let seen = self.fresh_leader_view().await?.ok_or(AttemptError::NotLeader)?;
+        let seen = self.observe_fresh_as_leader().await?.ok_or(AttemptError::NotLeader)?;
         if seen.is_joint_config {
             self.apply_change(&seen, &Change::Flatten).await?;
             return Err(AttemptError::ConcurrentChange);
@@ -227,20 +230,20 @@ impl Membership {
             MembershipOp::Promote => self.promote(&seen, &member).await?,
             MembershipOp::Demote => self.demote(&seen, &member, request).await?,
         };
-        let after = self.leader_view()?.unwrap_or(seen);
+        let after = self.observe_as_leader()?.unwrap_or(seen);
         let voters = observed_voters(&after);
         Ok(MembershipOutcome {
             id: member.peer.id,
             name: member.peer.info.name,
             completion,
             voter_count: to_u64(voters.len()),
-            failure_tolerance: to_u64(guard::failure_tolerance(&voters)),
+            failure_tolerance: to_u64(removal_guard::failure_tolerance(&voters)),
         })
     }
 
     async fn remove(
         &self,
-        seen: &LeaderView,
+        seen: &ObservedMembership,
         member: &ObservedMember,
         request: &MembershipRequest,
     ) -> Result<Completion, AttemptError> {
@@ -251,7 +254,7 @@ impl Membership {
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
         if member.is_voter {
-            check_vote_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
+            check_voter_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
             self.step_down_if_target(seen, member).await?;
         }
         self.apply_change(seen, &Change::Remove { id: member.peer.id }).await?;
@@ -260,15 +263,15 @@ impl Membership {
 
     async fn demote(
         &self,
-        seen: &LeaderView,
+        seen: &ObservedMembership,
         member: &ObservedMember,
         request: &MembershipRequest,
     ) -> Result<Completion, AttemptError> {
         if member.is_voter {
-            check_vote_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
+            check_voter_removal(&self.autopilot_config()?.config, seen, member, request.force)?;
             self.step_down_if_target(seen, member).await?;
         }
-        self.set_stays_learner(member.peer.id, true).await?;
+        self.set_permanent_learner(member.peer.id, true).await?;
         if !member.is_voter {
             return Ok(if member.stays_learner { Completion::Already } else { Completion::Now });
         }
@@ -276,13 +279,13 @@ impl Membership {
         Ok(Completion::Now)
     }
 
-    async fn promote(&self, seen: &LeaderView, member: &ObservedMember) -> Result<Completion, AttemptError> {
+    async fn promote(&self, seen: &ObservedMembership, member: &ObservedMember) -> Result<Completion, AttemptError> {
         let name = &member.peer.info.name;
         if member.is_id_retired {
             let why = format!("{name} is being removed; to join again, it gets another id");
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
-        self.set_stays_learner(member.peer.id, false).await?;
+        self.set_permanent_learner(member.peer.id, false).await?;
         if member.is_voter {
             return Ok(Completion::Already);
         }
@@ -312,7 +315,11 @@ impl Membership {
     }
 
     /// Transfers leadership if this leader is about to lose its vote, so that the next leader continues.
-    async fn step_down_if_target(&self, seen: &LeaderView, member: &ObservedMember) -> Result<(), AttemptError> {
+    async fn step_down_if_target(
+        &self,
+        seen: &ObservedMembership,
+        member: &ObservedMember,
+    ) -> Result<(), AttemptError> {
         if !member.is_leader {
             return Ok(());
         }
@@ -328,7 +335,7 @@ impl Membership {
             let why = format!("{} is the leader, and no other reachable voter can replace it", member.peer.info.name);
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         };
-        match self.step_down(successor.peer.id).await {
+        match self.step_down_to(successor.peer.id).await {
             Ok(()) | Err(TransferError::NoLeader | TransferError::AlreadyLeads { .. }) => Err(AttemptError::NotLeader),
             Err(
                 error @ (TransferError::NoSuchMember { .. }
@@ -346,7 +353,7 @@ impl Membership {
 }
 
 /// Finds a member by id, or by name if only one member has it.
-fn find_member<'s>(seen: &'s LeaderView, node: &str) -> Result<Option<&'s ObservedMember>, MembershipError> {
+fn find_member<'s>(seen: &'s ObservedMembership, node: &str) -> Result<Option<&'s ObservedMember>, MembershipError> {
     if let Some(member) = node.parse().ok().and_then(|id| seen.member(id)) {
         return Ok(Some(member));
     }
@@ -359,7 +366,7 @@ fn find_member<'s>(seen: &'s LeaderView, node: &str) -> Result<Option<&'s Observ
     Ok(named.first().copied())
 }
 
-fn observed_voters(seen: &LeaderView) -> Vec<Voter> {
+fn observed_voters(seen: &ObservedMembership) -> Vec<Voter> {
     let votes = seen.members.iter().filter(|member| member.is_voter);
     votes
         .map(|member| Voter {
@@ -371,12 +378,16 @@ fn observed_voters(seen: &LeaderView) -> Vec<Voter> {
 }
 
 /// Answers a repeated request whose node was already removed.
-fn outcome_if_already_removed(view: &View, seen: &LeaderView, node: &str) -> Result<MembershipOutcome, AttemptError> {
+fn outcome_if_already_removed(
+    view: &View,
+    seen: &ObservedMembership,
+    node: &str,
+) -> Result<MembershipOutcome, AttemptError> {
     if let Ok(id) = node.parse()
         && let Some(known) = view.member(id)?.filter(|known| known.retired)
     {
         let (name, voters) = (known.name.to_owned(), observed_voters(seen));
-        let failure_tolerance = to_u64(guard::failure_tolerance(&voters));
+        let failure_tolerance = to_u64(removal_guard::failure_tolerance(&voters));
         return Ok(MembershipOutcome {
             id,
             name,
@@ -390,14 +401,14 @@ fn outcome_if_already_removed(view: &View, seen: &LeaderView, node: &str) -> Res
     Err(AttemptError::Failed(MembershipError::NoSuchMember { node: node.to_owned(), members }))
 }
 
-fn check_vote_removal(
+fn check_voter_removal(
     policy: &AutopilotConfig,
-    seen: &LeaderView,
+    seen: &ObservedMembership,
     member: &ObservedMember,
     force: bool,
 ) -> Result<(), AttemptError> {
-    guard::check_removal(&observed_voters(seen), member.peer.id, policy.min_quorum, force).map_err(|refusal| {
-        let guard::Refusal { reason, can_be_forced } = refusal;
+    removal_guard::check_removal(&observed_voters(seen), member.peer.id, policy.min_quorum, force).map_err(|refusal| {
+        let removal_guard::RemovalRefusal { reason, can_be_forced } = refusal;
         AttemptError::Failed(MembershipError::Refused { why: reason, force_helps: can_be_forced })
     })
 }

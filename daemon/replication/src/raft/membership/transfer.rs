@@ -3,11 +3,11 @@
 //! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full or stalled is chosen last, and does
 //! not receive leadership on request while another voter has a better disk.
 
-use super::super::messages::{PeerResult, Refusal, Request, TransferStarted};
+use super::super::messages::{PeerRefusal, PeerResult, Request, TransferStarted};
 use super::super::replica::{CallFailed, Peer, Replica, STALL_THRESHOLD};
 use super::Membership;
 use super::voter_disks::{
-    DiskCondition, faster_successor, fetch_voter_disks, probe_indirectly, ranked_successors, voter_count,
+    DiskCondition, faster_successor, fetch_voter_disks, probe_silent_via_successor, ranked_successors, voter_count,
 };
 use konsul_api::number::majority;
 use konsul_api::time::millis;
@@ -78,7 +78,7 @@ impl Membership {
     }
 
     /// Transfers leadership away from a leader that is about to lose its vote, even to a voter whose disk is full.
-    pub async fn step_down(&self, to: u64) -> Result<(), TransferError> {
+    pub async fn step_down_to(&self, to: u64) -> Result<(), TransferError> {
         let from = self.replica.leader().ok_or(TransferError::NoLeader)?;
         let target = find_voter(&self.replica, &to.to_string(), &from)?;
         run_transfer(&self.replica, from, Successor::Required(target)).await.map(drop)
@@ -98,7 +98,7 @@ impl Membership {
     }
 
     /// Transfers leadership if this node leads and another voter can take over.
-    pub async fn hand_over_leadership(&self) {
+    pub async fn transfer_if_leader(&self) {
         if !self.replica.claims_leadership() || self.replica.is_only_voter() {
             return;
         }
@@ -143,7 +143,7 @@ async fn successor_on_disk_fault(replica: &Replica, from: &Peer) -> Option<(Lead
     let overdue = replica.overdue_write_wait()?;
     let mut heirs = ranked_successors(replica, from).await;
     if overdue >= STALL_THRESHOLD {
-        probe_indirectly(replica, &mut heirs).await;
+        probe_silent_via_successor(replica, &mut heirs).await;
     }
     let successor = faster_successor(&heirs, voter_count(replica), replica.overdue_write_wait()?)?;
     Some((LeaderFault::DiskStalled, successor.peer.clone()))
@@ -152,7 +152,8 @@ async fn successor_on_disk_fault(replica: &Replica, from: &Peer) -> Option<(Lead
 async fn run_transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
     let (Successor::Required(target) | Successor::Preferred(target)) = &to;
-    let wait = replica.settings.lease * 4 + replica.storage.log.election_grace().network_time() * CONNECTS_PER_TRANSFER;
+    let wait = replica.settings.lease * 4
+        + replica.storage.log.election_grace().network_time_per_step() * CONNECTS_PER_TRANSFER;
     let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(started.elapsed()) };
     let begun = if replica.claims_leadership() {
         begin_transfer(replica, target.id).await.map_err(CallFailed::Refused)
@@ -175,7 +176,8 @@ async fn run_transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(P
         if let Some(leader) = leader.filter(is_successor) {
             return Ok((from, leader, started.elapsed()));
         }
-        let left = (wait + replica.disk_meter().flush_time() * FLUSHES_PER_TRANSFER).saturating_sub(started.elapsed());
+        let left = (wait + replica.disk_meter().slowest_recent_flush() * FLUSHES_PER_TRANSFER)
+            .saturating_sub(started.elapsed());
         if left.is_zero() {
             return Err(timed_out());
         }
@@ -188,11 +190,11 @@ async fn run_transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(P
 /// Begins the transfer as the leader. From here on the lease proves nothing in this term, whether or not the transfer succeeds.
 pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> PeerResult<TransferStarted> {
     if !replica.claims_leadership() {
-        return Err(Refusal::NotLeader);
+        return Err(PeerRefusal::NotLeader);
     }
     replica.leadership.void_lease_for_transfer();
     let begun = replica.raft.trigger().transfer_leader(to).await;
-    begun.map(|()| TransferStarted).map_err(|_stopped| Refusal::NotLeader)
+    begun.map(|()| TransferStarted).map_err(|_stopped| PeerRefusal::NotLeader)
 }
 
 /// Finds the voter with this name or id.

@@ -1,6 +1,6 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
-use super::super::messages::{DiskSpeed, EntryRefusal, MemberReport, PeerResult, Progress, Refusal, Request};
+use super::super::messages::{DiskSpeed, EntryRefusal, MemberReport, PeerRefusal, PeerResult, Progress, Request};
 use super::super::replica::{CallFailed, MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
 use crate::raft_types::FLUSH_TIME_MAX;
 use futures_util::future::join_all;
@@ -57,7 +57,7 @@ impl MemberDisk {
     }
 
     fn into_fault(self) -> Option<MemberFault> {
-        let refusal = self.progress.and_then(|progress| progress.refusal);
+        let refusal = self.progress.and_then(|progress| progress.next_entry_refusal);
         match self.condition {
             DiskCondition::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
             DiskCondition::Full => Some(MemberFault::DiskFull),
@@ -104,15 +104,15 @@ pub enum MemberFault {
 
 /// The disks of all members. Cheap to clone.
 #[derive(Clone)]
-pub struct MemberDisks {
+pub struct MemberDiskMonitor {
     replica: Arc<Replica>,
     /// Whether the disk of this node is full, but the cluster has space.
     has_space_elsewhere: Arc<AtomicBool>,
 }
 
-impl MemberDisks {
-    pub(in crate::raft) fn new(replica: Arc<Replica>) -> MemberDisks {
-        MemberDisks { replica, has_space_elsewhere: Arc::default() }
+impl MemberDiskMonitor {
+    pub(in crate::raft) fn new(replica: Arc<Replica>) -> MemberDiskMonitor {
+        MemberDiskMonitor { replica, has_space_elsewhere: Arc::default() }
     }
 
     /// Returns the members that report a fault, by name. This works on every node.
@@ -143,9 +143,10 @@ impl MemberDisks {
     }
 
     /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
-    pub fn has_history_space(&self) -> bool {
+    pub fn has_space_for_key_history(&self) -> bool {
         let space = &self.replica.space;
-        space.has_history_space() || (space.is_short_of_space() && self.has_space_elsewhere.load(Ordering::Relaxed))
+        space.has_space_for_key_history()
+            || (space.is_short_of_space() && self.has_space_elsewhere.load(Ordering::Relaxed))
     }
 
     /// Checks whether another voter has space while the disk of this node is full, until the node stops.
@@ -175,7 +176,7 @@ pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) 
     let fenced = replica.participation.fenced_members();
     let may = |m: &MemberStatus| m.is_voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
     let requested = replica.status().members.into_iter().filter(may);
-    let limit = replica.settings.lease + replica.storage.log.election_grace().network_time();
+    let limit = replica.settings.lease + replica.storage.log.election_grace().network_time_per_step();
     let mut disks = join_all(requested.map(|member| fetch_member_disk(replica, member, limit))).await;
     disks.sort_by_key(|disk| (disk.condition, disk.lag_entries.unwrap_or(u64::MAX), disk.peer.id));
     disks
@@ -202,7 +203,7 @@ async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Durat
 }
 
 /// Asks the best of these voters about the silent ones. It can win an election with voters that this leader does not reach.
-pub(super) async fn probe_indirectly(replica: &Replica, successors: &mut [MemberDisk]) {
+pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &mut [MemberDisk]) {
     let Some((best, others)) =
         successors.split_first_mut().filter(|(best, _)| best.condition == DiskCondition::Healthy)
     else {
@@ -218,10 +219,10 @@ pub(super) async fn probe_indirectly(replica: &Replica, successors: &mut [Member
 }
 
 /// Fetches the report of a member for a leader that does not reach it.
-pub(in crate::raft) async fn relay_report(replica: &Replica, id: u64) -> PeerResult<MemberReport> {
-    let peer = replica.peer(id).ok_or_else(|| Refusal::UnreadableRequest(format!("there is no member {id}")))?;
+pub(in crate::raft) async fn fetch_report_for_peer(replica: &Replica, id: u64) -> PeerResult<MemberReport> {
+    let peer = replica.peer(id).ok_or_else(|| PeerRefusal::UnreadableRequest(format!("there is no member {id}")))?;
     let examined = replica.call(&peer, &Request::MemberReport, replica.settings.lease).await;
-    examined.map_err(|error| Refusal::UnreadableRequest(error.to_string()))
+    examined.map_err(|error| PeerRefusal::UnreadableRequest(error.to_string()))
 }
 
 /// Returns the successor of a leader whose disk has been stalled for this time. There is none unless the faster voters are a majority:
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_has_recovered_takes_over_from_a_stalled_leader_but_not_from_an_overdue_one() {
+    fn a_voter_with_a_recently_slow_disk_succeeds_the_leader_only_after_a_longer_stall() {
         let mut successors = sample_disks(&[(Healthy, Some(5)); 2]);
         successors[0].speed.as_mut().unwrap().slowest_recent_write = Duration::from_secs(20);
         let has_successor = |stalled_s| faster_successor(&successors, 3, Duration::from_secs(stalled_s)).is_some();
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_lacks_space_only_if_every_voter_says_so() {
+    fn the_cluster_lacks_space_only_if_every_voter_reports_a_lack_of_space() {
         for (rooms, expected) in [
             (vec![Full], true),
             (vec![Full, Full, Full], true),

@@ -70,7 +70,7 @@ pub struct ComparisonResult {
 
 /// The reason why the states were not compared.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct NotCompared(pub(in crate::raft) String);
+pub(in crate::raft) struct NotComparedReason(pub(in crate::raft) String);
 
 /// The result of a comparison for one member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,7 @@ mod proposal;
 mod response;
 
 pub use comparison::{ComparisonResult, DiskSpeed, FenceStatus, MemberDigest, MemberReport};
-pub(super) use comparison::{MajorityDigest, NotCompared};
+pub(super) use comparison::{MajorityDigest, NotComparedReason};
 pub(super) use membership::ProcessRunId;
 pub use membership::{
     Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus,
@@ -18,8 +18,8 @@ pub use membership::{
 pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
 pub(super) use response::{
-    EncodedAutopilotReport, IsFenced, LastVote, PeerAddresses, PeerResponse, PeerResult, Refusal, RemainingTtls,
-    ServiceResponse, SessionRenewed, TransferStarted,
+    EncodedAutopilotReport, IsFenced, LastVote, MemberServiceResponse, PeerAddresses, PeerRefusal, PeerResponse,
+    PeerResult, RemainingTtls, SessionRenewed, TransferStarted,
 };
 
 use super::consistency::Consistency;
@@ -40,7 +40,7 @@ pub(super) const TRACES_MAX: usize = 16;
 pub(super) enum Request<'a> {
     /// Proposes an encoded command.
     Propose { command: &'a [u8] },
-    /// Proposes a command as part of these traces. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Proposes a command as part of these traces. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ProposeTraced { parents: Vec<Parent>, command: &'a [u8] },
     /// Asks for the index that a read of this consistency has to wait for. For a strong read, it names the leader that the asking node last
     /// voted for, which earlier releases neither send nor read.
@@ -56,25 +56,25 @@ pub(super) enum Request<'a> {
     AutopilotReport,
     /// Asks a node for the report about its state and its binary.
     MemberReport,
-    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::UnreadableRequest`].
+    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`PeerRefusal::UnreadableRequest`].
     RelayMemberReport { id: u64 },
     /// Sends the digest that a majority of the voters holds at a check point.
     MajorityDigest { majority: MajorityDigest },
     /// Compares the states of all members now.
     CompareStates,
-    /// Asks for the leader that the node last voted for. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Asks for the leader that the node last voted for. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     LastVote,
-    /// Asks for the process number of the node. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Asks for the process number of the node. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ProcessRunId,
-    /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ShareDiskStates { disk_by_node: Vec<(u64, DiskState)> },
     /// Renews the session of a client. This request and the next one exist since cluster version 3.
     RenewSession { session: [u8; 16] },
     /// Asks for the remaining time of these sessions if they are not renewed.
     RemainingTtls { sessions: Vec<[u8; 16]> },
-    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     RevocationIndex,
-    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::UnreadableRequest`].
+    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     PeerAddresses,
     /// Carries a request for the [`super::MemberService`], which is not about consensus.
     MemberService { request: &'a [u8] },

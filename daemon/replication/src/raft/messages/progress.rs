@@ -12,7 +12,7 @@ pub struct Progress {
     /// The wait from which on the member is stalled.
     pub stall_threshold: Duration,
     /// The reason why it would refuse the next entry. In an idle cluster, no entry shows that.
-    pub refusal: Option<EntryRefusal>,
+    pub next_entry_refusal: Option<EntryRefusal>,
     /// How often it gave up leadership for lack of progress in the last ten minutes. The next leader discards the entries that waited, so
     /// only this number shows a fault that concerns some writes.
     pub recent_handovers: usize,
@@ -37,7 +37,7 @@ impl Progress {
 
     /// Returns the reason why the cluster cannot count on the member, if there is one.
     pub fn unhealthy_reason(&self) -> Option<String> {
-        match self.refusal {
+        match self.next_entry_refusal {
             Some(EntryRefusal::DiskFull) => Some("its disk is full".to_owned()),
             Some(EntryRefusal::DiskReadOnly) => Some("its disk is read-only".to_owned()),
             None => self.stall_description(),
@@ -47,7 +47,7 @@ impl Progress {
     pub(super) fn put(&self, out: &mut Writer) {
         out.u64(millis(self.oldest_entry_wait));
         out.u64(millis(self.stall_threshold));
-        out.u8(match self.refusal {
+        out.u8(match self.next_entry_refusal {
             None => 0,
             Some(EntryRefusal::DiskFull) => 1,
             Some(EntryRefusal::DiskReadOnly) => 2,
@@ -59,7 +59,7 @@ impl Progress {
         Ok(Progress {
             oldest_entry_wait: Duration::from_millis(from.u64("wait")?),
             stall_threshold: Duration::from_millis(from.u64("limit of the wait")?),
-            refusal: match from.u8("refusal")? {
+            next_entry_refusal: match from.u8("refusal")? {
                 0 => None,
                 1 => Some(EntryRefusal::DiskFull),
                 2 => Some(EntryRefusal::DiskReadOnly),

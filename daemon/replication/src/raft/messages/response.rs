@@ -1,7 +1,7 @@
 //! The responses to requests. Each request has a response type of its own, so the asking node never receives the response to another
 //! request.
 
-use super::comparison::{ComparisonResult, MemberReport, NotCompared};
+use super::comparison::{ComparisonResult, MemberReport, NotComparedReason};
 use super::membership::{self, MembershipError, MembershipOutcome, MembershipStatus, ProcessRunId};
 use super::proposal::{self, Committed, NotCommitted};
 use super::{check_message_version, versioned_writer};
@@ -12,14 +12,14 @@ use konsul_state::{DecodeError, Index, Outcome, Reader, Writer};
 use std::time::Duration;
 
 /// The highest kind of a response.
-const KIND_MAX: u8 = 28;
+const RESPONSE_KIND_MAX: u8 = 28;
 
 /// A response, or the reason why the request was not processed.
-pub(in crate::raft) type PeerResult<A> = Result<A, Refusal>;
+pub(in crate::raft) type PeerResult<A> = Result<A, PeerRefusal>;
 
 /// The reason why a member did not process a request. This is possible for every request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(in crate::raft) enum Refusal {
+pub(in crate::raft) enum PeerRefusal {
     /// The node does not lead, or is not acknowledged at present. Certainly nothing was done.
     #[error("it does not lead")]
     NotLeader,
@@ -46,7 +46,8 @@ pub(in crate::raft) trait PeerResponse: Sized {
         let mut from = Reader::new(bytes);
         check_message_version(&mut from)?;
         let kind = from.u8("answer kind")?;
-        let unknown = DecodeError::Unknown { what: "answer kind", found: kind.into(), known_max: KIND_MAX.into() };
+        let unknown =
+            DecodeError::Unknown { what: "answer kind", found: kind.into(), known_max: RESPONSE_KIND_MAX.into() };
         Self::read(kind, &mut from).unwrap_or(Err(unknown))
     }
 }
@@ -65,21 +66,21 @@ impl<A: PeerResponse, E: PeerResponse> PeerResponse for Result<A, E> {
     }
 }
 
-impl PeerResponse for Refusal {
+impl PeerResponse for PeerRefusal {
     fn put(&self, out: &mut Writer) {
         match self {
-            Refusal::NotLeader => out.u8(4),
-            Refusal::UnreadableRequest(why) => {
+            PeerRefusal::NotLeader => out.u8(4),
+            PeerRefusal::UnreadableRequest(why) => {
                 out.u8(5);
                 out.str(why);
             }
         }
     }
 
-    fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<Refusal, DecodeError>> {
+    fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<PeerRefusal, DecodeError>> {
         match kind {
-            4 => Some(Ok(Refusal::NotLeader)),
-            5 => Some(from.str("reason").map(|why| Refusal::UnreadableRequest(why.to_owned()))),
+            4 => Some(Ok(PeerRefusal::NotLeader)),
+            5 => Some(from.str("reason").map(|why| PeerRefusal::UnreadableRequest(why.to_owned()))),
             _ => None,
         }
     }
@@ -115,7 +116,7 @@ pub(in crate::raft) struct PeerAddresses(pub(in crate::raft) Vec<(u64, String)>)
 
 /// The response of the [`crate::raft::MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct ServiceResponse(pub(in crate::raft) Bytes);
+pub(in crate::raft) struct MemberServiceResponse(pub(in crate::raft) Bytes);
 
 /// Implements [`PeerResponse`] for a type with one kind, from a function that writes the content and one that reads it.
 macro_rules! impl_response {
@@ -139,7 +140,7 @@ impl_response!(0, Committed, put_committed, read_committed);
 impl_response!(1, NotCommitted, |error, out| proposal::put_error(out, error), proposal::read_error);
 impl_response!(2, Index, |index, out| out.u64(index.get()), |from| from.u64("read index").map(Index::new));
 impl_response!(3, TransferStarted, |_, _| {}, |_| Ok(TransferStarted));
-impl_response!(6, ServiceResponse, |response, out| out.raw(&response.0), |from| Ok(ServiceResponse(
+impl_response!(6, MemberServiceResponse, |response, out| out.raw(&response.0), |from| Ok(MemberServiceResponse(
     read_remaining_bytes(from)
 )));
 impl_response!(16, MembershipOutcome, |done, out| membership::put_outcome(out, done), membership::read_outcome);
@@ -158,7 +159,9 @@ impl_response!(19, EncodedAutopilotReport, |report, out| out.raw(&report.0), |fr
 impl_response!(20, MemberReport, MemberReport::put, MemberReport::read);
 impl_response!(21, IsFenced, |fenced, out| out.bool(fenced.0), |from| from.bool("fenced").map(IsFenced));
 impl_response!(22, ComparisonResult, ComparisonResult::put, ComparisonResult::read);
-impl_response!(23, NotCompared, |error, out| out.str(&error.0), |from| Ok(NotCompared(from.str("reason")?.to_owned())));
+impl_response!(23, NotComparedReason, |error, out| out.str(&error.0), |from| Ok(NotComparedReason(
+    from.str("reason")?.to_owned()
+)));
 impl_response!(24, LastVote, |vote, out| put_last_vote(out, vote.0), |from| read_last_vote(from).map(LastVote));
 impl_response!(25, ProcessRunId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessRunId));
 impl_response!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));

@@ -11,7 +11,7 @@ use std::time::Duration;
 const NO_PROGRESS: Progress = Progress {
     oldest_entry_wait: Duration::from_millis(300),
     stall_threshold: Duration::from_millis(7),
-    refusal: Some(EntryRefusal::DiskReadOnly),
+    next_entry_refusal: Some(EntryRefusal::DiskReadOnly),
     recent_handovers: 3,
 };
 
@@ -85,9 +85,9 @@ fn membership_responses_have_a_stable_encoding() {
 fn leadership_responses_and_refusals_have_a_stable_encoding() {
     assert_encoding(PeerResult::Ok(Index::new(300)), "0102ac02");
     assert_encoding(TransferStarted, "0103");
-    assert_encoding(Refusal::NotLeader, "0104");
-    assert_encoding(PeerResult::<Index>::Err(Refusal::UnreadableRequest("w".into())), "01050177");
-    assert_encoding(ServiceResponse(Bytes::from_static(b"a")), "010661");
+    assert_encoding(PeerRefusal::NotLeader, "0104");
+    assert_encoding(PeerResult::<Index>::Err(PeerRefusal::UnreadableRequest("w".into())), "01050177");
+    assert_encoding(MemberServiceResponse(Bytes::from_static(b"a")), "010661");
     assert_encoding(LastVote(Some(LeaderId { term: 300, node_id: 2 })), "0118ac0202");
     assert_encoding(LastVote(None), "0118");
     let mut outcome = Writer::new();
@@ -142,7 +142,7 @@ fn comparison_messages_have_a_stable_encoding() {
     assert_encoding(IsFenced(true), "011501");
     assert_encoding(PeerAddresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
     assert_encoding(comparison, &format!("0116ac0205 01{digest} 02 0301630101{other}01 030164010001 7700"));
-    assert_encoding(NotCompared("w".into()), "01170177");
+    assert_encoding(NotComparedReason("w".into()), "01170177");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     decode_mutated(Committed { index: Index::new(300), outcome });
     decode_mutated(NotCommitted::Busy { in_flight_bytes: 300, max_bytes: 400, retry_after_s: 1 });
-    decode_mutated(Refusal::UnreadableRequest("why".into()));
+    decode_mutated(PeerRefusal::UnreadableRequest("why".into()));
     decode_mutated(done);
     decode_mutated(MembershipError::NoSuchMember { node: "x".into(), members: "a".into() });
     decode_mutated(MembershipStatus::Removed);

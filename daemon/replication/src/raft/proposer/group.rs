@@ -36,7 +36,7 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
 
 /// Commands that wait for a lane.
 #[derive(Debug, Default)]
-pub(super) struct Grouper {
+pub(super) struct CommandGrouper {
     state: Mutex<GrouperState>,
     window: BatchWindow,
 }
@@ -124,7 +124,7 @@ impl Submission {
     }
 }
 
-impl Grouper {
+impl CommandGrouper {
     /// Queues a command. Returns `true` if the caller has to start a lane.
     pub(super) fn enqueue(&self, member: Submission, leads: bool) -> bool {
         let mut state = lock(&self.state);
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn the_number_of_group_writers_is_bounded_and_they_keep_the_order() {
         for (leads, lanes) in [(false, GROUP_WRITERS_MAX), (true, 1)] {
-            let grouper = Grouper::default();
+            let grouper = CommandGrouper::default();
             assert!(grouper.enqueue(submission(1).0, leads));
             let first = grouper.take_next_group().unwrap();
             let started = (2..=5).filter(|n| grouper.enqueue(submission(*n).0, leads)).count();
@@ -298,7 +298,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_one_group_writer_waits_for_more_commands() {
-        let grouper = Grouper::default();
+        let grouper = CommandGrouper::default();
         assert!(grouper.enqueue(submission(1).0, false) && grouper.enqueue(submission(2).0, false));
         lock(&grouper.state).is_gathering = true;
         assert!(!grouper.enqueue(submission(3).0, false) && grouper.gather_next_group().await.is_none());
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_leader_with_a_slow_disk_begins_the_next_group_before_the_last_one_ends() {
-        let grouper = Grouper::default();
+        let grouper = CommandGrouper::default();
         assert!(grouper.enqueue(submission(1).0, true) && grouper.take_next_group().is_some());
         assert!(!grouper.enqueue(submission(1).0, true));
         assert!(grouper.try_add_writer() && grouper.take_next_group().is_some());
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_group_is_bounded_in_commands_and_bytes() {
-        let grouper = Grouper::default();
+        let grouper = CommandGrouper::default();
         for _ in 0..=GROUP_COMMANDS_MAX {
             grouper.enqueue(submission(1).0, false);
         }
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_or_unchecked_command_of_a_follower_is_written_alone() {
+    fn a_forwarded_command_is_not_grouped_if_it_is_large_or_lacks_an_acl_check() {
         let is_shared = |command: &Bytes| Submission::from_follower(command, reservation(), &[]).is_ok();
         let set = |value: &[u8]| command(KvWrite::Set { key: b"a", value, flags: 0 });
         assert!(is_shared(&set(b"v")));

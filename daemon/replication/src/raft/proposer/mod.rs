@@ -5,13 +5,13 @@
 
 mod attempt;
 mod budget;
-mod divided;
 mod group;
+mod split_group;
 mod traced;
 
 pub(super) use attempt::AttemptResult;
 
-use super::messages::{Committed, NotCommitted, PeerResponse, PeerResult, Refusal, Request, TRACES_MAX};
+use super::messages::{Committed, NotCommitted, PeerRefusal, PeerResponse, PeerResult, Request, TRACES_MAX};
 use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::peer::CallError;
 use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
@@ -21,7 +21,7 @@ use attempt::{committed_result, failure_label, result_of_raft_error};
 use budget::{BudgetReservation, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use group::{GROUP_OVERLAP_DELAY, Grouper, Submission};
+use group::{CommandGrouper, GROUP_OVERLAP_DELAY, Submission};
 use konsul_api::time::millis;
 use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
 use openraft::error::RaftError;
@@ -57,13 +57,13 @@ pub(super) struct Proposer {
 /// The commands on their way into the log.
 struct Queue {
     budget: InFlightBudget,
-    grouper: Grouper,
+    grouper: CommandGrouper,
 }
 
 impl Proposer {
     pub(super) fn new(replica: Arc<Replica>, inflight_bytes_max: usize) -> Proposer {
         let budget = InFlightBudget::new(inflight_bytes_max);
-        let queue = Queue { budget, grouper: Grouper::default() };
+        let queue = Queue { budget, grouper: CommandGrouper::default() };
         Proposer { replica, queue: Arc::new(queue) }
     }
 
@@ -88,7 +88,7 @@ impl Proposer {
     ///
     /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub(super) async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.propose_typed(proposal, P::GROUPABLE).await
+        self.encode_and_propose(proposal, P::GROUPABLE).await
     }
 
     /// Writes a command in a log entry of its own, for a transaction that returns much data.
@@ -96,19 +96,19 @@ impl Proposer {
         &self,
         proposal: &P,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.propose_typed(proposal, false).await
+        self.encode_and_propose(proposal, false).await
     }
 
-    async fn propose_typed<P: Proposal>(
+    async fn encode_and_propose<P: Proposal>(
         &self,
         proposal: &P,
         may_share: bool,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.require_cluster_version(proposal.since())?;
+        self.require_cluster_version(proposal.cluster_version_min())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
         let Committed { index, outcome } = self.propose_with_metrics(command, may_share, proposal.label()).await?;
-        Ok(Committed { index, outcome: P::outcome(outcome)? })
+        Ok(Committed { index, outcome: P::convert_outcome(outcome)? })
     }
 
     /// Returns an error if the cluster version is lower than `since`, because not every member supports the command then.
@@ -134,12 +134,12 @@ impl Proposer {
         term: u64,
         proposal: &P,
     ) -> Result<P::Outcome, ProposeError> {
-        self.require_cluster_version(proposal.since())?;
+        self.require_cluster_version(proposal.cluster_version_min())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
         let _share = self.queue.budget.reserve(command.len())?;
-        match self.write(&Bytes::from(command), Some(term)).await {
-            AttemptResult::Done(result) => Ok(P::outcome(result?.outcome)?),
+        match self.admit_and_append(&Bytes::from(command), Some(term)).await {
+            AttemptResult::Done(result) => Ok(P::convert_outcome(result?.outcome)?),
             AttemptResult::NotAppended => Err(NotCommitted::NoLeader { waited_ms: 0 }.into()),
         }
     }
@@ -217,17 +217,17 @@ impl Proposer {
     /// Writes on this node, as the leader.
     pub(super) async fn propose_as_leader(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
         if part_of.is_empty() {
-            return self.write(command, None).await;
+            return self.admit_and_append(command, None).await;
         }
-        let mut spans = traced::Spans::begin(part_of, SpanKind::Internal, "raft.propose");
-        let tried = self.write(command, None).await;
+        let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Internal, "raft.propose");
+        let tried = self.admit_and_append(command, None).await;
         tried.failure_description().into_iter().for_each(|why| spans.fail(why));
         if let AttemptResult::Done(Ok(committed)) = &tried {
             let index = committed.index.get();
             spans.record_applied(
                 index,
                 self.replica.storage.log.committed_at(index),
-                self.replica.state().applied_at(index),
+                self.replica.state().apply_period_of(index),
             );
         }
         tried
@@ -235,7 +235,7 @@ impl Proposer {
 
     /// Writes a command as the leader. With a `term`, it is written only while this node leads that term. This also divides groups from
     /// followers with an earlier version.
-    async fn write(&self, command: &Bytes, term: Option<u64>) -> AttemptResult {
+    async fn admit_and_append(&self, command: &Bytes, term: Option<u64>) -> AttemptResult {
         // The whole group is checked at once, because the refusal of a part after another one was written could not be reported.
         if let Err(reason) = self.replica.space.admit_write(command.len(), || grows_state(command)) {
             return AttemptResult::Done(Err(NotCommitted::ReadOnly { reason }));
@@ -250,7 +250,7 @@ impl Proposer {
         let append = async {
             match &parts {
                 Some(parts) => Box::pin(self.append_parts(parts)).await,
-                None => self.append(command).await,
+                None => self.append_entry(command).await,
             }
         };
         let mut append = std::pin::pin!(append);
@@ -270,7 +270,7 @@ impl Proposer {
     }
 
     /// Writes one log entry.
-    async fn append(&self, command: &[u8]) -> AttemptResult {
+    async fn append_entry(&self, command: &[u8]) -> AttemptResult {
         let started = Instant::now();
         match self.replica.raft.client_write(self.payload(command)).await {
             Ok(ClientWriteResponse { log_id, data, .. }) => committed_result(log_id, data),
@@ -292,7 +292,7 @@ impl Proposer {
             Ok(WriteResponse { log_id, response }) => committed_result(log_id, response),
             Err(error) => result_of_raft_error(&RaftError::APIError(error), started),
         };
-        divided::combine_results(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
+        split_group::combine_results(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
     }
 
     /// Returns the content of a log entry for a command that is accepted now.
@@ -307,7 +307,7 @@ impl Proposer {
         if part_of.is_empty() {
             return self.forward(&leader, Request::Propose { command }).await;
         }
-        let mut spans = traced::Spans::begin(part_of, SpanKind::Client, "raft.forward");
+        let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Client, "raft.forward");
         spans.set_number_attribute("konsul.leader", leader.id);
         let parents = spans.parents();
         let request =
@@ -341,8 +341,8 @@ impl Proposer {
         };
         match PeerResult::<Result<Committed, NotCommitted>>::decode(&response) {
             Ok(Ok(result)) => AttemptResult::Done(result),
-            Ok(Err(Refusal::NotLeader)) => AttemptResult::NotAppended,
-            Ok(Err(Refusal::UnreadableRequest(why))) => {
+            Ok(Err(PeerRefusal::NotLeader)) => AttemptResult::NotAppended,
+            Ok(Err(PeerRefusal::UnreadableRequest(why))) => {
                 tracing::warn!(leader = leader.id, %why, "the leader does not support a request of this node");
                 AttemptResult::NotAppended
             }
@@ -362,7 +362,7 @@ impl Proposer {
         if part_of.is_empty() {
             return self.try_propose_for_peer(command, &[]).await;
         }
-        let mut spans = traced::Spans::begin(part_of, SpanKind::Server, "peer.forward");
+        let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Server, "peer.forward");
         let response = self.try_propose_for_peer(command, &spans.parents()).await;
         if !matches!(response, Ok(Ok(_))) {
             spans.fail("not committed");
@@ -377,9 +377,9 @@ impl Proposer {
     ) -> PeerResult<Result<Committed, NotCommitted>> {
         // A fenced leader does not report the outcome of a command, because another node is about to lead.
         if !self.replica.claims_leadership() || self.replica.is_fenced() {
-            return Err(Refusal::NotLeader);
+            return Err(PeerRefusal::NotLeader);
         }
-        if let Err(error) = self.check_authorized(&command) {
+        if let Err(error) = self.check_acl_not_bypassed(&command) {
             return Ok(Err(error));
         }
         let share = match self.queue.budget.reserve(command.len()) {
@@ -388,13 +388,13 @@ impl Proposer {
         };
         match self.propose_forwarded(&command, share, part_of).await {
             AttemptResult::Done(result) => Ok(result),
-            AttemptResult::NotAppended => Err(Refusal::NotLeader),
+            AttemptResult::NotAppended => Err(PeerRefusal::NotLeader),
         }
     }
 
     /// Refuses changes that a follower accepted because it does not know yet that access control is on. Only followers of an earlier
     /// release send them.
-    fn check_authorized(&self, command: &[u8]) -> Result<(), NotCommitted> {
+    fn check_acl_not_bypassed(&self, command: &[u8]) -> Result<(), NotCommitted> {
         let state = self.replica.state();
         if state.acl_enforcement() != AclEnforcement::On || !lacks_acl_check(command) {
             return Ok(());
@@ -546,7 +546,7 @@ impl Proposer {
             let limit = self.replica.settings.propose_timeout;
             let response = self.replica.call::<Result<Committed, NotCommitted>>(&peer, &request, limit).await;
             if let Ok(Ok(committed)) = response {
-                return Some((peer, P::outcome(committed.outcome)));
+                return Some((peer, P::convert_outcome(committed.outcome)));
             }
         }
         None

@@ -4,14 +4,14 @@ use crate::telemetry::trace::{self, Parent, Span, SpanKind};
 use std::time::SystemTime;
 
 /// One span in each of several traces. The spans end when this value is dropped.
-pub(super) struct Spans {
+pub(super) struct ProposalSpans {
     spans: Vec<Span>,
     began: SystemTime,
 }
 
-impl Spans {
-    pub(super) fn begin(part_of: &[Parent], kind: SpanKind, name: &'static str) -> Spans {
-        Spans { spans: trace::children(part_of, kind, name), began: SystemTime::now() }
+impl ProposalSpans {
+    pub(super) fn begin(part_of: &[Parent], kind: SpanKind, name: &'static str) -> ProposalSpans {
+        ProposalSpans { spans: trace::children(part_of, kind, name), began: SystemTime::now() }
     }
 
     /// Returns the spans as parents for the work that is done for the proposal.

@@ -29,7 +29,7 @@ fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
 /// leader that it had last voted for.
 pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, LeaderId)>) -> bool {
     let leader = replica.identity.node_id;
-    let own = replica.last_vote().filter(|own| own.node_id == leader && replica.leadership.is_confirmed(own.term));
+    let own = replica.last_vote().filter(|own| own.node_id == leader && replica.leadership.is_term_confirmed(own.term));
     let Some(own) = own else { return false };
     let asker = asker.filter(|(_, voted)| *voted == own).map(|(id, _)| id);
     let mut agree: BTreeSet<u64> = asker.into_iter().chain([leader]).collect();
@@ -92,7 +92,7 @@ mod tests {
     use crate::raft_types::NodeInfo;
 
     #[test]
-    fn a_quorum_is_a_majority_of_the_voters_and_of_both_sets_while_they_change() {
+    fn a_quorum_is_a_majority_of_the_voters_and_of_both_voter_sets_in_joint_consensus() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
         assert!(is_quorum(&[set(&[1, 2, 3])], &set(&[1, 3])));
         assert!(!is_quorum(&[set(&[1, 2, 3])], &set(&[1, 9])), "a learner has no vote");

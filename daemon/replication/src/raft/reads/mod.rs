@@ -134,23 +134,23 @@ impl ReadGate {
         trace::set_attribute("konsul.consistency", consistency.as_str());
         self.check_unfenced()?;
         if consistency == Consistency::Stale {
-            self.replica.watches().until_acked_applied().await;
-            return self.check_not_outdated().map(|()| ReadPermit { _gate: () });
+            self.replica.watches().until_acked_writes_visible().await;
+            return self.check_not_awaiting_snapshot().map(|()| ReadPermit { _gate: () });
         }
         tokio::select! {
             // The permit is polled first: with a lease it costs only a few atomics, and the departure is never polled.
             biased;
-            permit = self.fresh_permit(consistency) => permit,
+            permit = self.permit_when_caught_up(consistency) => permit,
             // A node that departs receives no more entries, so the read would wait forever.
             _ = self.replica.participation.until_departed() => Err(ReadError::Stopping),
         }
     }
 
-    async fn fresh_permit(&self, consistency: Consistency) -> Result<ReadPermit, ReadError> {
+    async fn permit_when_caught_up(&self, consistency: Consistency) -> Result<ReadPermit, ReadError> {
         let started = Instant::now();
         let needed = match consistency {
             Consistency::Stale => return Ok(ReadPermit { _gate: () }),
-            Consistency::Leader if self.replica.leadership.has_lease() => self.known_committed(),
+            Consistency::Leader if self.replica.leadership.has_lease() => self.known_commit_index(),
             Consistency::Leader | Consistency::Strong => self.read_index_with_retry(consistency, started).await?,
         };
         self.catch_up(needed, started).await?;
@@ -164,7 +164,7 @@ impl ReadGate {
             return Ok(());
         }
         // A raft core that waits for the disk receives no further heartbeats.
-        self.replica.progress_meter().learn_committed(needed.get());
+        self.replica.progress_meter().record_commit_index(needed.get());
         let left = self.replica.settings.leader_wait.saturating_sub(started.elapsed());
         let is_applied = tokio::select! {
             biased;
@@ -194,7 +194,7 @@ impl ReadGate {
 
     /// Returns the highest index that any node may have shown, for a leader with a lease. The applied index of this node does not suffice:
     /// a follower that applies faster may show a newer state to a reader, which would then see an older one here.
-    fn known_committed(&self) -> Index {
+    fn known_commit_index(&self) -> Index {
         Index::new(self.replica.pool.sent_commit_index().max(self.replica.storage.log.committed_index()))
     }
 
@@ -220,7 +220,7 @@ impl ReadGate {
 
     /// Returns an error if this node needs a snapshot from a leader that it hears. Its permissions are older than those of the leader then.
     /// A node that is cut off has no newer permissions, and answers.
-    fn check_not_outdated(&self) -> Result<(), ReadError> {
+    fn check_not_awaiting_snapshot(&self) -> Result<(), ReadError> {
         let needed = self.replica.pool.disk_states().needed_snapshot_index();
         let is_recent = self.replica.watches().applied_index().get() >= needed || self.replica.is_leaderless();
         if is_recent { Ok(()) } else { Err(ReadError::AwaitingSnapshot) }
@@ -231,7 +231,7 @@ impl ReadGate {
         let () = permit._gate;
         // This is checked again, because a query may have waited since it was permitted.
         self.check_unfenced()?;
-        self.check_not_outdated()?;
+        self.check_not_awaiting_snapshot()?;
         self.replica.state().view().map_err(|source| ReadError::StateUnreadable { source })
     }
 
@@ -285,9 +285,9 @@ impl ReadGate {
         asker: Option<(u64, LeaderId)>,
     ) -> Option<Index> {
         if consistency != Consistency::Strong && self.replica.leadership.has_lease() {
-            return Some(self.known_committed());
+            return Some(self.known_commit_index());
         }
-        confirm_leadership(&self.replica, asker).await.then(|| self.known_committed())
+        confirm_leadership(&self.replica, asker).await.then(|| self.known_commit_index())
     }
 
     /// Returns the index of the newest revocation of permissions as the leader, or `None` if this node does not lead.

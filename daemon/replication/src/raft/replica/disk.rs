@@ -48,13 +48,13 @@ impl DiskSpeedMeter {
         [("the raft log", &self.log_writer), ("the state", &self.apply_thread)].into_iter().find_map(
             |(write_target, pulse)| {
                 let waited = pulse.current_write_time();
-                (waited >= waited_min && !pulse.is_running()).then_some(StalledWrite { write_target, waited })
+                (waited >= waited_min && !pulse.is_thread_runnable()).then_some(StalledWrite { write_target, waited })
             },
         )
     }
 
     /// Returns how long a flush of the log takes at present, at most.
-    pub(in crate::raft) fn flush_time(&self) -> Duration {
+    pub(in crate::raft) fn slowest_recent_flush(&self) -> Duration {
         self.log_writer.slowest_recent_write().min(FLUSH_TIME_MAX)
     }
 
@@ -69,7 +69,7 @@ impl DiskSpeedMeter {
     }
 
     /// Whether the log is flushed in time for this node to count as working.
-    pub(in crate::raft) fn flushes_in_time(&self) -> bool {
+    pub(in crate::raft) fn is_flush_within_limit(&self) -> bool {
         self.log_writer.current_write_time() < FLUSH_TIME_MAX
     }
 

@@ -36,7 +36,7 @@ pub(in crate::raft) struct Leadership {
     /// The term for which openraft confirmed that this node has applied everything that was acknowledged before.
     confirmed_term: AtomicU64,
     /// The last term in which a transfer was started.
-    transfer_term: AtomicU64,
+    last_transfer_term: AtomicU64,
     term: AtomicU64,
     leader: AtomicU64,
     /// The newest leader that has sent this node a message.
@@ -76,7 +76,7 @@ impl Leadership {
                 contact_grace_ns: AtomicU64::new(0),
             },
             confirmed_term: AtomicU64::new(0),
-            transfer_term: AtomicU64::new(0),
+            last_transfer_term: AtomicU64::new(0),
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
             last_heard_leader: Mutex::new(None),
@@ -123,7 +123,7 @@ impl Leadership {
         let term = self.term.load(Ordering::Acquire);
         fresh
             && self.confirmed_term.load(Ordering::Acquire) == term
-            && self.transfer_term.load(Ordering::SeqCst) != term
+            && self.last_transfer_term.load(Ordering::SeqCst) != term
     }
 
     /// Returns the leader that this node accepts, which may be itself. Outdated knowledge does not count.
@@ -150,7 +150,7 @@ impl Leadership {
     }
 
     /// Records that a message of a leader arrived.
-    pub(in crate::raft) fn record_contact(&self) {
+    pub(in crate::raft) fn record_leader_message(&self) {
         self.leader_heard_at_ns.store(self.clock.now().as_nanos(), Ordering::Release);
     }
 
@@ -175,7 +175,7 @@ impl Leadership {
 
     /// Voids the lease until the next term.
     pub(in crate::raft) fn void_lease_for_transfer(&self) {
-        self.transfer_term.fetch_max(self.term.load(Ordering::Acquire), Ordering::SeqCst);
+        self.last_transfer_term.fetch_max(self.term.load(Ordering::Acquire), Ordering::SeqCst);
     }
 
     /// Records that this node has applied everything that was acknowledged before this term.
@@ -184,7 +184,7 @@ impl Leadership {
         self.confirmed_term.fetch_max(term, Ordering::AcqRel);
     }
 
-    pub(in crate::raft) fn is_confirmed(&self, term: u64) -> bool {
+    pub(in crate::raft) fn is_term_confirmed(&self, term: u64) -> bool {
         self.confirmed_term.load(Ordering::Acquire) == term
     }
 
@@ -212,20 +212,20 @@ impl Leadership {
                 // This node was removed from the voters, and openraft is about to transfer leadership by itself.
                 OwnVoterRole::NonVoter => TIME_NEVER,
             };
-            self.observe_contact(metrics);
+            self.observe_quorum_acks(metrics);
             self.quorum_acks.acked_at_ns.store(acked, Ordering::Release);
             self.record_quorum_contact(acked, now);
         }
     }
 
-    fn observe_contact(&self, metrics: &RaftMetrics<TypeConfig>) {
+    fn observe_quorum_acks(&self, metrics: &RaftMetrics<TypeConfig>) {
         let now = TokioInstant::now();
         let acked = if OwnVoterRole::from_metrics(metrics) == OwnVoterRole::OnlyVoter {
             Some(now)
         } else {
             metrics.last_quorum_acked.map(|at| *at)
         };
-        let grace = lock(&self.quorum_acks.contact).observe(metrics.current_term, acked, now);
+        let grace = lock(&self.quorum_acks.contact).record_quorum_ack(metrics.current_term, acked, now);
         self.quorum_acks.contact_grace_ns.store(nanos(grace), Ordering::Release);
     }
 
@@ -282,7 +282,7 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn a_conflict_lasts_from_the_first_mismatch_after_a_successful_append() {
+    fn a_log_conflict_is_timed_from_the_first_mismatch_after_a_successful_append() {
         let leadership = Leadership::new(Clock::start(), Duration::from_millis(250));
         assert_eq!(leadership.record_log_conflict(false), None);
         let first = leadership.record_log_conflict(true);
@@ -312,8 +312,8 @@ mod tests {
         let leadership = Leadership::new(Clock::start(), Duration::from_millis(250));
         leadership.confirm_term(6);
         leadership.confirm_term(5);
-        assert!(leadership.is_confirmed(6));
+        assert!(leadership.is_term_confirmed(6));
         leadership.confirm_term(7);
-        assert!(leadership.is_confirmed(7));
+        assert!(leadership.is_term_confirmed(7));
     }
 }

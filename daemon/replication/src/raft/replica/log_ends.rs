@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_behind_since_the_log_grew_beyond_its_last_entry() {
+    fn the_lag_time_of_a_peer_counts_from_when_the_log_grew_beyond_its_last_entry() {
         let log = history_of(&[(1, 10), (2, 20), (3, 20), (4, 20), (5, 30)]);
         for (matched, seconds) in
             [(30, None), (29, Some(4)), (20, Some(4)), (19, Some(7)), (10, Some(7)), (9, Some(8)), (0, Some(8))]
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_entry_is_as_old_as_the_first_sample_after_the_purged_ones() {
+    fn the_age_of_the_oldest_entry_comes_from_the_first_sample_beyond_the_purged_index() {
         let log = history_of(&[(1, 10), (2, 20), (9, 30)]);
         assert_eq!(
             log.lag_time(at_second(10), 0),

@@ -21,7 +21,7 @@ pub use status::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;
 
 use super::config::RuntimeSettings;
-use super::messages::{EntryRefusal, PeerResponse, PeerResult, Progress, Refusal, Request};
+use super::messages::{EntryRefusal, PeerRefusal, PeerResponse, PeerResult, Progress, Request};
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{CallError, Pool};
@@ -66,7 +66,7 @@ pub(super) enum CallFailed {
     #[error("its response cannot be read: {0}")]
     Decode(#[from] DecodeError),
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] PeerRefusal),
 }
 
 impl Replica {
@@ -91,7 +91,7 @@ impl Replica {
     }
 
     pub(super) fn progress_meter(&self) -> &ProgressMeter {
-        &self.participation.meter
+        &self.participation.progress_meter
     }
 
     /// Returns the progress of this node.
@@ -100,7 +100,7 @@ impl Replica {
         Progress {
             oldest_entry_wait: self.progress_meter().oldest_entry_wait(self.clock.now()),
             stall_threshold: self.progress_meter().stall_threshold(self.disk_meter().last_write_time()),
-            refusal: self.space.is_critical().then_some(refusal),
+            next_entry_refusal: self.space.is_disk_full().then_some(refusal),
             recent_handovers: self.progress_meter().recent_handovers(self.clock.now()),
         }
     }
@@ -183,7 +183,7 @@ impl Replica {
     pub(super) fn is_leaderless(&self) -> bool {
         let contact = self.leader_contact();
         let silent_max = self.settings.lease * LEADERLESS_AFTER_LEASES;
-        let up_long = self.participation.time_eligible_to_vote(self.clock.now()) >= silent_max;
+        let up_long = self.participation.time_since_voting_allowed(self.clock.now()) >= silent_max;
         let silent = contact.since_heard.map_or(up_long, |since| since >= silent_max);
         !contact.is_leader_known && silent
     }
@@ -256,7 +256,7 @@ impl Replica {
     }
 
     pub(super) fn is_fenced(&self) -> bool {
-        self.storage.fence.is_fenced() || self.pool.disk_states().is_own_rolled_back()
+        self.storage.fence.is_fenced() || self.pool.disk_states().is_own_disk_rolled_back()
     }
 
     /// Enables elections if this node may campaign. It may not while it is fenced, unless no other node could lead.

@@ -29,7 +29,7 @@ pub(in crate::raft) struct Participation {
     has_caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
     fenced_members: Mutex<BTreeSet<u64>>,
-    pub(super) meter: ProgressMeter,
+    pub(super) progress_meter: ProgressMeter,
 }
 
 impl Participation {
@@ -44,7 +44,7 @@ impl Participation {
             may_campaign: AtomicBool::new(false),
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
-            meter: ProgressMeter::default(),
+            progress_meter: ProgressMeter::default(),
         }
     }
 
@@ -109,7 +109,7 @@ impl Participation {
     }
 
     /// Returns the time for which this node has been allowed to vote; zero before.
-    pub(in crate::raft) fn time_eligible_to_vote(&self, now: Timestamp) -> Duration {
+    pub(in crate::raft) fn time_since_voting_allowed(&self, now: Timestamp) -> Duration {
         now.since(self.may_vote_after)
     }
 

@@ -28,7 +28,7 @@ const HANDOVER_RETENTION: Duration = Duration::from_secs(600);
 pub(in crate::raft) const UNREPORTED_PROGRESS: Progress = Progress {
     oldest_entry_wait: Duration::ZERO,
     stall_threshold: STALL_THRESHOLD,
-    refusal: None,
+    next_entry_refusal: None,
     recent_handovers: 0,
 };
 /// The value of a time while no entry waits.
@@ -106,13 +106,13 @@ impl Default for ProgressMeter {
 
 impl ProgressMeter {
     /// Records the commit index in the message of a leader.
-    pub(in crate::raft) fn learn_committed(&self, index: u64) {
+    pub(in crate::raft) fn record_commit_index(&self, index: u64) {
         self.known_commit_index.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow link.
     pub(in crate::raft) fn record_positions(&self, now: Timestamp, sample: LogPositions, transfer_time: Duration) {
-        self.learn_committed(sample.commit_index);
+        self.record_commit_index(sample.commit_index);
         let committed = self.known_commit_index.load(Ordering::Relaxed);
         let mut history = lock(&self.history);
         history.commits.record(now, committed);
@@ -130,7 +130,7 @@ impl ProgressMeter {
     }
 
     /// Records that this node does not lead now.
-    pub(in crate::raft) fn record_following(&self, now: Timestamp) {
+    pub(in crate::raft) fn record_not_leading(&self, now: Timestamp) {
         lock(&self.history).last_follower_at = now;
     }
 
@@ -245,12 +245,12 @@ mod tests {
     }
 
     #[test]
-    fn one_old_entry_is_a_stall_but_many_new_ones_and_an_idle_log_are_not() {
+    fn the_measured_wait_grows_for_one_old_unapplied_entry_but_not_for_new_entries_or_an_idle_log() {
         let meter = ProgressMeter::default();
         assert_eq!(wait_after_sample(&meter, 1, [5, 5], false), 0);
         assert_eq!(wait_after_sample(&meter, 900, [5, 5], false), 0);
         assert_eq!(wait_after_sample(&meter, 901, [90_000, 5], false), 0);
-        meter.learn_committed(90_001);
+        meter.record_commit_index(90_001);
         assert_eq!(wait_after_sample(&meter, 902, [90_000, 90_000], false), 0);
         assert_eq!(wait_after_sample(&meter, 910, [90_000, 90_000], false), 8, "only a heartbeat has named the entry");
         assert_eq!(wait_after_sample(&meter, 911, [90_001, 90_001], false), 0);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_an_election_does_not_count_against_its_winner() {
+    fn the_duration_of_an_election_does_not_count_as_a_stall_of_the_new_leader() {
         let meter = ProgressMeter::default();
         wait_after_sample(&meter, 1, [6, 5], true);
         let elected =
@@ -280,12 +280,12 @@ mod tests {
     fn a_member_does_not_seem_stalled_while_a_new_leader_searches_for_the_end_of_its_log() {
         let meter = ProgressMeter::default();
         wait_after_sample(&meter, 1, [6, 6], false);
-        meter.record_following(at_second(60));
+        meter.record_not_leading(at_second(60));
         assert_eq!([61, 63].map(|s| meter.member_progress(2, Some(3), at_second(s)).is_stalled()), [false, true]);
     }
 
     #[test]
-    fn slow_disks_and_large_writes_extend_the_limit_within_bounds() {
+    fn slow_disks_and_large_writes_raise_the_stall_threshold_within_bounds() {
         let meter = ProgressMeter::default();
         assert_eq!([0, 2, 600].map(|s| meter.stall_threshold(SECOND * s).as_millis()), [2_500, 6_500, 7_500]);
         meter.record_positions(
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_needed_nearly_as_long_is_not_faster() {
+    fn a_member_does_not_count_as_faster_if_it_recently_waited_nearly_as_long_as_this_node() {
         // The time for which the other member waits as well, and the wait of this node from which on the other one is faster.
         for (shared_s, faster_from_s) in [(0, 1), (3, 12), (100, 130)] {
             let meter = ProgressMeter::default();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_judges_a_member_by_its_log_and_by_its_report() {
+    fn a_member_is_stalled_if_its_matched_index_lags_too_long_or_it_reports_a_long_wait() {
         let meter = ProgressMeter::default();
         wait_after_sample(&meter, 1, [5, 5], false);
         wait_after_sample(&meter, 2, [6, 6], false);

@@ -66,7 +66,7 @@ async fn until_leader_is_heard(replica: &Replica) {
 ///
 /// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
 async fn check_for_newer_epoch(replica: &Replica) {
-    until_majority_answers(replica).await;
+    until_majority_responds(replica).await;
     let requested = replica.other_members().into_iter().map(|peer| async move {
         // The shared connection may still wait for an attempt that began before.
         let info = NodeInfo { peer_address: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
@@ -76,7 +76,7 @@ async fn check_for_newer_epoch(replica: &Replica) {
 }
 
 /// Waits until a majority of the voters has answered. Returns at once if this node has no vote.
-async fn until_majority_answers(replica: &Replica) {
+async fn until_majority_responds(replica: &Replica) {
     let (myself, sets) = (replica.identity.node_id, replica.status().voter_sets);
     let votes = |id: u64| sets.iter().any(|set| set.contains(&id));
     if !votes(myself) {

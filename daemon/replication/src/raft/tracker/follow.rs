@@ -4,7 +4,7 @@ use super::super::proposer::Proposer;
 use super::super::replica::{LogPositions, OwnVoterRole, Replica, Role, role_of};
 use super::pace;
 use crate::metrics::{Election, RoleMetric};
-use crate::peer::QuorumStatus;
+use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{LogId, TypeConfig};
 use crate::telemetry::events;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,7 +21,7 @@ const POLLS_PER_LEASE: u32 = 8;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time that a byte takes on the slowest link that still counts as working: 1 Mbit/s.
-const TRANSFER_TIME_PER_BYTE: Duration = Duration::from_micros(8);
+const SLOW_LINK_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 
 /// The values that were seen last, to detect changes.
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl CoreObserver {
             self.replica.raft.runtime_config().heartbeat(!is_silent);
             self.measure_progress(&now);
             if !self.replica.leads_without_quorum() {
-                self.replica.pool.set_quorum_status(QuorumStatus::Acknowledged);
+                self.replica.pool.set_quorum_status(LeaderQuorumStatus::Acknowledged);
             }
             if let Err(fatal) = &now.running_state {
                 if !self.replica.tasks.stop.is_cancelled() {
@@ -102,13 +102,13 @@ impl CoreObserver {
             is_unconfirmed_leader,
         };
         if now.state != ServerState::Leader || is_unconfirmed_leader {
-            self.replica.progress_meter().record_following(self.replica.clock.now());
+            self.replica.progress_meter().record_not_leading(self.replica.clock.now());
         }
         let bytes = u32::try_from(self.proposer.in_flight_bytes()).unwrap_or(u32::MAX);
         self.replica.progress_meter().record_positions(
             self.replica.clock.now(),
             sample,
-            TRANSFER_TIME_PER_BYTE * bytes,
+            SLOW_LINK_TIME_PER_BYTE * bytes,
         );
         pace::update_outpaced(&self.replica);
     }
@@ -165,7 +165,8 @@ impl CoreObserver {
         if let Some(outcome) = election_outcome(seen, now) {
             raft.count_election(outcome);
         }
-        let became_leader = now.state == ServerState::Leader && !self.replica.leadership.is_confirmed(now.current_term);
+        let became_leader =
+            now.state == ServerState::Leader && !self.replica.leadership.is_term_confirmed(now.current_term);
         if became_leader && (seen.state != Some(ServerState::Leader) || seen.term != now.current_term) {
             let (this, term) = (self.clone(), now.current_term);
             self.replica.tasks.spawn(async move { this.confirm_term(term).await });

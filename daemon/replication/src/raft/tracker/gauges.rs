@@ -88,7 +88,7 @@ impl Gauges {
         lock(&self.log_ends).lag_time(self.replica.clock.now(), index)
     }
 
-    pub(super) fn set_peers(&self, now: &RaftMetrics<TypeConfig>) {
+    pub(super) fn set_peer_gauges(&self, now: &RaftMetrics<TypeConfig>) {
         let (moment, end) = (self.replica.clock.now(), now.last_log_index.unwrap_or(0));
         let mut ends = lock(&self.log_ends);
         ends.record(moment, end);

@@ -2,7 +2,7 @@
 
 use super::super::replica::Replica;
 use super::gauges::Gauges;
-use crate::peer::QuorumStatus;
+use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::TypeConfig;
 use crate::storage::StorageUsage;
 use konsul_state::VERSION_OF_QUORUM_LOSS_FLAG;
@@ -44,7 +44,7 @@ impl Housekeeper {
                 && missed
                 && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_QUORUM_LOSS_FLAG)
             {
-                self.replica.pool.set_quorum_status(QuorumStatus::CutOff);
+                self.replica.pool.set_quorum_status(LeaderQuorumStatus::CutOff);
             }
             missed = misses;
             let files = self.gauges.file_usage();
@@ -53,7 +53,7 @@ impl Housekeeper {
             }
             let now = self.replica.raft.metrics().borrow_watched().clone();
             self.gauges.set_from_raft_metrics(&now);
-            self.gauges.set_peers(&now);
+            self.gauges.set_peer_gauges(&now);
             let members = now.membership_config.membership();
             self.replica.pool.update_members(members.nodes().map(|(id, info)| (*id, info)));
             self.snapshot_if_due(&now, &files).await;

@@ -42,7 +42,7 @@ impl CoreLiveness {
 
     /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without a response, and a clean
     /// stop must not log errors.
-    pub(in crate::raft) async fn until_no_probe_open(&self) {
+    pub(in crate::raft) async fn until_no_probe_pending(&self) {
         drop(self.probe_lock.lock().await);
     }
 

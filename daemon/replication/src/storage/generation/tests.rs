@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_reused_mount_id_proves_nothing() {
+fn a_mount_counts_as_uninterrupted_only_with_the_same_unique_mount_id_or_a_witness() {
     let here = MountIdentity { boot_and_device: "boot dev 8:1".to_owned(), unique_mount_id: Some(7) };
     let old_kernel = MountIdentity { unique_mount_id: None, ..here.clone() };
     let table = [
@@ -32,7 +32,7 @@ fn generations(dir: &Path) -> GenerationManager {
 }
 
 #[test]
-fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
+fn the_state_stays_untrusted_after_a_failed_flush_despite_a_clean_stop() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
     let generation = before.create_empty(None).unwrap();
@@ -62,7 +62,7 @@ fn a_copy_of_a_state_in_use_is_not_trusted() {
 }
 
 #[test]
-fn a_file_with_space_behind_its_last_page_is_shortened() {
+fn opening_a_state_truncates_its_data_file_after_the_last_page() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
     let generation = before.sync_and_activate(before.create_empty(None).unwrap()).unwrap();

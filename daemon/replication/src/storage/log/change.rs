@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// One change of the log. The order of the changes keeps them safe: a vote is durable before an entry of its term.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum LogChange {
     Append(Vec<Entry>),
     Vote(Vote),
     /// Removes the entries after this one (`None`: all).

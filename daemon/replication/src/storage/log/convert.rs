@@ -2,7 +2,7 @@
 //!
 //! A crash is safe at every step: the copy is written beside the log, and one rename puts it in place. From then on the copy is the log.
 
-use super::change::{Change, WriterStatus};
+use super::change::{LogChange, WriterStatus};
 use super::config::LogConfig;
 use super::lmdb::{self, DATA_FILE, LmdbReader};
 use super::summary::LogSummary;
@@ -67,9 +67,9 @@ fn write_copy(
     let thread = WriterStatus::new(metrics.clone());
     // A full disk is an error here; the writer does not wait for space.
     thread.set_closing();
-    let mut write = |changes: &[Change]| log.write(changes, &thread).map_err(file_error("write", place));
+    let mut write = |changes: &[LogChange]| log.write(changes, &thread).map_err(file_error("write", place));
 
-    let mut changes: Vec<Change> = opened.last_purged.into_iter().map(Change::Purge).collect();
+    let mut changes: Vec<LogChange> = opened.last_purged.into_iter().map(LogChange::Purge).collect();
     let (mut entries, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
     let read = from.read(opened.first_index(), u64::MAX, &mut |entry| {
         bytes += tail::memory_bytes(&entry);
@@ -78,17 +78,17 @@ fn write_copy(
             return ControlFlow::Continue(());
         }
         bytes = 0;
-        changes.push(Change::Append(std::mem::take(&mut entries)));
+        changes.push(LogChange::Append(std::mem::take(&mut entries)));
         written = write(&changes);
         changes.clear();
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     read.map_err(file_error("read the log in", &config.path))?;
     written?;
-    changes.push(Change::Append(entries));
-    changes.extend(opened.vote.map(Change::Vote));
-    changes.extend(opened.committed.map(Change::Committed));
-    changes.extend(opened.identity.as_ref().map(|identity| Change::Identity(identity.encode())));
-    changes.push(Change::Close);
+    changes.push(LogChange::Append(entries));
+    changes.extend(opened.vote.map(LogChange::Vote));
+    changes.extend(opened.committed.map(LogChange::Committed));
+    changes.extend(opened.identity.as_ref().map(|identity| LogChange::Identity(identity.encode())));
+    changes.push(LogChange::Close);
     write(&changes)
 }

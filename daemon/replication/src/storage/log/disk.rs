@@ -1,6 +1,6 @@
 //! Opens the log on disk, and creates it with the first write.
 
-use super::change::{Change, WriterStatus};
+use super::change::{LogChange, WriterStatus};
 use super::config::LogConfig;
 use super::convert;
 use super::downgrade_guard;
@@ -51,10 +51,10 @@ pub(super) fn open(
 impl DiskLog {
     /// Makes all changes durable, in order. Returns the reader of a log that the first write has created. After an error the node must stop:
     /// which changes are on disk is known only after the log was opened again.
-    pub(super) fn write(&mut self, changes: &[Change], thread: &WriterStatus) -> io::Result<Option<SegmentReader>> {
+    pub(super) fn write(&mut self, changes: &[LogChange], thread: &WriterStatus) -> io::Result<Option<SegmentReader>> {
         match self {
             DiskLog::Open(log) => log.write(changes, thread).map(|()| None),
-            DiskLog::NotCreated(_) if matches!(changes, [Change::Close]) => Ok(None),
+            DiskLog::NotCreated(_) if matches!(changes, [LogChange::Close]) => Ok(None),
             DiskLog::NotCreated(config) => {
                 let made = segments::open(&segments::segments_dir(&config.path), config.prealloc_bytes, None);
                 let OpenedSegments { mut log, reader, .. } = made.map_err(io::Error::other)?;

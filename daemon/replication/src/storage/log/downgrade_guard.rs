@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_note_of_a_newer_version_is_recognised() {
+    fn a_downgrade_guard_written_by_a_newer_version_is_recognised() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data.mdb");
         let later = format!("{GUARD_TEXT_PREFIX}another place.\nInstall the newer one.\n");

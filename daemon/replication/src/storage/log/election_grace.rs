@@ -57,13 +57,13 @@ impl<I: Instant> ElectionGrace<I> {
     }
 
     /// Returns the time that one step of an election may spend on the network.
-    pub fn network_time(&self) -> Duration {
+    pub fn network_time_per_step(&self) -> Duration {
         lock(&self.round_trips_by_node).values().filter_map(|last| last.iter().min()).max().copied().unwrap_or_default()
             * GRACE_ROUND_TRIPS
     }
 
     fn awaiting_leader_phase(&self, term: u64, flush: Duration) -> ElectionPhase<I> {
-        let time = flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time();
+        let time = flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time_per_step();
         ElectionPhase::AwaitingLeader { term, until: I::now() + time }
     }
 
@@ -85,7 +85,7 @@ impl<I: Instant> ElectionGrace<I> {
     }
 
     /// Ends the wait, because the leader of this term has committed an entry. If that leader fails, the next election begins at once.
-    pub fn leader_established(&self, leader_term: u64) {
+    pub fn record_leader_established(&self, leader_term: u64) {
         let mut election = lock(&self.election);
         if matches!(*election, ElectionPhase::AwaitingLeader { term, .. } if term <= leader_term) {
             *election = ElectionPhase::None;
@@ -117,14 +117,14 @@ mod tests {
         let election_grace: ElectionGrace = ElectionGrace::default();
         assert!(election_grace.check_pre_vote_allowed().is_ok());
         assert!(election_grace.flush_vote(5, async { election_grace.check_pre_vote_allowed() }).await.is_err());
-        election_grace.leader_established(5);
+        election_grace.record_leader_established(5);
         assert!(election_grace.check_pre_vote_allowed().is_ok());
         election_grace.expect_election(6, Duration::ZERO);
         assert!(election_grace.check_pre_vote_allowed().is_ok(), "a fast disk needs no patience");
         election_grace.expect_election(6, VOTE_TIMEOUT);
-        election_grace.leader_established(5);
+        election_grace.record_leader_established(5);
         assert!(election_grace.check_pre_vote_allowed().is_err(), "that is the leader that hands over");
-        election_grace.leader_established(6);
+        election_grace.record_leader_established(6);
         assert!(election_grace.check_pre_vote_allowed().is_ok());
     }
 }

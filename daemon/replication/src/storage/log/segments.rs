@@ -1,6 +1,6 @@
 //! The log in segment files. It stores openraft's changes as records of `konsul-log`.
 
-use super::change::{Change, WriterStatus};
+use super::change::{LogChange, WriterStatus};
 use super::record::{membership_in, parse_record, put_record};
 use super::sizes::LogSizes;
 use super::summary::{LogSummary, committed_in_log};
@@ -8,12 +8,12 @@ use crate::durable;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{Entry, LogId};
 use crate::storage::codec;
-use crate::storage::env::FileUse;
+use crate::storage::env::FileSpaceUsage;
 use crate::storage::identity::Identity;
 use crate::storage::open_error::{OpenError, damaged_log_error, file_error};
 use crate::telemetry::chain;
 use konsul_api::number::to_u64;
-use konsul_log::{Batch, Directory, Log, Options, Position, Reader, SegmentPreparer, State, WriteError};
+use konsul_log::{Batch, Directory, EntryPosition, Log, LogMetadata, Options, Reader, SegmentPreparer, WriteError};
 use konsul_state::DecodeError;
 use std::io;
 use std::ops::ControlFlow;
@@ -95,7 +95,7 @@ pub(super) fn open(
         durable::sync_dir(parent).map_err(|error| file_error("sync", parent)(io::Error::other(error)))?;
     }
     let directory = Directory::open(path).map_err(file_error("open", path))?;
-    let mut recovering = metrics.map(|metrics| metrics.begin_recovery(bytes_in(path)));
+    let mut recovering = metrics.map(|metrics| metrics.begin_recovery(dir_size_bytes(path)));
     let progress = |bytes| recovering.iter_mut().for_each(|recovering| recovering.advance(bytes));
     let summary = konsul_log::OpenedLog::open(directory, segment_options(ahead_bytes), rand::random(), progress);
     let konsul_log::OpenedLog { log, reader, preparer, state, had_torn_tail } =
@@ -128,28 +128,28 @@ fn spawn_preparer(preparer: SegmentPreparer<Directory>) -> io::Result<()> {
     thread.spawn(move || preparer.run(report)).map(drop)
 }
 
-fn bytes_in(path: &Path) -> u64 {
+fn dir_size_bytes(path: &Path) -> u64 {
     let files = std::fs::read_dir(path).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-fn first_index_of(state: &State) -> u64 {
+fn first_index_of(state: &LogMetadata) -> u64 {
     state.purged.as_ref().map_or(0, |purged| purged.index + 1)
 }
 
 /// Returns the identity of the node that this log belongs to.
-pub(super) fn identity_of(state: &State) -> Result<Option<Identity>, DecodeError> {
-    state.value(IDENTITY_KEY).map(Identity::decode).transpose()
+pub(super) fn identity_of(state: &LogMetadata) -> Result<Option<Identity>, DecodeError> {
+    state.value_slot(IDENTITY_KEY).map(Identity::decode).transpose()
 }
 
-fn read_summary(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, String> {
+fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSummary, String> {
     let what = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
-    let log_id = |position: &Option<Position>| {
+    let log_id = |position: &Option<EntryPosition>| {
         let named = position.as_ref().filter(|position| !position.id.is_empty());
         named.map(|position| codec::decode_versioned(&position.id, codec::read_log_id)).transpose()
     };
     let vote = state
-        .value(VOTE_KEY)
+        .value_slot(VOTE_KEY)
         .map(|bytes| codec::decode_versioned(bytes, codec::read_vote))
         .transpose()
         .map_err(what("vote"))?;
@@ -182,8 +182,8 @@ fn read_summary(state: &State, reader: &Reader<Directory>) -> Result<LogSummary,
     Ok(opened)
 }
 
-fn position_of(id: &LogId) -> Position {
-    Position { index: id.index, id: codec::put_versioned(|out| codec::put_log_id(out, id)) }
+fn position_of(id: &LogId) -> EntryPosition {
+    EntryPosition { index: id.index, id: codec::put_versioned(|out| codec::put_log_id(out, id)) }
 }
 
 impl SegmentLog {
@@ -192,7 +192,7 @@ impl SegmentLog {
         SegmentLog { preparer: None, ..self }
     }
 
-    pub(super) fn write(&mut self, changes: &[Change], thread: &WriterStatus) -> io::Result<()> {
+    pub(super) fn write(&mut self, changes: &[LogChange], thread: &WriterStatus) -> io::Result<()> {
         if let Some(preparer) = self.preparer.take() {
             spawn_preparer(preparer)?;
         }
@@ -204,25 +204,25 @@ impl SegmentLog {
         Ok(())
     }
 
-    fn add_to_batch(&mut self, change: &Change) {
+    fn add_to_batch(&mut self, change: &LogChange) {
         match change {
-            Change::Append(entries) => {
+            LogChange::Append(entries) => {
                 self.set_first_index(entries);
                 for entry in entries {
                     self.batch.append_entry(entry.log_id.index, |out| put_record(out, entry));
                 }
             }
-            Change::Vote(vote) => {
-                self.batch.set_value(VOTE_KEY, &codec::put_versioned(|out| codec::put_vote(out, vote)))
+            LogChange::Vote(vote) => {
+                self.batch.set_value_slot(VOTE_KEY, &codec::put_versioned(|out| codec::put_vote(out, vote)))
             }
-            Change::Truncate(after) => self.batch.truncate(after.map_or(0, |id| id.index + 1)),
-            Change::Purge(upto) => {
+            LogChange::Truncate(after) => self.batch.truncate(after.map_or(0, |id| id.index + 1)),
+            LogChange::Purge(upto) => {
                 self.is_new = false;
                 self.batch.purge(&position_of(upto));
             }
-            Change::Committed(upto) => self.batch.mark_committed(&position_of(upto)),
-            Change::Identity(identity) => self.batch.set_value(IDENTITY_KEY, identity),
-            Change::Close => self.batch.mark_log_closed(),
+            LogChange::Committed(upto) => self.batch.mark_committed(&position_of(upto)),
+            LogChange::Identity(identity) => self.batch.set_value_slot(IDENTITY_KEY, identity),
+            LogChange::Close => self.batch.mark_log_closed(),
         }
     }
 
@@ -230,7 +230,7 @@ impl SegmentLog {
     fn set_first_index(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first().filter(|_| self.is_new) else { return };
         if let Some(before) = first.log_id.index.checked_sub(1) {
-            self.batch.purge(&Position { index: before, id: Vec::new() });
+            self.batch.purge(&EntryPosition { index: before, id: Vec::new() });
         }
         self.is_new = false;
     }
@@ -274,9 +274,9 @@ impl SegmentReader {
         wrong.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    pub(super) fn file_use(&self) -> FileUse {
+    pub(super) fn file_use(&self) -> FileSpaceUsage {
         let usage = self.0.disk_usage();
-        FileUse {
+        FileSpaceUsage {
             used_bytes: usage.total_bytes.saturating_sub(usage.appendable_bytes),
             free_bytes: usage.appendable_bytes,
         }

@@ -5,7 +5,7 @@ use super::election_grace::ElectionGrace;
 use super::segments::SegmentReader;
 use super::sizes::LogSizes;
 use super::summary::{LogSummary, committed_in_log};
-use super::tail::Tail;
+use super::tail::TailCache;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{LogId, Vote};
 use crate::storage::commit_times::EntryTimes;
@@ -40,7 +40,7 @@ pub(super) struct InMemoryLog {
     pub(super) last_purged: Option<LogId>,
     pub(super) last: Option<LogId>,
     pub(super) durable_index: u64,
-    pub(super) tail: Tail,
+    pub(super) tail: TailCache,
     pub(super) sizes: LogSizes,
     pub(super) failure_reason: Option<String>,
     /// The last index of each uncommitted append that this node made as the leader, with the time of the append.
@@ -61,7 +61,7 @@ impl SharedLog {
                 last_purged: opened.last_purged,
                 last,
                 durable_index,
-                tail: Tail::new(tail_bytes_max),
+                tail: TailCache::new(tail_bytes_max),
                 sizes: opened.sizes,
                 failure_reason: None,
                 append_times: VecDeque::new(),

@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entries_to_purge_are_counted_from_the_end() {
+    fn the_purge_index_keeps_the_newest_entries_that_fit_the_byte_limit() {
         let sizes = large_entry_sizes(10);
         let one = BUCKET_BYTES;
         for (bytes_max, last_to_go) in [(10 * one, 0), (10 * one - 1, 1), (3 * one, 7), (one, 9), (one - 1, 9)] {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn purged_and_truncated_entries_do_not_count() {
+    fn purged_and_truncated_entries_do_not_count_towards_the_log_size() {
         let mut sizes = large_entry_sizes(10);
         let one = BUCKET_BYTES;
         sizes.purge(4);

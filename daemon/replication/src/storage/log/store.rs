@@ -3,14 +3,14 @@
 //! The values that openraft may read back at once (the vote, the end of the log) are kept in memory. They change before the writer thread
 //! receives the change, so a reader never sees less than was submitted.
 
-use super::change::Change;
+use super::change::LogChange;
 use super::election_grace::ElectionGrace;
 use super::segments::SegmentReader;
 use super::shared::SharedLog;
 use super::tail::memory_bytes;
 use super::writer::WriterOp;
 use crate::raft_types::{Entry, EntryPayload, IOFlushed, LogId, LogState, TypeConfig, Vote};
-use crate::storage::env::FileUse;
+use crate::storage::env::FileSpaceUsage;
 use crate::storage::identity::Identity;
 use crate::systemd::WatchedThread;
 use konsul_api::number::to_u64;
@@ -42,7 +42,7 @@ pub struct LogReader {
 impl LogStore {
     /// Writes the identity of this node durably.
     pub(in crate::storage) async fn put_identity(&self, identity: &Identity) -> io::Result<()> {
-        self.write_and_wait(Change::Identity(identity.encode())).await
+        self.write_and_wait(LogChange::Identity(identity.encode())).await
     }
 
     /// Returns the entries `[start, end)`: at least one, and at most `bytes_max` bytes. Returns `None` if the first entry is no longer in
@@ -94,8 +94,8 @@ impl LogStore {
     }
 
     /// Returns how much of the log's files is in use. Space that was written ahead of use counts as free.
-    pub fn file_use(&self) -> FileUse {
-        self.shared.disk_reader.get().map_or_else(FileUse::default, SegmentReader::file_use)
+    pub fn file_use(&self) -> FileSpaceUsage {
+        self.shared.disk_reader.get().map_or_else(FileSpaceUsage::default, SegmentReader::file_use)
     }
 
     /// Returns whether a write waits for space on the disk.
@@ -111,10 +111,10 @@ impl LogStore {
     /// Writes everything that is still only in memory, then ends the writer thread.
     pub async fn close(&self) -> io::Result<()> {
         self.stop_waiting_for_space();
-        self.write_and_wait(Change::Close).await
+        self.write_and_wait(LogChange::Close).await
     }
 
-    pub(super) async fn write_and_wait(&self, change: Change) -> io::Result<()> {
+    pub(super) async fn write_and_wait(&self, change: LogChange) -> io::Result<()> {
         let (reply, response) = oneshot::channel();
         self.send(WriterOp::Write { change, reply })?;
         response.await.map_err(|_| self.writer_stopped_error())?
@@ -158,7 +158,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.shared.election_grace.flush_vote(vote.leader_id.term, self.write_and_wait(Change::Vote(vote))).await?;
+        self.shared.election_grace.flush_vote(vote.leader_id.term, self.write_and_wait(LogChange::Vote(vote))).await?;
         self.shared.lock().vote = Some(vote);
         Ok(())
     }
@@ -200,7 +200,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             inner.append_times.clear();
             inner.last = last_log_id.min(inner.last).max(inner.last_purged);
         }
-        self.write_and_wait(Change::Truncate(last_log_id)).await?;
+        self.write_and_wait(LogChange::Truncate(last_log_id)).await?;
         // The durable index changes only now: until the flush, the writer may still report older entries as durable.
         let mut inner = self.shared.lock();
         inner.durable_index = inner.durable_index.min(last_log_id.map_or(0, |id| id.index));
@@ -215,7 +215,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             inner.tail.purge(log_id.index);
             inner.sizes.purge(log_id.index);
         }
-        self.send(WriterOp::WriteNoWait(Change::Purge(log_id)))
+        self.send(WriterOp::WriteNoWait(LogChange::Purge(log_id)))
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 /// A contiguous run of entries up to the last one.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct TailCache {
     entries: VecDeque<Entry>,
     bytes: usize,
     bytes_max: usize,
@@ -23,9 +23,9 @@ pub(in crate::storage) fn memory_bytes(entry: &Entry) -> usize {
     }
 }
 
-impl Tail {
-    pub(super) fn new(bytes_max: usize) -> Tail {
-        Tail { entries: VecDeque::new(), bytes: 0, bytes_max }
+impl TailCache {
+    pub(super) fn new(bytes_max: usize) -> TailCache {
+        TailCache { entries: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Returns the index of the oldest entry in memory.
@@ -113,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_not_durable_stay_whatever_the_budget() {
-        let mut tail = Tail::new(0);
+    fn the_tail_keeps_unflushed_entries_even_beyond_its_byte_budget() {
+        let mut tail = TailCache::new(0);
         (5..10).for_each(|i| tail.push(entry(i)));
         tail.shrink(6);
         assert_eq!(tail.first_index(), Some(7));
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_range_is_cut_at_the_byte_budget_but_never_empty() {
-        let mut tail = Tail::new(usize::MAX);
+        let mut tail = TailCache::new(usize::MAX);
         (1..=5).for_each(|i| tail.push(entry(i)));
         assert_eq!(indexes(&tail.range(2, 6, 1)), [2]);
         assert_eq!(indexes(&tail.range(2, 6, 2 * memory_bytes(&entry(0)))), [2, 3]);

@@ -99,7 +99,7 @@ async fn a_log_is_unchanged_after_reopening() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_of_an_old_cluster_moves_into_segments() {
+async fn a_log_in_the_old_format_is_converted_to_segments() {
     let (new, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut storage = open(new.path());
     fill(&mut storage).await;
@@ -207,7 +207,7 @@ async fn a_commit_index_ahead_of_the_log_does_not_keep_a_node_from_starting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn segments_that_were_purged_are_used_again() {
+async fn purged_segments_are_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut storage = open(dir.path());
     storage.become_member(identity()).await.unwrap();

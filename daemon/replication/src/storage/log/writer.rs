@@ -3,7 +3,7 @@
 //! The thread takes the operations that wait in its queue, writes them with one flush, and then answers all of them. There is no timer: a
 //! batch forms while the previous one is flushed.  Knows nothing about: what an entry means, who leads, how the log lies on disk.
 
-use super::change::Change;
+use super::change::LogChange;
 use super::disk::DiskLog;
 use super::shared::SharedLog;
 use super::tail::memory_bytes;
@@ -22,11 +22,11 @@ pub(super) enum WriterOp {
     },
     /// A change whose caller waits for the flush.
     Write {
-        change: Change,
+        change: LogChange,
         reply: oneshot::Sender<io::Result<()>>,
     },
     /// A change whose caller does not wait.
-    WriteNoWait(Change),
+    WriteNoWait(LogChange),
     /// No change. The supervisor checks that the thread answers.
     LivenessProbe,
 }
@@ -52,7 +52,7 @@ enum Completion {
 /// The operations that one write combines.
 #[derive(Default)]
 struct WriteBatch {
-    changes: Vec<Change>,
+    changes: Vec<LogChange>,
     completions: Vec<Completion>,
     op_count: u64,
     entry_count: usize,
@@ -115,7 +115,7 @@ impl LogWriter {
         }
     }
 
-    fn write(&mut self, changes: &[Change]) -> io::Result<()> {
+    fn write(&mut self, changes: &[LogChange]) -> io::Result<()> {
         if let Some(reader) = self.log.write(changes, &self.shared.writer_status)? {
             self.shared.set_reader(reader);
         }
@@ -133,10 +133,10 @@ impl LogWriter {
         // The commit index costs nothing, because it is added to a write that happens anyway. It is never ahead of the entries: those of a
         // long queue may be written later, or not at all if the machine stops.
         if let Some(committed) = self.shared.take_unwritten_commit(self.last_log_id) {
-            collected.changes.push(Change::Committed(committed));
+            collected.changes.push(LogChange::Committed(committed));
         }
         if collected.closes_log {
-            collected.changes.push(Change::Close);
+            collected.changes.push(LogChange::Close);
         }
         collected
     }
@@ -148,7 +148,7 @@ impl LogWriter {
                 collected.completions.push(Completion::Flushed(on_flushed));
                 collected.entry_count += entries.len();
                 collected.bytes += entries.iter().map(memory_bytes).sum::<usize>();
-                Change::Append(entries)
+                LogChange::Append(entries)
             }
             WriterOp::Write { change, reply: on_flushed } => {
                 collected.completions.push(Completion::Reply(on_flushed));
@@ -158,26 +158,26 @@ impl LogWriter {
             WriterOp::LivenessProbe => return,
         };
         match &mut change {
-            Change::Append(entries) => {
+            LogChange::Append(entries) => {
                 if let Some(last) = entries.last() {
                     collected.last_index = Some(last.log_id.index);
                     self.last_log_id = Some(last.log_id);
                 }
             }
-            Change::Truncate(after) => {
+            LogChange::Truncate(after) => {
                 *after = (*after).max(self.last_purged);
                 self.last_log_id = *after;
             }
-            Change::Purge(upto) => {
+            LogChange::Purge(upto) => {
                 self.last_purged = self.last_purged.max(Some(*upto));
                 self.last_log_id = self.last_log_id.max(Some(*upto));
             }
-            Change::Close => {
+            LogChange::Close => {
                 // Closing is written last, after the commit index.
                 collected.closes_log = true;
                 return;
             }
-            Change::Vote(_) | Change::Committed(_) | Change::Identity(_) => {}
+            LogChange::Vote(_) | LogChange::Committed(_) | LogChange::Identity(_) => {}
         }
         collected.changes.push(change);
     }

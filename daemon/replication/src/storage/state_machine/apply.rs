@@ -37,7 +37,7 @@ struct CommittedTxn {
     /// The index of the last one.
     last_index: Index,
     /// The number of entries at the beginning whose callers were answered before the commit.
-    acked_before_commit: usize,
+    entries_acked_before_commit: usize,
     /// One for each of the remaining entries.
     outcomes: Vec<Outcome>,
     times: CommandTimes,
@@ -84,12 +84,12 @@ impl StateStore {
             let write = |failed| self.apply_and_commit(current.store(), &mut pending, failed);
             let committed = self.generations.full_disk_retrier().write_with_retry(
                 &self.apply_progress,
-                || current.trim(),
+                || current.trim_data_file(),
                 write,
             )?;
             let CommittedTxn {
                 last_index,
-                acked_before_commit,
+                entries_acked_before_commit,
                 outcomes,
                 times,
                 changes,
@@ -107,7 +107,8 @@ impl StateStore {
             self.session_expiry.apply_changes(&changes.sessions);
             // The transaction is committed, so a caller that is answered now will read its own write.
             self.watches.publish(last_index, &changes);
-            let count = acked_before_commit + send_outcomes(&mut pending.items[acked_before_commit..], outcomes);
+            let count = entries_acked_before_commit
+                + send_outcomes(&mut pending.items[entries_acked_before_commit..], outcomes);
             pending.items.drain(..count);
             self.metrics.store_commit_seconds.observe(busy_time.as_secs_f64());
         }
@@ -137,7 +138,7 @@ impl StateStore {
             let Some(keys) = batch.change_count_if_kv_only().filter(|_| !has_membership) else {
                 break (last_index, outcomes);
             };
-            self.watches.mark_acked(last_index);
+            self.watches.mark_acked_before_commit(last_index);
             next.start += send_outcomes(&mut items[next.clone()], outcomes);
             let may_wait = failed == 0 && next.is_empty() && keys >= DELAYED_COMMIT_KEYS_MIN;
             busy_time += resumed.elapsed();
@@ -153,7 +154,7 @@ impl StateStore {
         busy_time += resumed.elapsed();
         Ok(CommittedTxn {
             last_index,
-            acked_before_commit: next.start,
+            entries_acked_before_commit: next.start,
             outcomes,
             times,
             changes,

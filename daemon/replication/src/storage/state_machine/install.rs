@@ -54,7 +54,7 @@ impl StateStore {
         let current = self.current.load_full();
         let mut batch = current.store().batch()?;
         batch.raise_lock_indexes(index)?;
-        commit_at(batch, meta)
+        commit_at_snapshot_position(batch, meta)
     }
 
     /// Fills a new state with the content of the snapshot, and uses it instead of the current one.
@@ -65,7 +65,11 @@ impl StateStore {
             self.record_version_error(&error);
             io::Error::other(error)
         })?;
-        fresh.store().batch().and_then(|batch| commit_at(batch, &verified.meta)).map_err(io::Error::other)?;
+        fresh
+            .store()
+            .batch()
+            .and_then(|batch| commit_at_snapshot_position(batch, &verified.meta))
+            .map_err(io::Error::other)?;
         let fresh = self.generations.sync_and_activate(fresh).map_err(io::Error::other)?;
         let keep = self.generations.path_of(&fresh);
         self.current.store(Arc::new(fresh));
@@ -85,7 +89,7 @@ impl StateStore {
         {
             // Incomplete content must not occupy the disk that it did not fit.
             let current = self.current.load();
-            current.trim();
+            current.trim_data_file();
             self.generations.remove_others(Some(&self.generations.path_of(&current))).map_err(io::Error::other)?;
             return Ok(false);
         }
@@ -99,7 +103,7 @@ impl StateStore {
 }
 
 /// Commits the batch with the position of the snapshot.
-fn commit_at(mut batch: Batch<'_>, meta: &SnapshotMeta) -> Result<(), StateError> {
+fn commit_at_snapshot_position(mut batch: Batch<'_>, meta: &SnapshotMeta) -> Result<(), StateError> {
     let Some(last) = meta.last_log_id else { return Ok(()) };
     let mut id = Writer::new();
     codec::put_log_id(&mut id, &last);

@@ -15,7 +15,7 @@ pub(super) type ApplyItem = (Entry, Option<ApplyResponder<TypeConfig>>);
 pub(super) type ApplyItems = Vec<ApplyItem>;
 
 /// Entries to apply. A job without entries is done when all earlier ones are committed.
-struct Job {
+struct ApplyJob {
     items: ApplyItems,
     reply: oneshot::Sender<io::Result<()>>,
 }
@@ -23,14 +23,14 @@ struct Job {
 /// Sends jobs to the apply thread, which ends when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct JobSender {
-    queue: mpsc::SyncSender<Job>,
+    queue: mpsc::SyncSender<ApplyJob>,
     thread: Thread,
     progress: Arc<ProgressCounters>,
 }
 
 /// The jobs of the apply thread.
 pub(super) struct JobReceiver {
-    queue: mpsc::Receiver<Job>,
+    queue: mpsc::Receiver<ApplyJob>,
     /// The sender of the newest job, while it waits.
     pending_reply: Option<oneshot::Sender<io::Result<()>>>,
     progress: Arc<ProgressCounters>,
@@ -58,7 +58,7 @@ impl JobSender {
         let (reply, response) = oneshot::channel();
         let ended = || io::Error::other("the apply thread has ended");
         self.progress.count_request();
-        self.queue.send(Job { items, reply }).map_err(|_| ended())?;
+        self.queue.send(ApplyJob { items, reply }).map_err(|_| ended())?;
         self.thread.unpark();
         response.await.map_err(|_| ended())?
     }
@@ -73,7 +73,7 @@ impl JobSender {
         let JobSender { queue, progress, .. } = self.clone();
         let poke = move || {
             progress.count_request();
-            if queue.try_send(Job { items: ApplyItems::new(), reply: oneshot::channel().0 }).is_err() {
+            if queue.try_send(ApplyJob { items: ApplyItems::new(), reply: oneshot::channel().0 }).is_err() {
                 progress.count_completed(1);
             }
         };
@@ -84,7 +84,7 @@ impl JobSender {
 impl JobReceiver {
     /// Waits for the next job. Returns `None` if the node stops.
     pub(super) fn next(&mut self) -> Option<ApplyItems> {
-        let Job { items, reply } = self.queue.recv().ok()?;
+        let ApplyJob { items, reply } = self.queue.recv().ok()?;
         self.pending_reply = Some(reply);
         Some(items)
     }
@@ -95,7 +95,7 @@ impl JobReceiver {
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !is_needed()) {
             self.send_reply(Ok(()));
             match self.queue.try_recv() {
-                Ok(Job { items, reply }) => {
+                Ok(ApplyJob { items, reply }) => {
                     // The supervisor sees one unfinished job until the commit.
                     self.progress.count_completed(1);
                     self.pending_reply = Some(reply);

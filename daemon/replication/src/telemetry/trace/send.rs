@@ -150,7 +150,7 @@ mod tests {
     use opentelemetry_proto::tonic::collector::trace::v1::ExportTracePartialSuccess;
 
     #[test]
-    fn the_collector_may_reject_some_of_the_spans() {
+    fn a_collector_response_with_rejected_spans_or_a_failure_status_is_an_error() {
         let response = |rejected_spans| {
             let partial_success = Some(ExportTracePartialSuccess { rejected_spans, error_message: String::new() });
             Bytes::from(ExportTraceServiceResponse { partial_success }.encode_to_vec())

@@ -147,7 +147,7 @@ impl ListDocument {
             position.last_key = after;
             return Ok(ControlFlow::Break(()));
         }
-        for entry in view.kv_after(prefix, after.as_deref())? {
+        for entry in view.kv_entries_after(prefix, after.as_deref())? {
             let entry = entry?;
             if !self.guard.may_see_key(entry.key) {
                 continue;

@@ -225,7 +225,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     let ImportedAuthMethod { mut method } =
         if request.query.has(IMPORTED_PARAM) { object::parse_body(&text)? } else { ImportedAuthMethod::default() };
     // The client of a method that could not be imported keeps its token, but cannot log out.
-    if !method.is_empty() && current_view(context).await?.acl_method(&method)?.is_none() {
+    if !method.is_empty() && current_view(context).await?.acl_auth_method(&method)?.is_none() {
         method.clear();
     }
     create_token(context, request, &wanted, method).await
@@ -397,7 +397,7 @@ pub(super) async fn list_by_permission(context: &MemberContext, request: &ApiReq
         }
         for row in rows {
             let secret = (row.accessor != ANONYMOUS_ACCESSOR).then_some(&row.secret_hash);
-            let Some(holder) = view.acl_resolve(secret, &datacenter)? else { continue };
+            let Some(holder) = view.resolve_acl_token(secret, &datacenter)? else { continue };
             let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
             if is_valid && holder.permissions.allows(resource, &name, level) {
                 tokens.push(Token { secret_id: String::new(), ..to_api(view, &row)? });

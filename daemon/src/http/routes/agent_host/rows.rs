@@ -18,7 +18,8 @@ use hyper::header::HeaderValue;
 use konsul_api::text::hex;
 use konsul_api::time::millis;
 use konsul_state::{
-    AclMode, CatalogWrite, Command, HostRows, Index, Level, Node, Origin, Registration, Resource, SERF_HEALTH, View,
+    AclMode, CatalogWrite, Command, HostRows, Index, Level, Node, Registration, RegistrationOrigin, Resource,
+    SERF_HEALTH, View,
 };
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -226,8 +227,8 @@ fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> 
             let is_unchanged = if *skip_node_update { node.id.is_empty() } else { is_same };
             is_own(node.name)
                 && is_unchanged
-                && service.as_ref().is_none_or(|service| service.origin != Origin::Cluster)
-                && checks.iter().all(|check| check.origin != Origin::Cluster && !is_serf(check.id))
+                && service.as_ref().is_none_or(|service| service.origin != RegistrationOrigin::Cluster)
+                && checks.iter().all(|check| check.origin != RegistrationOrigin::Cluster && !is_serf(check.id))
         }
         CatalogWrite::Deregister(gone) => {
             let is_host = gone.service_id.is_empty() && gone.check_id.is_empty();
@@ -321,11 +322,11 @@ mod tests {
         let report = |node, check_id| {
             CatalogWrite::ReportCheck(CheckReport { node, check_id, status: CheckStatus::Passing, output: "" })
         };
-        let of_leader = Service { origin: Origin::Cluster, ..Service::default() };
+        let of_leader = Service { origin: RegistrationOrigin::Cluster, ..Service::default() };
         let table = [
-            (check("ttl", Origin::Agent), true),
-            (check("ttl", Origin::Cluster), false),
-            (check("SerfHealth", Origin::Agent), false),
+            (check("ttl", RegistrationOrigin::Agent), true),
+            (check("ttl", RegistrationOrigin::Cluster), false),
+            (check("SerfHealth", RegistrationOrigin::Agent), false),
             (own(Registration { skip_node_update: true, ..Registration::default() }), false),
             (own(Registration { service: Some(Service::default()), ..Registration::default() }), true),
             (own(Registration { service: Some(of_leader), ..Registration::default() }), false),

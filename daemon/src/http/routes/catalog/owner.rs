@@ -184,7 +184,7 @@ mod tests {
     use crate::storage::ScratchState;
     use CatalogVerb::{Cas, Delete, Set};
     use konsul_state::{
-        Check, CheckStatus, Command, CommandTimes, FormCluster, Index, Node, Origin, Outcome, Service,
+        Check, CheckStatus, Command, CommandTimes, FormCluster, Index, Node, Outcome, RegistrationOrigin, Service,
         VERSION_OF_SESSIONS, prepend_times,
     };
 
@@ -229,30 +229,30 @@ mod tests {
         }
 
         /// Returns the owner of the service, and the owner and the job of the check.
-        fn owners(&self) -> (Origin, Origin, String) {
+        fn owners(&self) -> (RegistrationOrigin, RegistrationOrigin, String) {
             let view = self.scratch.store().view().unwrap();
             let check = view.check("n1", "c").unwrap().unwrap().value;
             (view.service("n1", "db").unwrap().unwrap().value.origin, check.origin, check.agent_run_spec.to_owned())
         }
     }
 
-    fn service(verb: CatalogVerb, tag: &str, origin: Origin) -> TxnOp<'_> {
+    fn service(verb: CatalogVerb, tag: &str, origin: RegistrationOrigin) -> TxnOp<'_> {
         let service = Service { id: "db", name: "db", tags: Some(vec![tag]), origin, ..Service::default() };
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node: "n1", service } })
     }
 
-    fn check(verb: CatalogVerb, agent_run_spec: &str, origin: Origin) -> TxnOp<'_> {
+    fn check(verb: CatalogVerb, agent_run_spec: &str, origin: RegistrationOrigin) -> TxnOp<'_> {
         let status = if agent_run_spec.is_empty() { CheckStatus::Passing } else { CheckStatus::Critical };
         let check = Check { node: "n1", id: "c", service_id: "db", status, agent_run_spec, origin, ..Check::default() };
         TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Check(check) })
     }
 
     fn host_ops(job: &str) -> [TxnOp<'_>; 2] {
-        [service(Set, "replica", Origin::ConfigFile), check(Set, job, Origin::Agent)]
+        [service(Set, "replica", RegistrationOrigin::ConfigFile), check(Set, job, RegistrationOrigin::Agent)]
     }
 
     fn client_ops() -> [TxnOp<'static>; 2] {
-        [service(Set, "primary", Origin::Catalog), check(Set, "", Origin::Catalog)]
+        [service(Set, "primary", RegistrationOrigin::Catalog), check(Set, "", RegistrationOrigin::Catalog)]
     }
 
     #[test]
@@ -261,8 +261,8 @@ mod tests {
         state.write(&host_ops("job")).unwrap();
         let twice = [client_ops(), client_ops()].concat();
         assert_eq!(state.write_as_client(&twice, &[]).unwrap().unwrap().len(), 4);
-        assert_eq!(state.owners(), (Origin::ConfigFile, Origin::Agent, "job".to_owned()));
-        let stale = [service(Set, "a", Origin::Catalog), check(Cas(1), "", Origin::Catalog)];
+        assert_eq!(state.owners(), (RegistrationOrigin::ConfigFile, RegistrationOrigin::Agent, "job".to_owned()));
+        let stale = [service(Set, "a", RegistrationOrigin::Catalog), check(Cas(1), "", RegistrationOrigin::Catalog)];
         let failures = state.write_as_client(&stale, &[]).unwrap().unwrap_err();
         assert_eq!(failures.iter().map(|failure| failure.op_index).collect::<Vec<_>>(), [1]);
     }
@@ -272,19 +272,19 @@ mod tests {
         let mut state = TestState::new();
         for job in ["created", "changed"] {
             assert!(state.write_as_client(&client_ops(), &host_ops(job)).is_none(), "{job}");
-            assert_eq!(state.owners(), (Origin::ConfigFile, Origin::Agent, job.to_owned()));
+            assert_eq!(state.owners(), (RegistrationOrigin::ConfigFile, RegistrationOrigin::Agent, job.to_owned()));
         }
-        assert!(state.write_as_client(&client_ops(), &[service(Delete, "", Origin::Catalog)]).is_none());
+        assert!(state.write_as_client(&client_ops(), &[service(Delete, "", RegistrationOrigin::Catalog)]).is_none());
     }
 
     #[test]
     fn new_rows_and_rows_that_the_transaction_deletes_first_belong_to_the_client() {
         let mut state = TestState::new();
-        let of_catalog = (Origin::Catalog, Origin::Catalog, String::new());
+        let of_catalog = (RegistrationOrigin::Catalog, RegistrationOrigin::Catalog, String::new());
         state.write_as_client(&[client_ops(), client_ops()].concat(), &[]).unwrap().unwrap();
         assert_eq!(state.owners(), of_catalog);
         state.write(&host_ops("job")).unwrap();
-        let anew = [&[service(Delete, "", Origin::Catalog)][..], &client_ops()].concat();
+        let anew = [&[service(Delete, "", RegistrationOrigin::Catalog)][..], &client_ops()].concat();
         state.write_as_client(&anew, &[]).unwrap().unwrap();
         assert_eq!(state.owners(), of_catalog);
     }

@@ -15,7 +15,7 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
 .handler(Handler::OnMember(|context, request, _| Box::pin(compare(context, request))))];
 
 async fn compare(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let comparison = context.cluster.consensus.comparison().compare().await.map_err(ApiError::CompareStates)?;
+    let comparison = context.cluster.consensus.state_comparer().compare().await.map_err(ApiError::CompareStates)?;
     Ok(request.respond_json(&to_api(comparison)))
 }
 

@@ -25,7 +25,7 @@ use konsul_api::join_token::{
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
 use konsul_state::{
-    AgentHost, AuditId, CreateJoinToken, JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED,
+    AgentHost, AuditId, CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED,
     JoinRole as StateRole, JoinTokenRefusal, RevokeJoinToken, Row,
 };
 use ring::rand::SystemRandom;
@@ -141,7 +141,7 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
     let token = token::generate(purpose, contact_addresses(context), &SystemRandom::new())
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
-    let expires_ms = options.ttl.map_or(JOIN_TOKEN_UNTIL_REVOKED, |ttl| created_ms.saturating_add(millis(ttl)));
+    let expires_ms = options.ttl.map_or(JOIN_TOKEN_NO_EXPIRY, |ttl| created_ms.saturating_add(millis(ttl)));
     let (who, from) = (context.audit_name(request), request.client.to_string());
     let origin = audit::format_origin(&from, &context.host.node_name);
     let create = CreateJoinToken {
@@ -181,7 +181,7 @@ fn to_api(token: &Token, options: &NewJoinToken, expires_ms: u64) -> JoinTokenRe
 
 /// Returns the end of a token; `None`: it is valid until it is revoked.
 fn format_expiry(expires_ms: u64) -> Option<String> {
-    (expires_ms != JOIN_TOKEN_UNTIL_REVOKED).then(|| rfc3339(expires_ms))
+    (expires_ms != JOIN_TOKEN_NO_EXPIRY).then(|| rfc3339(expires_ms))
 }
 
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
@@ -290,7 +290,7 @@ async fn list_audit_rows(context: &MemberContext, request: &ApiRequest<'_>) -> A
     }
     let after = request.query.first("after").map(parse_audit_id).transpose()?;
     let view = context.requested_view(request.options).await?;
-    let rows = view.audit(after, usize::try_from(limit).expect("at most ten thousand"))?;
+    let rows = view.audit_rows(after, usize::try_from(limit).expect("at most ten thousand"))?;
     let row = |row: &konsul_state::AuditRow<'_>| {
         let (from, node) = audit::split_origin(row.event.client_address);
         AuditRow {

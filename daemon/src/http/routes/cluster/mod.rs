@@ -20,7 +20,7 @@ use crate::http::route::{Handler, Method, ReadParams, RequestBody, Route, RouteB
 use crate::raft;
 use crate::telemetry::chain;
 use condition::ClusterHealth;
-use konsul_api::ca::OwnCertificate;
+use konsul_api::ca::NodeCertificateInfo;
 use konsul_api::cluster::{
     AgentCounts, ClusterStatus, DigestResponse, Leader, LeaderTransferRequest, LeaderTransferResponse, Listener,
     Member, NodeStatus, Role, SnapshotResponse,
@@ -165,7 +165,7 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     let newest = consensus.state().view().and_then(|view| view.last_command_times()).map_or(0, |times| times.wall_ms);
     described.node.newest_write = (newest > 0).then(|| rfc3339(newest));
     described.node.warnings = certificates.warnings();
-    described.node.certificate = certificates.certificate().map(|own| OwnCertificate {
+    described.node.certificate = certificates.certificate().map(|own| NodeCertificateInfo {
         not_before: rfc3339(own.info.validity.not_before_ms),
         not_after: rfc3339(own.info.validity.not_after_ms),
         expires_in_s: own.expires_in.as_secs(),

@@ -56,7 +56,7 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
             page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
         let now_ms = context.host.clock.wall().as_millis();
         // The leader may have changed meanwhile. The list is useful even without the times.
-        let left = context.cluster.consensus.sessions().remaining_ttls(&ids).await.unwrap_or_default();
+        let left = context.cluster.consensus.session_renewer().remaining_ttls(&ids).await.unwrap_or_default();
         for (session, left) in page.sessions.iter_mut().zip(left) {
             session.expires_in_ms = left.map(millis);
             session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));

@@ -9,7 +9,7 @@ use crate::http::protocol::upload::Upload;
 use crate::issuer::{Client, ClientChange};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use konsul_api::identity::{Client as Shown, ClientRequest, DeleteResponse};
+use konsul_api::identity::{DeleteResponse, TenantClient as Shown, TenantClientRequest};
 use konsul_api::time::rfc3339;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -60,7 +60,7 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
     Ok(request.respond_json(&clients.iter().map(|(id, client)| to_api(id, client)).collect::<Vec<_>>()))
 }
 
-fn to_change(ClientRequest { audiences, scopes, enabled }: ClientRequest) -> ClientChange {
+fn to_change(TenantClientRequest { audiences, scopes, enabled }: TenantClientRequest) -> ClientChange {
     ClientChange { audiences, scopes, is_enabled: enabled }
 }
 

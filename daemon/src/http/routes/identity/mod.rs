@@ -13,7 +13,7 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::issuer::IssuerError;
 use crate::telemetry::chain;
-use konsul_api::identity::{ClientRequest, KeyRotationRequest, TenantRequest};
+use konsul_api::identity::{KeyRotationRequest, TenantClientRequest, TenantRequest};
 use konsul_state::Resource;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -50,11 +50,11 @@ pub(crate) const ROUTES: &[Route] = &[
         "Create a client; only this response contains its secret",
     )
     .params(&[CLIENT, PRETTY])
-    .body(RequestBody::json::<ClientRequest>())
+    .body(RequestBody::json::<TenantClientRequest>())
     .handler(Handler::OnMember(|context, request, body| Box::pin(client::create(context, request, body)))),
     write_route(Method::Put, "/v1/identity/client/{client}", "Change the audiences and scopes of a client")
         .params(&[CLIENT, PRETTY])
-        .body(RequestBody::json::<ClientRequest>())
+        .body(RequestBody::json::<TenantClientRequest>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(client::update(context, request, body)))),
     write_route(Method::Delete, "/v1/identity/client/{client}", "Delete a client")
         .params(&[CLIENT, PRETTY])
@@ -104,7 +104,7 @@ impl Object<'_> for KeyRotationRequest {
     }
 }
 
-impl Object<'_> for ClientRequest {
+impl Object<'_> for TenantClientRequest {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field(
             "audiences",

@@ -151,7 +151,7 @@ async fn check_undoable(
         }
     }
     let now = consensus.state().cluster_clock().now();
-    let refusal = consensus.view(&permit)?.kv_deletion_refusal(deleted, now.cluster_ms)?;
+    let refusal = consensus.view(&permit)?.kv_retention_refusal(deleted, now.cluster_ms)?;
     refusal.map_or(Ok(()), |text| Err(ApiError::conflict(text)))
 }
 

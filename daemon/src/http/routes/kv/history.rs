@@ -268,7 +268,7 @@ mod tests {
     use super::*;
     use crate::http::HttpLimits;
     use crate::storage::ScratchState;
-    use konsul_api::acl::{AgentPermissions, AgentRule};
+    use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
     use konsul_state::{Command, FormCluster, KvWrite, VERSION_OF_AGENTS};
 
     #[test]
@@ -292,9 +292,11 @@ mod tests {
         let limits = LiveLimits::new(HttpLimits::unlimited());
         let seen = |readable: &str, path: &str| {
             let (resource, level) = ("key".to_owned(), "read".to_owned());
-            let rule = AgentRule { resource, name: readable.to_owned(), is_prefix: true, level };
-            let guard =
-                Guard::from_agent_permissions(&AgentPermissions { rules: vec![rule], ..AgentPermissions::default() });
+            let rule = AgentEnforcedRule { resource, name: readable.to_owned(), is_prefix: true, level };
+            let guard = Guard::from_agent_permissions(&AgentEnforcedPermissions {
+                rules: vec![rule],
+                ..AgentEnforcedPermissions::default()
+            });
             let list_range = Some(ListRange { limit: 9, before_change: None, since_ms: 0, is_grouped: false });
             let query =
                 HistoryQuery { path: path.as_bytes().into(), list_range, wants_full_values: false, pretty: false };

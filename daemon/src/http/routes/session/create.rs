@@ -5,7 +5,7 @@ use crate::go_format::json::{Kind, Value};
 use crate::go_format::object::{
     self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, read_default_scope_name,
 };
-use konsul_state::{Behavior, SERF_HEALTH, Session};
+use konsul_state::{SERF_HEALTH, Session, SessionBehavior};
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -40,7 +40,7 @@ impl Default for NewSession {
             name: String::new(),
             node: None,
             lock_delay: LOCK_DELAY_DEFAULT,
-            behavior: Behavior::Release.api_name().to_owned(),
+            behavior: SessionBehavior::Release.api_name().to_owned(),
             ttl: String::new(),
             checks: vec![SERF_HEALTH.to_owned()],
             node_checks: vec![SERF_HEALTH.to_owned()],
@@ -118,8 +118,8 @@ impl NewSession {
             return Err("Must provide Node".to_owned());
         }
         let behavior = match self.behavior.as_str() {
-            "" | "release" => Behavior::Release,
-            "delete" => Behavior::Delete,
+            "" | "release" => SessionBehavior::Release,
+            "delete" => SessionBehavior::Delete,
             other => return Err(format!("Invalid Behavior setting '{other}'")),
         };
         let of_services = self.service_checks.as_ref();
@@ -187,7 +187,7 @@ mod tests {
             let checked = session.validate([1; 16], TTL_MIN).unwrap();
             assert_eq!((checked.node, checked.lock_delay_ns, checked.ttl_ms), ("n1", 15_000_000_000, 0), "{body}");
             assert_eq!((checked.checks.len(), checked.node_checks), (0, vec!["serfHealth"]), "{body}");
-            assert_eq!((checked.behavior, checked.service_checks), (Behavior::Release, None), "{body}");
+            assert_eq!((checked.behavior, checked.service_checks), (SessionBehavior::Release, None), "{body}");
         }
     }
 

@@ -120,7 +120,9 @@ async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         Some(session) = authorize_stale_renewal(context, request, id) => Some(session),
     };
     let renewed = match session {
-        Some(RenewableSession { session: shown, has_ttl }) if !has_ttl || consensus.sessions().renew(id).await? => {
+        Some(RenewableSession { session: shown, has_ttl })
+            if !has_ttl || consensus.session_renewer().renew(id).await? =>
+        {
             Some(shown)
         }
         Some(_) | None => None,
@@ -154,7 +156,7 @@ async fn authorize_stale_renewal(
     request: &ApiRequest<'_>,
     id: [u8; 16],
 ) -> Option<RenewableSession> {
-    let taken = context.cluster.consensus.sessions().revocation_if_behind().await;
+    let taken = context.cluster.consensus.session_renewer().revocation_index_once_behind().await;
     let view = context.view(Consistency::Stale).await.ok()?;
     if view.revocation_index().ok()? < taken {
         return None;

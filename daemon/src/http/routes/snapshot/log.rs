@@ -64,7 +64,7 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
         return Err(ApiError::not_found("the cluster was recovered after this entry; save an archive"));
     }
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
-    consensus.watches().until_acked_applied().await;
+    consensus.watches().until_acked_writes_visible().await;
     let something = consensus.watches().until_applied(Index::new(after + 1));
     let waited = tokio::select! {
         waited = timeout(every, something) => waited.is_ok(),

@@ -14,7 +14,7 @@ mod stamp;
 pub use forget::{EXCLUSIONS_MAX, ForgetHistory};
 pub(crate) use read::check_change_readable;
 pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
-pub(crate) use stamp::{check_record_readable, restored_stamp};
+pub(crate) use stamp::{check_record_readable, stamp_for_restored_value};
 
 use super::record::RecordParts;
 use crate::author::KeepHistory;
@@ -49,11 +49,11 @@ const INDEX_BYTES: usize = 8;
 pub(super) struct HistoryEffect {
     /// The encoded stamp of the new value; empty before cluster version 4.
     pub(super) stamp: Vec<u8>,
-    pub(super) previous: PreviousState,
+    pub(super) previous: PreviousKeyState,
 }
 
 /// The previous state of a key that a write ended.
-pub(super) enum PreviousState {
+pub(super) enum PreviousKeyState {
     /// Nothing that is kept.
     NotRecorded,
     /// The absence of a new key.
@@ -61,7 +61,7 @@ pub(super) enum PreviousState {
     /// A value. This is the record of the key before the write.
     Value(Vec<u8>),
     /// A key that its author created a moment ago, at this index.
-    JustCreatedAt(u64),
+    JustCreatedAtIndex(u64),
 }
 
 /// Returns the effect of a write. `old` is the record of the key before it.
@@ -71,16 +71,16 @@ pub(super) fn effect_of_write(
     old: Option<&RecordParts<'_>>,
 ) -> Result<HistoryEffect, StateError> {
     if !w.history.is_on {
-        return Ok(HistoryEffect { stamp: Vec::new(), previous: PreviousState::NotRecorded });
+        return Ok(HistoryEffect { stamp: Vec::new(), previous: PreviousKeyState::NotRecorded });
     }
     let continued = old.map(|old| recent_same_author_stamp(w, old)).transpose()?.flatten();
     let previous = match old {
-        Some(_) if continued.is_some() => PreviousState::NotRecorded,
-        Some(old) if value_retention_refusal(old, 0, available_units(w)).is_none() => {
-            PreviousState::Value(old.record.to_vec())
+        Some(_) if continued.is_some() => PreviousKeyState::NotRecorded,
+        Some(old) if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
+            PreviousKeyState::Value(old.record.to_vec())
         }
-        None if available_units(w) > 0 => PreviousState::KeyAbsent,
-        Some(_) | None => PreviousState::NotRecorded,
+        None if available_budget_units(w) > 0 => PreviousKeyState::KeyAbsent,
+        Some(_) | None => PreviousKeyState::NotRecorded,
     };
     // Later changes by the same author continue the one that is kept.
     let change_index = continued.map_or_else(|| index.get(), |stamp| stamp.change_index);
@@ -91,16 +91,16 @@ pub(super) fn effect_of_write(
 }
 
 /// Returns what the deletion of a key ends.
-pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<PreviousState, StateError> {
+pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<PreviousKeyState, StateError> {
     if !w.history.is_on {
-        return Ok(PreviousState::NotRecorded);
+        return Ok(PreviousKeyState::NotRecorded);
     }
     Ok(match recent_same_author_stamp(w, old)?.filter(|stamp| stamp.change_index == old.head.create_index) {
-        Some(stamp) => PreviousState::JustCreatedAt(stamp.change_index),
-        None if value_retention_refusal(old, 0, available_units(w)).is_none() => {
-            PreviousState::Value(old.record.to_vec())
+        Some(stamp) => PreviousKeyState::JustCreatedAtIndex(stamp.change_index),
+        None if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
+            PreviousKeyState::Value(old.record.to_vec())
         }
-        None => PreviousState::NotRecorded,
+        None => PreviousKeyState::NotRecorded,
     })
 }
 
@@ -109,14 +109,14 @@ pub(super) fn record_change(
     w: &mut Writes<'_>,
     index: Index,
     key: &[u8],
-    ended: PreviousState,
+    ended: PreviousKeyState,
     kind: ChangeKind,
 ) -> Result<(), StateError> {
     match ended {
-        PreviousState::NotRecorded => Ok(()),
-        PreviousState::KeyAbsent => add_change(w, index, key, ChangeKind::Created, &[]),
-        PreviousState::Value(record) => add_change(w, index, key, kind, &record),
-        PreviousState::JustCreatedAt(created) => {
+        PreviousKeyState::NotRecorded => Ok(()),
+        PreviousKeyState::KeyAbsent => add_change(w, index, key, ChangeKind::Created, &[]),
+        PreviousKeyState::Value(record) => add_change(w, index, key, kind, &record),
+        PreviousKeyState::JustCreatedAtIndex(created) => {
             w.indexes.set(KV_CHANGES, index.get());
             let row = row_key(created, key);
             match change_kind_of_row(w, &row)? {
@@ -167,7 +167,7 @@ pub(super) fn retention_refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> R
         return Ok(tree_retention_refusal(w, path)?.map(refusal_message));
     }
     let old = w.tables.at(KV).get(&w.txn, path)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
-    Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_units(w))).map(refusal_message))
+    Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_budget_units(w))).map(refusal_message))
 }
 
 fn refusal_message(why: &str) -> String {
@@ -177,7 +177,7 @@ fn refusal_message(why: &str) -> String {
 /// Returns the reason why the values of a tree cannot all be kept.
 fn tree_retention_refusal(w: &Writes<'_>, prefix: &[u8]) -> Result<Option<&'static str>, StateError> {
     let records = w.tables.at(KV).scan_prefix(&w.txn, prefix)?.map(|record| Ok(record?.1));
-    values_retention_refusal(records, available_units(w))
+    values_retention_refusal(records, available_budget_units(w))
 }
 
 /// Returns the reason why the values in these records cannot all be kept.
@@ -208,7 +208,7 @@ fn value_retention_refusal(old: &RecordParts<'_>, units: u64, available: u64) ->
 impl View {
     /// Returns the reason why a deletion of these keys is refused because their values cannot all be kept now. `cluster_ms`: the cluster's
     /// time.
-    pub fn kv_deletion_refusal<'k>(
+    pub fn kv_retention_refusal<'k>(
         &self,
         keys: impl IntoIterator<Item = &'k [u8]>,
         cluster_ms: u64,
@@ -220,7 +220,7 @@ impl View {
     }
 }
 
-fn available_units(w: &Writes<'_>) -> u64 {
+fn available_budget_units(w: &Writes<'_>) -> u64 {
     w.history.budget.available_units(w.times.cluster_ms, w.history.keep_old_values)
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn check_record_readable(record: &[u8]) -> Result<(), DecodeError> {
 }
 
 /// Returns the encoded stamp of a value that a restore writes at `index`; empty before cluster version 4.
-pub(crate) fn restored_stamp(w: &Writes<'_>, index: Index) -> Vec<u8> {
+pub(crate) fn stamp_for_restored_value(w: &Writes<'_>, index: Index) -> Vec<u8> {
     if !w.history.is_on {
         return Vec::new();
     }

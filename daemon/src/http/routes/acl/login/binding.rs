@@ -106,7 +106,7 @@ pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Res
     let element = identity.to_string();
     let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
     let mut all = Vec::new();
-    for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
+    for row in view.acl_binding_rules()?.iter().filter(|row| row.value.method == method) {
         let selector = row.value.selector;
         let (bind_type, bind_name) = BindType::from_stored(&row.value);
         if !selector.is_empty() && !parse_selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
@@ -167,7 +167,7 @@ fn parse_bind_name(name: &str) -> Result<Vec<BindNamePart<'_>>, String> {
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
     let id = id_in_path(request.path_suffix).map_err(|_unknown| not_found_error())?;
-    let found = view.acl_binding(&id)?.ok_or_else(not_found_error)?;
+    let found = view.acl_binding_rule(&id)?.ok_or_else(not_found_error)?;
     read_response(context, request, &view, &to_api(&found))
 }
 
@@ -175,7 +175,7 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
     let view = view_after_blocking(context, request).await?;
     let method = request.query.non_empty("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
-        let rows = view.acl_bindings()?;
+        let rows = view.acl_binding_rules()?;
         let is_wanted = |method: &Vec<u8>, row: &Row<AclBindingRule<'_>>| method == row.value.method.as_bytes();
         let wanted = rows.iter().filter(|row| method.as_ref().is_none_or(|method| is_wanted(method, row)));
         Ok(wanted.map(to_api).collect())
@@ -197,7 +197,7 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
     }
-    if current_view(context).await?.acl_binding(&id)?.is_none() {
+    if current_view(context).await?.acl_binding_rule(&id)?.is_none() {
         return Err(ApiError::refused_500(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
     }
     store_rule(context, request, &wanted, id, false).await
@@ -244,11 +244,11 @@ async fn store_rule(
         bind_type,
         name: &name,
     };
-    let is_there = |view: &View| Ok(is_new || view.acl_binding(&id)?.is_some());
+    let is_there = |view: &View| Ok(is_new || view.acl_binding_rule(&id)?.is_some());
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::BindingRule(row), what, is_there).await?;
     let view = current_view(context).await?;
-    let found = view.acl_binding(&id)?.ok_or(ApiError::UnknownToken)?;
+    let found = view.acl_binding_rule(&id)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
 }
 

@@ -85,7 +85,7 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
     let token = to_api(&view, &row)?;
     drop(view);
     let is_there =
-        |view: &View| view.acl_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
+        |view: &View| view.acl_auth_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
     let changes = context.client_proposer(request).checked_at_apply().with_anonymous_caller();
     let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
     audited::log_without_audit_row(

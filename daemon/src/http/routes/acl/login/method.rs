@@ -87,7 +87,7 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
 
 /// Returns the auth method with this name, ready to verify tokens.
 pub(super) fn load(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
-    let Some(row) = view.acl_method(name)? else { return Ok(None) };
+    let Some(row) = view.acl_auth_method(name)? else { return Ok(None) };
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
     let method = Method::parse(&config).map_err(|why| ApiError::refused_500(format!("Invalid Auth Method: {why}")))?;
     Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.is_global)))
@@ -99,20 +99,20 @@ fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
-    let found = view.acl_method(name_in_path(request)?)?.ok_or_else(not_found_error)?;
+    let found = view.acl_auth_method(name_in_path(request)?)?.ok_or_else(not_found_error)?;
     read_response(context, request, &view, &to_api(&found))
 }
 
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
-    let rows = view.acl_methods()?;
+    let rows = view.acl_auth_methods()?;
     let without_config = |row| AuthMethod { config: Value::Null, ..to_api(row) };
     read_response(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted: AuthMethod = object::parse_body(&read_body(context, body).await?)?;
-    if current_view(context).await?.acl_method(&wanted.name)?.is_some() {
+    if current_view(context).await?.acl_auth_method(&wanted.name)?.is_some() {
         let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
         return Err(ApiError::refused_500(text));
     }
@@ -125,7 +125,7 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.name.is_empty() && wanted.name != name {
         return Err(ApiError::bad_request("Auth Method Name in URL and payload do not match"));
     }
-    if current_view(context).await?.acl_method(name)?.is_none() {
+    if current_view(context).await?.acl_auth_method(name)?.is_none() {
         return Err(ApiError::refused_500(format!("Invalid Auth Method: cannot find auth method {name}")));
     }
     store_method(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
@@ -178,11 +178,11 @@ async fn store_method(
         is_global: wanted.token_locality == LOCALITY_GLOBAL,
         config: &config,
     };
-    let is_there = |view: &View| Ok(is_new || view.acl_method(&wanted.name)?.is_some());
+    let is_there = |view: &View| Ok(is_new || view.acl_auth_method(&wanted.name)?.is_some());
     let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::AuthMethod(row), what, is_there).await?;
     let view = current_view(context).await?;
-    let found = view.acl_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
+    let found = view.acl_auth_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
 }
 

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_has_the_outcomes_of_its_parts_or_an_unknown_one() {
+    fn a_split_group_combines_the_outcomes_of_its_parts_and_is_unknown_if_only_some_committed() {
         let part = |places: &[usize]| GroupPart { command: Vec::new(), original_positions: places.to_vec() };
         let parts = [part(&[0, 2]), part(&[1])];
         let done = |index, outcome| AttemptResult::Done(Ok(Committed { index: Index::new(index), outcome }));

@@ -7,7 +7,7 @@ pub(super) struct NoWriteBypassesAcl;
 
 impl Invariant for NoWriteBypassesAcl {
     fn name(&self) -> &'static str {
-        "guarded_writes_are_judged"
+        "no_write_bypasses_acl"
     }
 
     fn check(&mut self, event: &Event) -> Result<(), String> {

@@ -4,14 +4,14 @@ use crate::event::{Event, Invariant};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub(super) struct WritesHaveIndexesOfTheirOwn {
+pub(super) struct WritesHaveDistinctIndexes {
     /// The number of the write, by key and index.
     write_by_key_and_index: BTreeMap<(String, u64), u64>,
 }
 
-impl Invariant for WritesHaveIndexesOfTheirOwn {
+impl Invariant for WritesHaveDistinctIndexes {
     fn name(&self) -> &'static str {
-        "writes_have_indexes_of_their_own"
+        "writes_have_distinct_indexes"
     }
 
     fn check(&mut self, event: &Event) -> Result<(), String> {

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use heed::{EnvFlags, EnvOpenOptions};
 use konsul_replication::clock::Timestamp;
-use konsul_replication::storage::{ClusterTime, SessionQueue};
+use konsul_replication::storage::{ClusterTime, SessionExpiryQueue};
 use konsul_state::{
-    AclMode, Command, CommandTimes, Digest, Index, KvWrite, Loader, Outcome, Record, SessionChange, StateError, Store,
-    View, prepend_times,
+    AclMode, Command, CommandTimes, Digest, Index, KvWrite, Outcome, Record, RecordLoader, SessionChange, StateError,
+    Store, View, prepend_times,
 };
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -23,7 +23,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tempfile::TempDir;
 
-pub(crate) type Raft = openraft::Raft<SimTypes, Machine>;
+pub(crate) type Raft = openraft::Raft<SimTypes, SimStateMachine>;
 type Payload = openraft::alias::EntryPayloadOf<SimTypes>;
 type SimSnapshot = openraft::alias::SnapshotOf<SimTypes, Arc<Records>>;
 
@@ -38,14 +38,14 @@ struct Inner {
     membership: StoredMembership,
     time: ClusterTime,
     /// The expiry times of sessions, with the term in which this node leads.
-    term_and_sessions: Option<(u64, SessionQueue)>,
+    term_and_sessions: Option<(u64, SessionExpiryQueue)>,
     /// The directory of `store`, which is deleted when this value is dropped.
     _dir: TempDir,
 }
 
 /// The state of a node. Cloned handles refer to the same one.
 #[derive(Clone)]
-pub(crate) struct Machine {
+pub(crate) struct SimStateMachine {
     node: u64,
     inner: Arc<Mutex<Inner>>,
     disk: Disk,
@@ -87,7 +87,7 @@ fn open_temp_store() -> io::Result<(Store, TempDir)> {
 
 fn store_from_records(records: &Records) -> io::Result<(Store, TempDir)> {
     let (store, dir) = open_temp_store()?;
-    let mut loader = Loader::new(&store).map_err(io::Error::other)?;
+    let mut loader = RecordLoader::new(&store).map_err(io::Error::other)?;
     for (table, key, value) in records {
         loader.put(Record { table: *table, key, value }).map_err(io::Error::other)?;
     }
@@ -95,16 +95,16 @@ fn store_from_records(records: &Records) -> io::Result<(Store, TempDir)> {
     Ok((store, dir))
 }
 
-impl Machine {
+impl SimStateMachine {
     /// Starts with the snapshot on the disk, or with an empty state.
-    pub(crate) fn start(node: u64, disk: Disk, oracle: Oracle, mutant: Mutant) -> io::Result<Machine> {
+    pub(crate) fn start(node: u64, disk: Disk, oracle: Oracle, mutant: Mutant) -> io::Result<SimStateMachine> {
         let inner = match disk.snapshot() {
             Some((meta, records)) => {
                 Inner::new(store_from_records(&records)?, meta.last_log_id, meta.last_membership, Timestamp::default())?
             }
             None => Inner::new(open_temp_store()?, None, StoredMembership::default(), Timestamp::default())?,
         };
-        Ok(Machine { node, inner: Arc::new(Mutex::new(inner)), disk, oracle, mutant, started_at: now() })
+        Ok(SimStateMachine { node, inner: Arc::new(Mutex::new(inner)), disk, oracle, mutant, started_at: now() })
     }
 
     /// Returns the time since this incarnation of the node began.
@@ -131,7 +131,7 @@ impl Machine {
             return Ok(Vec::new());
         };
         if inner.term_and_sessions.as_ref().is_none_or(|(of, _)| *of != term) {
-            let mut queue = SessionQueue::default();
+            let mut queue = SessionExpiryQueue::default();
             let view = inner.store.view()?;
             view.sessions()?.iter().for_each(|session| queue.add(session.value.id, session.value.ttl_ms, now));
             inner.term_and_sessions = Some((term, queue));
@@ -246,7 +246,7 @@ impl Machine {
             (inner.store.view()?, meta)
         };
         let mut records = Records::new();
-        view.records(|record| {
+        view.each_record(|record| {
             records.push((record.table, record.key.to_vec(), record.value.to_vec()));
             Ok::<(), StateError>(())
         })?;
@@ -254,7 +254,7 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<SimTypes> for Machine {
+impl RaftStateMachine<SimTypes> for SimStateMachine {
     type SnapshotData = Arc<Records>;
     type SnapshotBuilder = SimSnapshotBuilder;
 

@@ -1,6 +1,6 @@
 //! Requests between members that are not about consensus. This module transports them, and a `MemberService` interprets them.
 
-use super::messages::{Refusal, Request, ServiceResponse};
+use super::messages::{MemberServiceResponse, PeerRefusal, Request};
 use super::replica::{CallFailed, Peer, Replica};
 use crate::peer::CallError;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ pub struct RequestingMember {
 }
 
 /// Answers requests of members that are not about consensus.
-pub trait MemberService: Send + Sync {
+pub trait MemberRequestHandler: Send + Sync {
     fn respond(&self, from: RequestingMember, request: Bytes) -> impl Future<Output = Bytes> + Send;
 }
 
@@ -39,9 +39,9 @@ pub(super) async fn call_member(
 ) -> Result<Bytes, MemberCallError> {
     let name = peer.info.name.clone();
     match replica.call(peer, &Request::MemberService { request }, limit).await {
-        Ok(ServiceResponse(response)) => Ok(response),
+        Ok(MemberServiceResponse(response)) => Ok(response),
         Err(CallFailed::Transport(error)) => Err(MemberCallError::NoResponse { name, why: failure_cause(&error) }),
-        Err(CallFailed::Refused(Refusal::UnreadableRequest(why))) => {
+        Err(CallFailed::Refused(PeerRefusal::UnreadableRequest(why))) => {
             Err(MemberCallError::UnsupportedRequest { name, why })
         }
         Err(error) => Err(MemberCallError::UnsupportedRequest { name, why: error.to_string() }),

@@ -4,15 +4,15 @@ use crate::event::{Event, Invariant};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct DeletedTokensAreWorthNothing {
+pub(super) struct DeletedTokensAreRejected {
     deleted_tokens: BTreeSet<u64>,
     /// Uses that began after the deletion of their token, with that token.
     deleted_token_by_use: BTreeMap<u64, u64>,
 }
 
-impl Invariant for DeletedTokensAreWorthNothing {
+impl Invariant for DeletedTokensAreRejected {
     fn name(&self) -> &'static str {
-        "deleted_tokens_are_worth_nothing"
+        "deleted_tokens_are_rejected"
     }
 
     fn check(&mut self, event: &Event) -> Result<(), String> {

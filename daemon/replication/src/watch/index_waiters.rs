@@ -27,7 +27,7 @@ pub(super) struct IndexWaiters {
 struct Queue {
     next_ticket: u64,
     /// The thread that may delay a commit until a task waits for it.
-    committer: Option<Thread>,
+    apply_thread: Option<Thread>,
     by_index: BTreeMap<(u64, u64), oneshot::Sender<()>>,
 }
 
@@ -64,19 +64,19 @@ impl IndexWaiters {
         reached.await.unwrap_or(());
     }
 
-    pub(super) fn set_committer(&self, thread: Thread) {
-        lock(&self.queue).committer = Some(thread);
+    pub(super) fn set_apply_thread(&self, thread: Thread) {
+        lock(&self.queue).apply_thread = Some(thread);
     }
 
     pub(super) fn is_awaited(&self, index: Index) -> bool {
         self.lowest_awaited_index.load(Ordering::SeqCst) <= index.get()
     }
 
-    pub(super) fn mark_acked(&self, index: Index) {
+    pub(super) fn mark_acked_before_commit(&self, index: Index) {
         self.acked_index.store(index.get(), Ordering::SeqCst);
     }
 
-    pub(super) async fn until_acked_applied(&self) {
+    pub(super) async fn until_acked_writes_visible(&self) {
         let answered = Index::new(self.acked_index.load(Ordering::SeqCst));
         if self.applied_index() < answered && timeout(COMMIT_WAIT_MAX, self.wait_for(answered)).await.is_err() {
             // The next reads do not wait for this disk.
@@ -112,7 +112,7 @@ impl IndexWaiters {
         self.update_lowest_awaited(&queue);
         // For a later index, the thread looks at `lowest_awaited_index` after it has applied the entries.
         if is_first && index <= self.acked_index.load(Ordering::SeqCst) {
-            queue.committer.iter().for_each(Thread::unpark);
+            queue.apply_thread.iter().for_each(Thread::unpark);
         }
         let is_reached = self.applied_index.load(Ordering::SeqCst) >= index;
         drop(queue);

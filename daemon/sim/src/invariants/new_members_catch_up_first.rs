@@ -5,14 +5,14 @@ use crate::event::{Event, Invariant};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub(super) struct NewcomersCatchUpFirst {
+pub(super) struct NewMembersCatchUpFirst {
     /// The applied index of the leader when it first admitted each node. A later attempt to join may have been the successful one.
     admission_index_by_node: BTreeMap<u64, u64>,
 }
 
-impl Invariant for NewcomersCatchUpFirst {
+impl Invariant for NewMembersCatchUpFirst {
     fn name(&self) -> &'static str {
-        "newcomers_know_enough"
+        "new_members_catch_up_first"
     }
 
     fn check(&mut self, event: &Event) -> Result<(), String> {

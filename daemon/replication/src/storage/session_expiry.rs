@@ -27,7 +27,7 @@ pub struct SessionExpiryTracker {
     clock: Clock,
     /// Read by the apply thread without the lock.
     is_tracking: AtomicBool,
-    lock_term_sessions: Mutex<Option<TermSessions>>,
+    term_sessions: Mutex<Option<TermSessions>>,
 }
 
 /// The data that a leader keeps.
@@ -36,7 +36,7 @@ struct TermSessions {
     term: u64,
     /// Whether every session that existed at the beginning of the term is in the queue.
     has_all_sessions: bool,
-    queue: SessionQueue,
+    queue: SessionExpiryQueue,
     metrics: SessionMetrics,
 }
 
@@ -45,7 +45,7 @@ impl SessionExpiryTracker {
         SessionExpiryTracker {
             clock: Clock::start(),
             is_tracking: AtomicBool::new(false),
-            lock_term_sessions: Mutex::new(None),
+            term_sessions: Mutex::new(None),
         }
     }
 
@@ -58,15 +58,14 @@ impl SessionExpiryTracker {
         view: impl FnOnce() -> Result<View, StateError>,
     ) -> Result<(), StateError> {
         let now = self.clock.now();
-        if let Some(kept) = self.lock_term_sessions().as_mut().filter(|kept| kept.term == term && kept.has_all_sessions)
-        {
-            kept.queue.resume(now);
+        if let Some(kept) = self.term_sessions().as_mut().filter(|kept| kept.term == term && kept.has_all_sessions) {
+            kept.queue.resume_clock(now);
             return Ok(());
         }
-        *self.lock_term_sessions() = Some(TermSessions {
+        *self.term_sessions() = Some(TermSessions {
             term,
             has_all_sessions: false,
-            queue: SessionQueue::default(),
+            queue: SessionExpiryQueue::default(),
             metrics: metrics.clone(),
         });
         // From here on the apply thread reports created and ended sessions. The view contains what it applied before.
@@ -77,7 +76,7 @@ impl SessionExpiryTracker {
             let session = session?.value;
             found.push((session.id, session.ttl_ms));
         }
-        if let Some(kept) = self.lock_term_sessions().as_mut().filter(|kept| kept.term == term) {
+        if let Some(kept) = self.term_sessions().as_mut().filter(|kept| kept.term == term) {
             let now = self.clock.now();
             found.into_iter().for_each(|(id, ttl_ms)| kept.queue.add(id, ttl_ms, now));
             kept.has_all_sessions = true;
@@ -88,15 +87,15 @@ impl SessionExpiryTracker {
     /// Stops the time when a majority no longer answers this node, because clients cannot renew sessions then.
     pub fn pause(&self) {
         let now = self.clock.now();
-        if let Some(kept) = self.lock_term_sessions().as_mut() {
-            kept.queue.stop(now);
+        if let Some(kept) = self.term_sessions().as_mut() {
+            kept.queue.stop_clock(now);
         }
     }
 
     /// Discards the times, because this node follows another leader.
     pub fn clear(&self) {
         self.is_tracking.store(false, Ordering::SeqCst);
-        *self.lock_term_sessions() = None;
+        *self.term_sessions() = None;
     }
 
     /// Adds and removes sessions. Only the apply thread calls this.
@@ -105,14 +104,14 @@ impl SessionExpiryTracker {
             return;
         }
         let now = self.clock.now();
-        let mut kept = self.lock_term_sessions();
+        let mut kept = self.term_sessions();
         let Some(kept) = kept.as_mut() else { return };
         for change in changes {
             match *change {
                 SessionChange::Created { id, ttl_ms } => kept.queue.add(id, ttl_ms, now),
                 SessionChange::Ended { id, why } => {
                     kept.queue.remove(id);
-                    if !kept.queue.is_stopped() {
+                    if !kept.queue.is_clock_stopped() {
                         kept.metrics.count_session_end(why);
                     }
                 }
@@ -123,8 +122,8 @@ impl SessionExpiryTracker {
     /// Restarts the time of a session. Returns whether a session with this id and a TTL exists, or `None` if this node does not know.
     pub fn renew(&self, id: SessionId) -> Option<bool> {
         let now = self.clock.now();
-        let mut kept = self.lock_term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_stopped())?;
+        let mut kept = self.term_sessions();
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_clock_stopped())?;
         Some(kept.queue.renew(id, now))
     }
 
@@ -132,22 +131,22 @@ impl SessionExpiryTracker {
     /// ended.
     pub fn remaining_ttls(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
         let now = self.clock.now();
-        let kept = self.lock_term_sessions();
+        let kept = self.term_sessions();
         let kept = kept.as_ref().filter(|kept| kept.has_all_sessions)?;
-        Some(ids.iter().map(|id| kept.queue.remaining(*id, now)).collect())
+        Some(ids.iter().map(|id| kept.queue.remaining_ttl(*id, now)).collect())
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&self, sessions_max: usize) -> Vec<SessionId> {
         let now = self.clock.now();
-        let mut kept = self.lock_term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_stopped());
+        let mut kept = self.term_sessions();
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_clock_stopped());
         kept.map(|kept| kept.queue.take_expired(now, sessions_max)).unwrap_or_default()
     }
 
     /// Removes sessions that have ended or did not exist.
     pub fn remove_ended(&self, ids: &[SessionId]) {
-        if let Some(kept) = self.lock_term_sessions().as_mut() {
+        if let Some(kept) = self.term_sessions().as_mut() {
             ids.iter().for_each(|id| kept.queue.remove(*id));
         }
     }
@@ -155,30 +154,30 @@ impl SessionExpiryTracker {
     /// Returns the time until the next session may expire, or `None` if there is none.
     pub fn time_to_next_expiry(&self) -> Option<Duration> {
         let now = self.clock.now();
-        self.lock_term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(now))
+        self.term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(now))
     }
 
     /// Excludes a period in which this process was paused and answered no client.
-    pub fn exclude_pause(&self, time: Duration) {
-        if let Some(kept) = self.lock_term_sessions().as_mut() {
+    pub fn exclude_process_pause(&self, time: Duration) {
+        if let Some(kept) = self.term_sessions().as_mut() {
             kept.queue.paused_time += time;
         }
     }
 
-    fn lock_term_sessions(&self) -> MutexGuard<'_, Option<TermSessions>> {
-        lock(&self.lock_term_sessions)
+    fn term_sessions(&self) -> MutexGuard<'_, Option<TermSessions>> {
+        lock(&self.term_sessions)
     }
 }
 
 /// Sessions ordered by expiry time.
 #[derive(Debug, Default)]
-pub struct SessionQueue {
+pub struct SessionExpiryQueue {
     expiries: HashMap<SessionId, Expiry>,
     by_expiry: BTreeSet<(Timestamp, SessionId)>,
     /// The total time that does not count.
     paused_time: Duration,
     /// The time at which the clock of the queue was stopped, if it is.
-    stopped_at: Option<Timestamp>,
+    clock_stopped_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -192,22 +191,22 @@ struct Expiry {
     is_end_proposed: bool,
 }
 
-impl SessionQueue {
+impl SessionExpiryQueue {
     /// Returns `now` without the time that does not count.
     fn effective_time(&self, now: Timestamp) -> Timestamp {
-        Timestamp::from_start(self.stopped_at.unwrap_or(now).since_clock_start().saturating_sub(self.paused_time))
+        Timestamp::from_start(self.clock_stopped_at.unwrap_or(now).since_clock_start().saturating_sub(self.paused_time))
     }
 
-    fn is_stopped(&self) -> bool {
-        self.stopped_at.is_some()
+    fn is_clock_stopped(&self) -> bool {
+        self.clock_stopped_at.is_some()
     }
 
-    fn stop(&mut self, now: Timestamp) {
-        self.stopped_at.get_or_insert(now);
+    fn stop_clock(&mut self, now: Timestamp) {
+        self.clock_stopped_at.get_or_insert(now);
     }
 
-    fn resume(&mut self, now: Timestamp) {
-        if let Some(stopped) = self.stopped_at.take() {
+    fn resume_clock(&mut self, now: Timestamp) {
+        if let Some(stopped) = self.clock_stopped_at.take() {
             self.paused_time += now.since(stopped);
         }
     }
@@ -238,7 +237,7 @@ impl SessionQueue {
         true
     }
 
-    fn remaining(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
+    fn remaining_ttl(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
         self.expiries.get(&id).map(|limit| limit.expires_at.since(self.effective_time(now)))
     }
 
@@ -280,8 +279,8 @@ mod tests {
     }
 
     /// Returns a queue in which A lasts until 20 s and B until 40 s.
-    fn queue() -> SessionQueue {
-        let mut queue = SessionQueue::default();
+    fn queue() -> SessionExpiryQueue {
+        let mut queue = SessionExpiryQueue::default();
         queue.add(SESSION_A, 10_000, at_second(0));
         queue.add(SESSION_B, 20_000, at_second(0));
         queue.add([0xc; 16], 0, at_second(0));
@@ -300,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_whose_end_was_proposed_is_not_renewed_and_is_proposed_again_until_it_is_gone() {
+    fn an_expired_session_cannot_be_renewed_and_its_removal_is_proposed_until_it_is_gone() {
         let mut queue = queue();
         assert_eq!(queue.take_expired(at_second(20), 9), [SESSION_A]);
         assert!(!queue.renew(SESSION_A, at_second(20)));
@@ -312,20 +311,20 @@ mod tests {
     }
 
     #[test]
-    fn time_without_a_chance_to_renew_does_not_count() {
+    fn session_expiry_is_paused_while_renewals_are_impossible() {
         let mut queue = queue();
-        queue.stop(at_second(15));
-        queue.stop(at_second(16));
-        assert_eq!(queue.remaining(SESSION_A, at_second(100)), Some(Duration::from_secs(5)));
-        queue.resume(at_second(115));
+        queue.stop_clock(at_second(15));
+        queue.stop_clock(at_second(16));
+        assert_eq!(queue.remaining_ttl(SESSION_A, at_second(100)), Some(Duration::from_secs(5)));
+        queue.resume_clock(at_second(115));
         queue.paused_time += Duration::from_secs(10);
         assert!(queue.take_expired(at_second(129), 9).is_empty());
         assert_eq!(queue.take_expired(at_second(130), 9), [SESSION_A]);
     }
 
     #[test]
-    fn a_quarter_of_a_million_sessions_that_are_renewed_and_end_leave_nothing_behind() {
-        let mut queue = SessionQueue::default();
+    fn no_expiry_data_remains_after_250000_sessions_are_renewed_and_end() {
+        let mut queue = SessionExpiryQueue::default();
         let id = |n: u32| {
             let mut id = [0; 16];
             id[..4].copy_from_slice(&n.wrapping_mul(0x9e37_79b9).to_le_bytes());

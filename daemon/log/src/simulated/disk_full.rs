@@ -1,7 +1,7 @@
 //! A disk without space.
 
-use super::history::{RandomWorkload, SMALL_LOG_OPTIONS};
-use crate::{Batch, Position, WriteError};
+use super::workload::{RandomWorkload, SMALL_LOG_OPTIONS};
+use crate::{Batch, EntryPosition, WriteError};
 use rand::RngExt;
 
 #[test]
@@ -26,7 +26,7 @@ fn a_full_disk_refuses_batches_until_a_purge_frees_space() {
 
     // Without the entry, the purge fits into what is left, and the first segment is used again.
     batch.clear();
-    batch.purge(&Position { index: next - 1, id: Vec::new() });
+    batch.purge(&EntryPosition { index: next - 1, id: Vec::new() });
     running.log.write(&mut batch).unwrap();
     running.preparer.run_until_idle().unwrap();
     for index in next..next + 9 {

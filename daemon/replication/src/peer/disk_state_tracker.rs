@@ -26,16 +26,16 @@ type OwnDiskStateReader = Box<dyn Fn() -> Option<DiskState> + Send + Sync>;
 
 /// The disk states that one node remembers. Clones share them.
 #[derive(Clone, Default)]
-pub struct DiskStates {
-    shared: Arc<DiskStatesInner>,
+pub struct DiskStateTracker {
+    shared: Arc<DiskStateTrackerInner>,
 }
 
 #[derive(Default)]
-struct DiskStatesInner {
+struct DiskStateTrackerInner {
     read_own_state: OnceLock<OwnDiskStateReader>,
     members: Mutex<MemberDiskStates>,
     /// Whether the disk of this node was rolled back. An atomic, because every request reads it.
-    is_own_rolled_back: AtomicBool,
+    is_own_disk_rolled_back: AtomicBool,
     /// The reason why the disk of this node counts as rolled back.
     own_rollback_reason: watch::Sender<Option<String>>,
     /// Index of the last log entry that this node can no longer send.
@@ -49,17 +49,17 @@ struct MemberDiskStates {
     highest_seen_by_node: HashMap<u64, DiskState>,
     /// Members whose disks hold less than was seen earlier.
     rolled_back_ids: BTreeSet<u64>,
-    /// The two voters of a cluster of two: see [`DiskStates::set_indispensable_voters`]. `None`: the membership was not read yet.
+    /// The two voters of a cluster of two: see [`DiskStateTracker::set_indispensable_voters`]. `None`: the membership was not read yet.
     indispensable_voters: Option<BTreeSet<u64>>,
 }
 
-impl fmt::Debug for DiskStates {
+impl fmt::Debug for DiskStateTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Disks").field("seen", &self.lock().highest_seen_by_node).finish_non_exhaustive()
     }
 }
 
-impl DiskStates {
+impl DiskStateTracker {
     /// Sets the function that reads the state of this node's disk. Until then nothing is compared.
     pub fn set_own_state_reader(&self, read: impl Fn() -> Option<DiskState> + Send + Sync + 'static) {
         assert!(self.shared.read_own_state.set(Box::new(read)).is_ok(), "a node has one disk");
@@ -159,7 +159,7 @@ impl DiskStates {
         {
             self.record_own_rollback(format!("{by} saw it at {seen}, but now it is at {now}"));
         }
-        self.is_own_rolled_back()
+        self.is_own_disk_rolled_back()
     }
 
     /// Records the last log entry that this node can no longer send.
@@ -193,16 +193,16 @@ impl DiskStates {
             why.get_or_insert(how);
             is_new
         });
-        self.shared.is_own_rolled_back.store(true, Ordering::SeqCst);
+        self.shared.is_own_disk_rolled_back.store(true, Ordering::SeqCst);
     }
 
-    pub fn is_own_rolled_back(&self) -> bool {
-        self.shared.is_own_rolled_back.load(Ordering::SeqCst)
+    pub fn is_own_disk_rolled_back(&self) -> bool {
+        self.shared.is_own_disk_rolled_back.load(Ordering::SeqCst)
     }
 
     /// Returns how it was detected that the disk of this node was rolled back; `None`: it was not.
     pub fn own_rollback_reason(&self) -> Option<String> {
-        if self.is_own_rolled_back() { self.shared.own_rollback_reason.borrow().clone() } else { None }
+        if self.is_own_disk_rolled_back() { self.shared.own_rollback_reason.borrow().clone() } else { None }
     }
 
     /// Waits until the disk of this node is found to have been rolled back. Returns how that was detected.
@@ -225,15 +225,16 @@ mod tests {
         DiskState { vote: Some(LeaderId { term, node_id: 1 }), last_log_id: Some(last) }
     }
 
-    fn greeting(from: &DiskStates, to: u64) -> Greeting {
+    fn greeting(from: &DiskStateTracker, to: u64) -> Greeting {
         let mut greeting = Greeting::default();
         from.fill_greeting(to, &mut greeting);
         greeting
     }
 
     /// Returns the disk states of two nodes, and the last log index of the second one.
-    fn two_nodes() -> (DiskStates, DiskStates, Arc<AtomicU64>) {
-        let (one, two, index) = (DiskStates::default(), DiskStates::default(), Arc::new(AtomicU64::new(100)));
+    fn two_nodes() -> (DiskStateTracker, DiskStateTracker, Arc<AtomicU64>) {
+        let (one, two, index) =
+            (DiskStateTracker::default(), DiskStateTracker::default(), Arc::new(AtomicU64::new(100)));
         one.set_indispensable_voters(BTreeSet::new());
         let read = Arc::clone(&index);
         two.set_own_state_reader(move || Some(disk_state(5, read.load(Ordering::SeqCst))));
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_of_two_voters_is_asked_to_leave() {
+    fn a_rollback_of_one_of_two_voters_is_detected_by_its_peer_but_not_reported_to_the_voter() {
         let (one, two, index) = two_nodes();
         one.record(2, disk_state(5, 100));
         one.set_indispensable_voters(BTreeSet::from([1, 2]));
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_members_decide_whether_a_node_is_indispensable() {
+    fn a_node_accepts_a_rollback_report_even_if_its_own_old_membership_makes_it_indispensable() {
         let (one, two, index) = two_nodes();
         one.record(2, disk_state(5, 100));
         // The first node's disk is from a time with two voters. The cluster has three by now.
@@ -288,7 +289,7 @@ mod tests {
         index.store(50, Ordering::SeqCst);
         assert!(two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
         // Before the membership is known, nothing is reported.
-        let fresh = DiskStates::default();
+        let fresh = DiskStateTracker::default();
         fresh.record(2, disk_state(5, 100));
         assert_eq!(greeting(&fresh, 2).seen_receiver_disk, None);
     }

@@ -27,7 +27,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn hundreds_of_connections_wait_until_they_are_accepted() {
+    async fn the_listen_backlog_holds_hundreds_of_connections() {
         let of_host: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
         let listener = open_port("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_addr().unwrap();

@@ -20,7 +20,7 @@ pub(crate) fn set_random_round_trip(cluster: &Cluster, rng: &mut StdRng, round_t
 }
 
 /// Moves the nodes apart, watches the leader, and then kills it.
-pub(crate) async fn replace_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+pub(crate) async fn check_leader_failover(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
     let stuck = |what| {
         cluster.oracle.record(Event::Stuck(what));
         Ok(())

@@ -20,7 +20,7 @@ pub struct ProgressCounters {
     /// The thread id in the kernel; 0: the pulse does not belong to a single thread.
     thread_id: AtomicI32,
     received_requests: AtomicU64,
-    count_completed: AtomicU64,
+    completed_requests: AtomicU64,
     write_times: Mutex<WriteTimes>,
     has_exited: AtomicBool,
 }
@@ -103,7 +103,7 @@ impl ProgressCounters {
             name,
             thread_id: AtomicI32::new(0),
             received_requests: AtomicU64::new(0),
-            count_completed: AtomicU64::new(0),
+            completed_requests: AtomicU64::new(0),
             write_times: Mutex::default(),
             has_exited: AtomicBool::new(false),
         })
@@ -125,7 +125,7 @@ impl ProgressCounters {
 
     /// Counts completed requests.
     pub fn count_completed(&self, count: u64) {
-        self.count_completed.fetch_add(count, Ordering::Relaxed);
+        self.completed_requests.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Reports that the thread repeats an attempt that a full disk refused. It does not hang, however long the disk stays full.
@@ -165,7 +165,7 @@ impl ProgressCounters {
     }
 
     /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
-    pub fn is_running(&self) -> bool {
+    pub fn is_thread_runnable(&self) -> bool {
         self.sample().kernel_status.is_some_and(|thread| thread.state == 'R')
     }
 
@@ -179,13 +179,13 @@ impl ProgressCounters {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.count_completed.load(Ordering::Relaxed) >= self.received_requests.load(Ordering::Relaxed)
+        self.completed_requests.load(Ordering::Relaxed) >= self.received_requests.load(Ordering::Relaxed)
     }
 
     pub(super) fn sample(&self) -> ThreadProgress {
         // In this order: a request that arrives in between is not counted until the next sample.
         let received_requests = self.received_requests.load(Ordering::Relaxed);
-        let completed_requests = self.count_completed.load(Ordering::Relaxed);
+        let completed_requests = self.completed_requests.load(Ordering::Relaxed);
         let kernel_status = match self.thread_id.load(Ordering::Relaxed) {
             0 => None,
             id => fs::read_to_string(format!("/proc/self/task/{id}/status"))
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_write_counts_while_it_lasts_and_for_a_while_afterwards() {
+    fn a_slow_write_is_reported_as_the_slowest_while_it_runs_and_for_30_seconds_afterwards() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let mut writes = WriteTimes { current_began_at: Some(at(0)), ..WriteTimes::default() };

@@ -12,7 +12,7 @@ pub(super) struct OneLockHolder {
 
 impl Invariant for OneLockHolder {
     fn name(&self) -> &'static str {
-        "one_holder"
+        "one_lock_holder"
     }
 
     fn check(&mut self, event: &Event) -> Result<(), String> {

@@ -18,7 +18,7 @@ pub(super) struct Voter {
 
 /// The reason why a change is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct RemovalRefusal {
     pub(super) reason: String,
     /// Whether `force` overrides the refusal.
     pub(super) can_be_forced: bool,
@@ -35,7 +35,7 @@ fn count_alive(voters: &[Voter]) -> usize {
 
 /// Decides whether `voters` can do without the vote of `gone`. `fewest` is the minimum number of remaining voters that an operator has
 /// configured; 0: no limit.
-pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), Refusal> {
+pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), RemovalRefusal> {
     let rest: Vec<Voter> = voters.iter().filter(|voter| voter.id != gone).cloned().collect();
     let name = voters.iter().find(|voter| voter.id == gone).map_or("the node", |voter| voter.name.as_str());
     let (left, answering, needed) = (rest.len(), count_alive(&rest), majority(rest.len()));
@@ -44,7 +44,7 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
             "{name} is the only voter, so the cluster cannot continue without it. Add another node first, or, to end \
              the cluster, stop the process and delete its data"
         );
-        return Err(Refusal { reason, can_be_forced: false });
+        return Err(RemovalRefusal { reason, can_be_forced: false });
     }
     if answering < needed {
         let mut reason = format!(
@@ -55,7 +55,7 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
         );
         let silent: Vec<&str> = rest.iter().filter(|voter| !voter.is_alive).map(|voter| voter.name.as_str()).collect();
         write!(reason, " First start or remove: {}", silent.join(", ")).expect("a String takes everything");
-        return Err(Refusal { reason, can_be_forced: false });
+        return Err(RemovalRefusal { reason, can_be_forced: false });
     }
     if force {
         return Ok(());
@@ -68,7 +68,7 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
             plural(left, "voter", "voters"),
             plural(answering, "answers", "answer"),
         );
-        return Err(Refusal { reason, can_be_forced: true });
+        return Err(RemovalRefusal { reason, can_be_forced: true });
     }
     if to_u64(left) < fewest {
         let reason = format!(
@@ -76,7 +76,7 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
              first, lower MinQuorum (`konsulctl autopilot set --min-quorum {left}`), or use --force",
             plural(left, "voter", "voters"),
         );
-        return Err(Refusal { reason, can_be_forced: true });
+        return Err(RemovalRefusal { reason, can_be_forced: true });
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_judged_by_the_remaining_voters() {
+    fn the_number_and_health_of_the_remaining_voters_decide_whether_a_removal_is_allowed() {
         let table = [
             ("+", 1, 0, Refused),
             ("++", 2, 0, Allowed),

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_block_of_zeros_ends_the_written_part() {
+    fn the_prefilled_part_of_a_segment_ends_at_the_first_block_of_zeros() {
         let mut content = vec![FILL_BYTE; 5 * BLOCK_BYTES];
         content[3 * BLOCK_BYTES..4 * BLOCK_BYTES].fill(0);
         content[BLOCK_BYTES..2 * BLOCK_BYTES - 1].fill(0);

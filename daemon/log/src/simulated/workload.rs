@@ -1,7 +1,7 @@
 //! A log and what must be in it, driven at random.
 
 use super::disk::SimulatedDisk;
-use crate::{Batch, NextStep, OpenedLog, Options, Position, ReadError, WriteError};
+use crate::{Batch, EntryPosition, NextStep, OpenedLog, Options, ReadError, WriteError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub(super) struct RandomWorkload {
 }
 
 /// An open log.
-pub(super) type OpenLog = OpenedLog<SimulatedDisk>;
+pub(super) type SimulatedLog = OpenedLog<SimulatedDisk>;
 
 impl RandomWorkload {
     pub(super) fn new(seed: u64) -> RandomWorkload {
@@ -46,12 +46,12 @@ impl RandomWorkload {
         }
     }
 
-    pub(super) fn open_log(&mut self) -> Result<OpenLog, crate::OpenError> {
+    pub(super) fn open_log(&mut self) -> Result<SimulatedLog, crate::OpenError> {
         OpenedLog::open(self.disk.clone(), SMALL_LOG_OPTIONS, 99, |_| {})
     }
 
     /// Writes one random batch, and lets the preparer work now and then.
-    pub(super) fn write_random_batch(&mut self, running: &mut OpenLog) -> Result<(), WriteError> {
+    pub(super) fn write_random_batch(&mut self, running: &mut SimulatedLog) -> Result<(), WriteError> {
         for _ in 0..self.random.random_range(0..4) {
             if !matches!(running.preparer.step(), Ok(NextStep::AfterPause | NextStep::Immediately)) {
                 break;
@@ -64,7 +64,7 @@ impl RandomWorkload {
             match self.random.random_range(0..20) {
                 0 => {
                     let vote = self.random.random::<u64>().to_le_bytes();
-                    batch.set_value(0, &vote);
+                    batch.set_value_slot(0, &vote);
                     next.vote = Some(vote.to_vec());
                 }
                 1 if next.next_index > next.first_uncommitted => {
@@ -77,7 +77,7 @@ impl RandomWorkload {
                     // Now and then behind the last entry, as after a snapshot of the leader.
                     let beyond = if self.random.random_bool(0.1) { 5 } else { 0 };
                     let upto = self.random.random_range(next.first_index..next.next_index + beyond);
-                    batch.purge(&Position { index: upto, id: b"id".to_vec() });
+                    batch.purge(&EntryPosition { index: upto, id: b"id".to_vec() });
                     next.entries = next.entries.split_off(&(upto + 1));
                     next.first_index = upto + 1;
                     next.first_uncommitted = next.first_uncommitted.max(next.first_index);
@@ -96,7 +96,7 @@ impl RandomWorkload {
         }
         if next.first_uncommitted < next.next_index {
             let committed = self.random.random_range(next.first_uncommitted..next.next_index);
-            batch.mark_committed(&Position { index: committed, id: b"id".to_vec() });
+            batch.mark_committed(&EntryPosition { index: committed, id: b"id".to_vec() });
             next.first_uncommitted = committed + 1;
         }
         running.log.write(&mut batch)?;
@@ -105,7 +105,7 @@ impl RandomWorkload {
     }
 
     /// Reads the content of the log.
-    pub(super) fn read_back(running: &OpenLog) -> Result<LogModel, ReadError> {
+    pub(super) fn read_back(running: &SimulatedLog) -> Result<LogModel, ReadError> {
         let state = running.log.state();
         let mut entries = BTreeMap::new();
         let first_index = state.purged.as_ref().map_or(0, |purged| purged.index + 1);
@@ -116,7 +116,7 @@ impl RandomWorkload {
         let first_uncommitted = state.committed.as_ref().map_or(0, |committed| committed.index + 1).max(first_index);
         Ok(LogModel {
             entries,
-            vote: state.value(0).map(<[u8]>::to_vec),
+            vote: state.value_slot(0).map(<[u8]>::to_vec),
             first_index,
             first_uncommitted,
             next_index: state.next_index,
@@ -124,7 +124,7 @@ impl RandomWorkload {
     }
 
     /// Opens the log after a crash. It must hold what was acknowledged; the batch that was being written may be there.
-    pub(super) fn reopen_and_verify(&mut self) -> Result<OpenLog, String> {
+    pub(super) fn reopen_and_verify(&mut self) -> Result<SimulatedLog, String> {
         let running = self.open_log().map_err(|error| format!("refused: {error}"))?;
         let found = RandomWorkload::read_back(&running).map_err(|error| format!("unreadable: {error}"))?;
         if found == self.with_in_flight_batch {

@@ -33,7 +33,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Accepts lines without blocking. It is cheap to clone.
 #[derive(Clone)]
-pub(super) struct JournalRelay {
+pub(super) struct JournalWriter {
     shared: Arc<SharedQueue>,
 }
 
@@ -53,12 +53,12 @@ struct Queue {
     is_sending: bool,
 }
 
-impl JournalRelay {
+impl JournalWriter {
     /// Starts the thread that sends lines to the journal's socket `path`, which must exist.
-    pub(super) fn start(path: &Path, node: &str) -> io::Result<JournalRelay> {
+    pub(super) fn start(path: &Path, node: &str) -> io::Result<JournalWriter> {
         let socket = connect(path)?;
         let shared = Arc::new(SharedQueue::default());
-        let sender = Sender {
+        let sender = SenderThread {
             shared: Arc::clone(&shared),
             path: path.to_owned(),
             node: node.to_owned(),
@@ -66,7 +66,7 @@ impl JournalRelay {
             reported_drops: 0,
         };
         std::thread::Builder::new().name("journal".to_owned()).spawn(move || sender.run())?;
-        Ok(JournalRelay { shared })
+        Ok(JournalWriter { shared })
     }
 
     /// Adds a line to the queue, or drops it if the queue is full.
@@ -106,7 +106,7 @@ impl SharedQueue {
 }
 
 /// The state of the sending thread.
-struct Sender {
+struct SenderThread {
     shared: Arc<SharedQueue>,
     path: PathBuf,
     /// The name of the node, for the lines that this thread writes itself.
@@ -116,7 +116,7 @@ struct Sender {
     reported_drops: u64,
 }
 
-impl Sender {
+impl SenderThread {
     fn run(mut self) {
         loop {
             let line = self.next();
@@ -209,7 +209,7 @@ mod tests {
         let path = dir.path().join("socket");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let relay = JournalRelay::start(&path, "n1").unwrap();
+        let relay = JournalWriter::start(&path, "n1").unwrap();
         // The journal does not read, and there are more lines than the queue and the kernel can hold. If logging blocked, this test
         // would never end.
         let put = 40_000;
@@ -244,7 +244,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let before = UnixDatagram::bind(&path).unwrap();
-        let relay = JournalRelay::start(&path, "n1").unwrap();
+        let relay = JournalWriter::start(&path, "n1").unwrap();
         drop(before);
         std::fs::remove_file(&path).unwrap();
         (0..100).for_each(|number| relay.enqueue_or_drop(numbered_line(number)));
@@ -258,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_longer_than_a_datagram_comes_as_a_sealed_file() {
+    fn a_line_longer_than_a_datagram_is_sent_as_a_sealed_file() {
         use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
         use std::io::{IoSliceMut, Read, Seek};
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let journal = UnixDatagram::bind(&path).unwrap();
         journal.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let relay = JournalRelay::start(&path, "n1").unwrap();
+        let relay = JournalWriter::start(&path, "n1").unwrap();
         let mut long = Vec::new();
         line::put_field(&mut long, "MESSAGE", "é".repeat(1 << 20).as_bytes());
         relay.enqueue_or_drop(long.clone());
