@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_method_with_a_body_names_its_length_even_if_it_is_empty() {
+    async fn a_method_with_a_body_sends_content_length_even_for_an_empty_body() {
         for (method, body) in [("POST", ""), ("PUT", ""), ("PATCH", ""), ("POST", "ab")] {
             let expected = format!("{method} / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             assert_eq!(request_seen_by_server(method, body).await, expected);

@@ -64,7 +64,7 @@ pub enum JwtError {
 
 /// The keys that an issuer publishes, as they are.
 #[derive(Deserialize)]
-struct KeySet {
+struct JwksDocument {
     keys: Vec<Value>,
 }
 
@@ -74,7 +74,7 @@ pub struct PublicKeys(Vec<(Option<String>, DecodingKey)>);
 
 /// The requirements for a token.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Requirements {
+pub struct JwtRequirements {
     /// The allowed algorithms; empty: all that ring can verify.
     pub algorithms: Vec<Algorithm>,
     /// The token must be of one of these issuers; empty: of any issuer that has the key.
@@ -89,7 +89,8 @@ impl PublicKeys {
     /// Reads the JWKS document that issuers publish. Keys of unknown types, and those with invalid fields, are ignored, as RFC 7517 demands
     /// in section 5.
     pub fn from_jwks(text: &[u8]) -> Result<PublicKeys, JwtError> {
-        let set: KeySet = serde_json::from_slice(text).map_err(|error| JwtError::InvalidJwks(error.to_string()))?;
+        let set: JwksDocument =
+            serde_json::from_slice(text).map_err(|error| JwtError::InvalidJwks(error.to_string()))?;
         let keys: Vec<Jwk> = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect();
         // RFC 7517, section 4.2: an encryption key cannot verify a signature.
         let signs = |jwk: &&Jwk| matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
@@ -136,7 +137,7 @@ pub fn key_id(token: &str) -> Result<Option<String>, JwtError> {
 }
 
 /// Verifies the signature, the validity period, the issuer and the audience of a token. Returns its claims.
-pub fn verify(token: &str, keys: &PublicKeys, expected: &Requirements) -> Result<Map<String, Value>, JwtError> {
+pub fn verify(token: &str, keys: &PublicKeys, expected: &JwtRequirements) -> Result<Map<String, Value>, JwtError> {
     let _refused_from_the_second_time_on = PROVIDER.install_default();
     let Header { alg, kid, .. } = jsonwebtoken::decode_header(token).map_err(|_| JwtError::Malformed)?;
     let is_allowed = expected.algorithms.is_empty() || expected.algorithms.contains(&alg);

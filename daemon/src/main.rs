@@ -1,8 +1,8 @@
 //! konsuld runs one node from its start to its end.
 
 use clap::Parser;
-use konsuld::config::{Args, LoadedConfig, PrintOutput};
-use konsuld::node::{AgentHost, ExitReason, Node, NodeError, TraceCollector, offline};
+use konsuld::config::{Args, LoadedConfig, RequestedOutput};
+use konsuld::node::{AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, offline};
 use konsuld::open_files;
 use konsuld::shutdown::{self, ReloadSignals};
 use konsuld::storage;
@@ -91,7 +91,7 @@ fn run_without_node(args: &Args) -> ExitCode {
     if let Some(work) = &args.offline {
         return offline::run(work, args);
     }
-    let PrintOutput { text, warnings } = match args.render_requested_output() {
+    let RequestedOutput { text, warnings } = match args.render_requested_output() {
         Ok(printed) => printed,
         Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };
@@ -114,7 +114,7 @@ fn build_runtime(name: &str) -> io::Result<Runtime> {
 }
 
 async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangups: ReloadSignals) -> ExitCode {
-    let agent = stop.run_until_cancelled(AgentHost::load_or_join(loaded.config())).await;
+    let agent = stop.run_until_cancelled(AdmittedAgent::load_or_join(loaded.config())).await;
     match agent.unwrap_or(Err(NodeError::StoppedBeforeJoin)) {
         _ if stop.is_cancelled() => return ExitCode::SUCCESS,
         Ok(None) => {}
@@ -134,11 +134,11 @@ async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangu
         Err(_) if stop.is_cancelled() => return ExitCode::SUCCESS,
         Err(NodeError::JoinedAsAgent) => {
             tracing::info!("this host has joined a cluster without becoming a member, and starts again");
-            return start_again(&stop);
+            return restart_unless_stopped(&stop);
         }
         Err(joined @ NodeError::JoinedOtherDatacenter { .. }) => {
             tracing::info!("{joined}");
-            return start_again(&stop);
+            return restart_unless_stopped(&stop);
         }
         Err(error) if error.is_port_taken() => return report_failure(&error, EXIT_BAD_CONFIG),
         Err(error) => return report_failure(&error, EXIT_FAILED),
@@ -152,7 +152,7 @@ async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangu
 
 /// Runs a host that belongs to a cluster without being a member.
 async fn run_agent(
-    host: AgentHost,
+    host: AdmittedAgent,
     loaded: LoadedConfig,
     http: &Handle,
     stop: CancellationToken,
@@ -174,7 +174,7 @@ async fn run_agent(
 fn exit_or_restart(end: ExitReason, stop: &CancellationToken) -> ExitCode {
     match end {
         ExitReason::Requested => ExitCode::SUCCESS,
-        ExitReason::RestartToJoin => start_again(stop),
+        ExitReason::RestartToJoin => restart_unless_stopped(stop),
         // Without a service manager, the exit code is that of every removed host.
         ExitReason::LeftCluster if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(EXIT_LEFT_CLUSTER),
         ExitReason::LeftCluster | ExitReason::Removed | ExitReason::Excluded => ExitCode::from(EXIT_REMOVED),
@@ -184,7 +184,7 @@ fn exit_or_restart(end: ExitReason, stop: &CancellationToken) -> ExitCode {
 }
 
 /// Starts this binary again. Returns the exit code if the service manager does that.
-fn start_again(stop: &CancellationToken) -> ExitCode {
+fn restart_unless_stopped(stop: &CancellationToken) -> ExitCode {
     trace::flush();
     telemetry::flush();
     // The next process would not know of a signal that this one has received.

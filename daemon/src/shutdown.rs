@@ -132,7 +132,7 @@ mod tests {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
-    /// The child process of `the_first_signal_cancels_and_a_second_one_exits_at_once`. It never drains.
+    /// The child process of `the_first_signal_starts_a_shutdown_and_a_second_one_exits_at_once`. It never drains.
     #[tokio::main(flavor = "current_thread")]
     async fn child_that_never_drains() {
         let token = cancel_on_stop_signal().unwrap();
@@ -143,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_signal_cancels_and_a_second_one_exits_at_once() {
+    fn the_first_signal_starts_a_shutdown_and_a_second_one_exits_at_once() {
         if std::env::var_os("IS_CHILD_OF_TEST").is_some() {
             return child_that_never_drains();
         }
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "shutdown::tests::the_first_signal_cancels_and_a_second_one_exits_at_once",
+                "shutdown::tests::the_first_signal_starts_a_shutdown_and_a_second_one_exits_at_once",
                 "--nocapture",
             ])
             .env("IS_CHILD_OF_TEST", "")

@@ -27,7 +27,7 @@ fn catalog() -> BTreeMap<String, (BTreeMap<String, String>, String)> {
 }
 
 #[test]
-fn every_event_is_explained_and_nothing_else_is() {
+fn the_journal_catalog_documents_exactly_the_defined_events() {
     let mut catalog = catalog();
     for (name, id) in events::ALL {
         let (headers, body) = catalog.remove(*id).unwrap_or_else(|| panic!("{name} ({id}) is not in the catalog"));
@@ -38,7 +38,7 @@ fn every_event_is_explained_and_nothing_else_is() {
 }
 
 #[test]
-fn numbers_are_unique_and_of_the_form_that_the_journal_wants() {
+fn event_ids_are_unique_and_valid_journal_message_ids() {
     let ids: BTreeMap<&str, &str> = events::ALL.iter().map(|(name, id)| (*id, *name)).collect();
     assert_eq!(ids.len(), events::ALL.len());
     for (id, name) in ids {
@@ -47,7 +47,7 @@ fn numbers_are_unique_and_of_the_form_that_the_journal_wants() {
 }
 
 #[test]
-fn every_event_is_logged_somewhere_and_its_texts_name_fields_that_exist() {
+fn every_event_is_logged_and_its_catalog_entry_uses_only_existing_fields() {
     let mut sources = String::new();
     let mut pending = vec![root().join("daemon/src"), root().join("daemon/replication/src")];
     while let Some(dir) = pending.pop() {

@@ -225,7 +225,7 @@ fn modules_in(directories: &[&str]) -> Vec<(Vec<String>, Source)> {
 }
 
 #[test]
-fn imports_run_downward_only() {
+fn modules_import_only_from_lower_layers() {
     check_floors(&FLOORS, daemon_sources());
 }
 
@@ -260,7 +260,7 @@ fn check_floors(floors: &[&[&str]], modules: Vec<(Vec<String>, Source)>) {
 
 /// The check of floors sees a module of konsul-replication only under the name that it has in konsuld.
 #[test]
-fn the_daemon_uses_the_modules_of_replication_as_its_own() {
+fn the_daemon_imports_replication_modules_through_crate_paths() {
     let mut wrong = Vec::new();
     for (module, source) in daemon_sources() {
         if module.first().is_none_or(|own| own == "metrics") {
@@ -290,7 +290,7 @@ fn only_the_allowed_modules_use_openraft() {
 }
 
 #[test]
-fn unsafe_code_is_in_three_files() {
+fn unsafe_code_is_confined_to_three_files() {
     let mut wrong = Vec::new();
     // Tests open their own LMDB environments.
     let test = |path: &str| ["/tests/", "/examples/", "/benches/", "/sim/"].iter().any(|dir| path.contains(dir));
@@ -350,7 +350,7 @@ fn literals_and_tests_are_not_mistaken_for_code() {
 }
 
 #[test]
-fn super_is_resolved_from_the_module_it_stands_in() {
+fn super_is_resolved_relative_to_the_enclosing_module() {
     let module = ["raft".to_owned(), "read".to_owned()];
     let code = "use super::propose::X; use super::super::http; pub(super) fn f() {} use super::{Role, propose};";
     let found: Vec<String> = paths(code, &module).iter().map(|(import, _)| import.path.join("::")).collect();
@@ -469,7 +469,7 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn the_readme_names_the_repository_of_packages_or_its_absence() {
+fn the_readme_names_the_package_repository_or_says_that_there_is_none() {
     let settings = fs::read_to_string(root().join("packaging/release/owner.conf")).unwrap();
     let address = settings.lines().find_map(|line| line.strip_prefix("RELEASE_URL=")).unwrap();
     let readme = fs::read_to_string(root().join("README.md")).unwrap();

@@ -30,7 +30,7 @@ pub enum Visibility {
 
 /// Decides whether a client may do something. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Guard(Option<Enforcement>);
+pub struct AclGuard(Option<Enforcement>);
 
 #[derive(Debug, Clone)]
 struct Enforcement {
@@ -38,31 +38,35 @@ struct Enforcement {
     /// Index of the last change of the permissions.
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
-    watch_mode: Option<WatchMode>,
+    watch_mode: Option<WatchModeRecorder>,
     /// Whether a list left out elements that the client may not see.
     has_filtered_results: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct WatchMode {
+pub(super) struct WatchModeRecorder {
     pub(super) refusals: Refusals,
     pub(super) client_address: Option<IpAddr>,
     pub(super) clock: Clock,
 }
 
-impl Guard {
+impl AclGuard {
     /// Allows everything, without any check.
-    pub const ALLOW_ALL: Guard = Guard(None);
+    pub const ALLOW_ALL: AclGuard = AclGuard(None);
 
     /// Creates a guard that refuses requests for which the holder has no permission. With `watch_mode`, it allows them and only records them.
-    pub(super) fn for_token(token: Arc<ResolvedToken>, index: Index, watch_mode: Option<WatchMode>) -> Guard {
-        Guard(Some(Enforcement { token, index, watch_mode, has_filtered_results: Arc::default() }))
+    pub(super) fn for_token(
+        token: Arc<ResolvedToken>,
+        index: Index,
+        watch_mode: Option<WatchModeRecorder>,
+    ) -> AclGuard {
+        AclGuard(Some(Enforcement { token, index, watch_mode, has_filtered_results: Arc::default() }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
-    pub fn from_agent_permissions(permissions: &AgentEnforcedPermissions) -> Guard {
+    pub fn from_agent_permissions(permissions: &AgentEnforcedPermissions) -> AclGuard {
         if permissions.open {
-            return Guard::ALLOW_ALL;
+            return AclGuard::ALLOW_ALL;
         }
         let rule = |rule: &AgentEnforcedRule| {
             // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
@@ -76,18 +80,18 @@ impl Guard {
             permissions: Permissions::from_rules(&rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
         };
-        Guard::for_token(Arc::new(holder), Index::ZERO, None)
+        AclGuard::for_token(Arc::new(holder), Index::ZERO, None)
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
-    pub fn for_agent_client(permissions: &AgentEnforcedPermissions, refusals: &Refusals, clock: Clock) -> Guard {
+    pub fn for_agent_client(permissions: &AgentEnforcedPermissions, refusals: &Refusals, clock: Clock) -> AclGuard {
         if !permissions.watched {
-            return Guard::from_agent_permissions(permissions);
+            return AclGuard::from_agent_permissions(permissions);
         }
-        let Guard(judging) =
-            Guard::from_agent_permissions(&AgentEnforcedPermissions { open: false, ..permissions.clone() });
-        let watch_mode = Some(WatchMode { refusals: refusals.clone(), client_address: None, clock });
-        Guard(judging.map(|judging| Enforcement { watch_mode, ..judging }))
+        let AclGuard(judging) =
+            AclGuard::from_agent_permissions(&AgentEnforcedPermissions { open: false, ..permissions.clone() });
+        let watch_mode = Some(WatchModeRecorder { refusals: refusals.clone(), client_address: None, clock });
+        AclGuard(judging.map(|judging| Enforcement { watch_mode, ..judging }))
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
@@ -153,12 +157,12 @@ impl Guard {
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
     /// there, and keep them later.
-    pub fn require_acl(&self, level: Level) -> Result<(), Denied> {
-        self.require_in_any_mode(Resource::Acl, b"", level)
+    pub fn require_acl_permission(&self, level: Level) -> Result<(), Denied> {
+        self.require_even_in_watch_mode(Resource::Acl, b"", level)
     }
 
     /// Like `require`, but also enforced in watch mode.
-    pub fn require_in_any_mode(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
+    pub fn require_even_in_watch_mode(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
         let Some(Enforcement { token, .. }) = &self.0 else { return Ok(()) };
         if token.permissions.allows(resource, name, level) {
             return Ok(());
@@ -225,7 +229,7 @@ impl Guard {
         let (accessor, missing) = (token.accessor, missing());
         match watch_mode {
             None => Err(Denied { accessor, missing }),
-            Some(WatchMode { refusals, client_address, clock }) => {
+            Some(WatchModeRecorder { refusals, client_address, clock }) => {
                 refusals
                     .record(Refusal { accessor, client_address: *client_address, missing }, clock.wall().as_millis());
                 Ok(())
@@ -312,19 +316,19 @@ mod tests {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
         let permissions = Permissions::from_rules(&Rule::parse(rules).unwrap()).with_list_level(true);
         let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
-        let described = Guard::for_token(Arc::clone(&holder), Index::new(3), None).agent_permissions();
+        let described = AclGuard::for_token(Arc::clone(&holder), Index::new(3), None).agent_permissions();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
-        assert_eq!(Guard::from_agent_permissions(&described).0.unwrap().token, holder);
-        assert!(Guard::from_agent_permissions(&Guard::ALLOW_ALL.agent_permissions()).allows_all());
+        assert_eq!(AclGuard::from_agent_permissions(&described).0.unwrap().token, holder);
+        assert!(AclGuard::from_agent_permissions(&AclGuard::ALLOW_ALL.agent_permissions()).allows_all());
         let refusals = Refusals::default();
         let watched = AgentEnforcedPermissions { open: true, watched: true, ..described.clone() };
-        assert!(Guard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
-        let guard = Guard::for_agent_client(&watched, &refusals, Clock::start());
+        assert!(AclGuard::from_agent_permissions(&watched).allows_all(), "as version 0.2.0 reads it");
+        let guard = AclGuard::for_agent_client(&watched, &refusals, Clock::start());
         assert_eq!(guard.agent_permissions(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));
         assert_eq!(refusals.to_api()[0].missing, "service:write db");
         let unknown = AgentEnforcedRule { level: "grant".to_owned(), ..described.rules[0].clone() };
-        let guard = Guard::from_agent_permissions(&AgentEnforcedPermissions { rules: vec![unknown], ..described });
+        let guard = AclGuard::from_agent_permissions(&AgentEnforcedPermissions { rules: vec![unknown], ..described });
         assert!(!guard.allows(Resource::Key, b"app/a", Level::Read));
     }
 }

@@ -1,6 +1,6 @@
 //! Fetches the public keys of token issuers at a login, and caches them.
 
-use super::method::{KeySource, Method};
+use super::method::{JwtLoginMethod, KeySource};
 use crate::clock::{Clock, Timestamp};
 use crate::fetch::{self, FetchError, Request};
 use crate::jwt::{self, JwtError, PublicKeys};
@@ -93,7 +93,11 @@ impl IssuerKeyCache {
     }
 
     /// Returns the claims of the token, if this method accepts it.
-    pub async fn verified_claims(&self, method: &Method, token: &str) -> Result<Map<String, Value>, LoginError> {
+    pub async fn verified_claims(
+        &self,
+        method: &JwtLoginMethod,
+        token: &str,
+    ) -> Result<Map<String, Value>, LoginError> {
         let id = jwt::key_id(token)?;
         let keys =
             self.get_or_fetch_keys(&method.key_source, id.as_deref()).await.map_err(LoginError::KeysUnavailable)?;
@@ -101,7 +105,7 @@ impl IssuerKeyCache {
     }
 
     /// Checks whether the keys can be fetched. Called when a method is written.
-    pub async fn check_keys_available(&self, method: &Method) -> Result<(), KeyFetchError> {
+    pub async fn check_keys_available(&self, method: &JwtLoginMethod) -> Result<(), KeyFetchError> {
         self.get_or_fetch_keys(&method.key_source, None).await.map(drop)
     }
 

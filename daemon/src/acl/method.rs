@@ -1,7 +1,7 @@
 //! Login methods for signed tokens: which issuers are trusted and which claims are used. The names are those of Consul's `jwt` methods.
 
-use crate::go_format::object::{self, FieldVisitor, Nanos, Object, nanos_or_empty};
-use crate::jwt::{self, JwtError, PublicKeys, Requirements};
+use crate::go_format::object::{self, FieldVisitor, Nanos, Object, parse_nanos_or_empty};
+use crate::jwt::{self, JwtError, JwtRequirements, PublicKeys};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Map, Value, json};
@@ -24,18 +24,18 @@ pub(super) enum KeySource {
 
 /// A login method.
 #[derive(Debug, Clone)]
-pub struct Method {
+pub struct JwtLoginMethod {
     pub(super) key_source: KeySource,
-    pub(super) requirements: Requirements,
+    pub(super) requirements: JwtRequirements,
     /// Claims with one value, each with the name that binding rules use.
     claim_mappings: Vec<(String, String)>,
     /// Claims with several values, each with the name that binding rules use.
     list_mappings: Vec<(String, String)>,
 }
 
-impl Method {
+impl JwtLoginMethod {
     /// Parses the field `Config` of a method.
-    pub fn parse(config: &Value) -> Result<Method, String> {
+    pub fn parse(config: &Value) -> Result<JwtLoginMethod, String> {
         let text = config.to_string();
         let config: MethodConfig = object::parse_body(text.as_bytes())
             .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.human_readable_message()))?;
@@ -62,7 +62,7 @@ impl Method {
             }
         };
         let algorithm = |name: &String| name.parse().map_err(|_| format!("JWTSupportedAlgs: {name:?} is not known"));
-        let requirements = Requirements {
+        let requirements = JwtRequirements {
             algorithms: config.algorithms.iter().map(algorithm).collect::<Result<_, _>>()?,
             issuers,
             audiences: config.audiences,
@@ -70,7 +70,7 @@ impl Method {
             leeway: if config.leeway == Nanos(0) { DEFAULT_CLOCK_SKEW } else { config.leeway.into() },
         };
         let pairs = |names: BTreeMap<String, String>| names.into_iter().collect();
-        Ok(Method {
+        Ok(JwtLoginMethod {
             key_source,
             requirements,
             claim_mappings: pairs(config.claim_mappings),
@@ -181,7 +181,7 @@ impl Object<'_> for MethodConfig {
         list.field_with_reader::<Nanos, _>(
             "ClockSkewLeeway",
             &mut self.leeway,
-            nanos_or_empty,
+            parse_nanos_or_empty,
             "How far clocks may differ.",
         );
         // These apply to tokens without a time, which are always refused here.
@@ -206,11 +206,11 @@ mod tests {
     use super::*;
 
     fn parse_error(config: &Value) -> String {
-        Method::parse(config).unwrap_err()
+        JwtLoginMethod::parse(config).unwrap_err()
     }
 
     #[test]
-    fn a_method_names_one_source_of_keys() {
+    fn an_auth_method_requires_exactly_one_valid_source_of_keys() {
         let both = json!({ "JWKSURL": "http://a/keys", "OIDCDiscoveryURL": "https://a" });
         assert!(parse_error(&both).starts_with("exactly one of"));
         assert!(parse_error(&json!({})).starts_with("exactly one of"));
@@ -218,19 +218,21 @@ mod tests {
         assert!(parse_error(&json!({ "JWKSURL": "http://a", "Bound": [] })).starts_with("unknown field `Bound`"));
         assert!(parse_error(&json!({ "JWKSURL": "http://a", "JWTSupportedAlgs": ["RS1"] })).contains("RS1"));
         for typed in ["https://a", "https://a/"] {
-            let method = Method::parse(&json!({ "OIDCDiscoveryURL": typed, "ClockSkewLeeway": "-1ns" })).unwrap();
+            let method =
+                JwtLoginMethod::parse(&json!({ "OIDCDiscoveryURL": typed, "ClockSkewLeeway": "-1ns" })).unwrap();
             assert_eq!(method.requirements.issuers, ["https://a", "https://a/"]);
             assert_eq!(method.requirements.leeway, Duration::ZERO);
         }
-        let bound = Method::parse(&json!({ "OIDCDiscoveryURL": "https://a", "BoundIssuer": "https://b" })).unwrap();
+        let bound =
+            JwtLoginMethod::parse(&json!({ "OIDCDiscoveryURL": "https://a", "BoundIssuer": "https://b" })).unwrap();
         assert_eq!(bound.requirements.issuers, ["https://b"]);
-        let usual = Method::parse(&json!({ "JWKSURL": "http://a", "ClockSkewLeeway": 0 })).unwrap();
+        let usual = JwtLoginMethod::parse(&json!({ "JWKSURL": "http://a", "ClockSkewLeeway": 0 })).unwrap();
         assert_eq!(usual.requirements.leeway, DEFAULT_CLOCK_SKEW);
     }
 
     #[test]
-    fn bindings_see_the_claims_that_are_mapped() {
-        let method = Method::parse(&json!({
+    fn only_mapped_claims_are_available_to_binding_rules() {
+        let method = JwtLoginMethod::parse(&json!({
             "JWKSURL": "http://a",
             "ClaimMappings": { "sub": "who", "/kubernetes.io/namespace": "namespace", "none": "none", "n": "n" },
             "ListClaimMappings": { "groups": "groups", "sub": "all" },
@@ -241,7 +243,8 @@ mod tests {
         let expected = json!({ "value": { "who": "web", "namespace": "app", "n": "7" },
             "list": { "groups": ["a", "b"], "all": ["web"] } });
         assert_eq!(identity, expected);
-        let method = Method::parse(&json!({ "JWKSURL": "http://a", "ClaimMappings": { "sub": "who" } })).unwrap();
+        let method =
+            JwtLoginMethod::parse(&json!({ "JWKSURL": "http://a", "ClaimMappings": { "sub": "who" } })).unwrap();
         assert!(method.map_claims(json!({ "sub": {} }).as_object().unwrap()).unwrap_err().contains("sub"));
     }
 }

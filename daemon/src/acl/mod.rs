@@ -2,21 +2,21 @@
 //!
 //! Permissions are read from the same [`konsul_state::View`] as the data, so they are as current as the response. `konsul-state` contains
 //! the rules themselves; this module caches the compiled permissions of each token until something changes. A login exchanges a signed
-//! token, whose issuer a [`Method`] names, for a token of the cluster.
+//! token, whose issuer a [`JwtLoginMethod`] names, for a token of the cluster.
 //!
 //! Knows nothing about: the API, DNS, Raft.
 
-mod access;
 mod guard;
 mod issuers;
 mod method;
 mod mode;
 mod refusals;
+mod resolver;
 
-pub use access::{AccessError, AclResolver, Caller, Principal};
-pub use guard::{Denied, Guard, Visibility};
+pub use guard::{AclGuard, Denied, Visibility};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
-pub use method::Method;
+pub use method::JwtLoginMethod;
 pub(crate) use method::MethodConfig;
 pub(crate) use mode::api_mode;
 pub use refusals::{MissingPermission, Refusal, Refusals};
+pub use resolver::{AccessError, AclResolver, Caller, Principal};

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 /// Number of different refusals that a node remembers. Beyond it, the oldest is dropped; those without a known token are dropped last.
-const REFUSALS_MAX: usize = 1_000;
+const DENIALS_MAX: usize = 1_000;
 /// Number of refused keys and prefixes below one prefix that are listed for a client. Beyond it, they are combined into the prefix.
 const KEYS_PER_PREFIX_MAX: usize = 8;
 
@@ -129,7 +129,7 @@ impl RefusalTable {
             }
             prefix = above.for_parent_prefix();
         }
-        if self.entries.len() >= REFUSALS_MAX {
+        if self.entries.len() >= DENIALS_MAX {
             let age = |(refusal, noted): &(&Refusal, &Occurrences)| (refusal.accessor == [0; 16], noted.last_seen_ms);
             let oldest = self.entries.iter().min_by_key(age).map(|(refusal, _)| refusal.clone());
             oldest.and_then(|oldest| self.entries.remove(&oldest));
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiting_reporter_is_woken_by_a_refusal_and_by_one_that_was_put_back() {
+    fn a_waiting_reporter_is_woken_by_a_new_refusal_and_by_a_requeued_one() {
         use futures_util::FutureExt as _;
         let refusals = Refusals::default();
         let is_woken = || refusals.wait_for_new().now_or_never().is_some();
@@ -250,14 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_refusal_is_counted_and_the_oldest_is_forgotten() {
+    fn repeated_refusals_share_a_counter_and_the_oldest_refusal_is_evicted_at_the_limit() {
         let refusals = Refusals::default();
-        for n in 0..=REFUSALS_MAX {
+        for n in 0..=DENIALS_MAX {
             refusals.record(refusal(&n.to_string()), u64::try_from(n).unwrap());
         }
         refusals.record(refusal("7"), 5_000);
         let all = refusals.all();
-        assert_eq!(all.len(), REFUSALS_MAX);
+        assert_eq!(all.len(), DENIALS_MAX);
         assert!(all.iter().all(|(found, _, _)| *found != refusal("0")));
         assert_eq!(refusals.evicted_count(), 1);
         assert_eq!(all.last(), Some(&(refusal("7"), 2, 5_000)));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn many_keys_are_merged_into_their_prefix_and_unknown_tokens_stay() {
+    fn refusals_of_many_keys_merge_into_a_prefix_and_those_of_unknown_tokens_are_not_evicted() {
         let refusals = Refusals::default();
         refusals.record(Refusal { accessor: [0; 16], ..refusal("old") }, 0);
         for n in 0..2_000_u64 {

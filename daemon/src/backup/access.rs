@@ -12,7 +12,7 @@ use konsul_state::{
 use sha2::{Digest as _, Sha256};
 
 /// Rows written concurrently, so that their log entries share flushes.
-const CONCURRENT_ROWS: usize = 64;
+const CONCURRENT_WRITES_MAX: usize = 64;
 /// The secret of clients without a token.
 const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 
@@ -142,7 +142,7 @@ pub(super) async fn propose_concurrently(
     changes: Vec<EncodedCommand>,
 ) -> Result<(), RestoreError> {
     let written = stream::iter(changes).map(|change| async move { consensus.propose(&change).await.map(drop) });
-    let written: Result<(), ProposeError> = written.buffer_unordered(CONCURRENT_ROWS).try_collect().await;
+    let written: Result<(), ProposeError> = written.buffer_unordered(CONCURRENT_WRITES_MAX).try_collect().await;
     written.map_err(|error| match error {
         ProposeError::NotApplied(NotApplied::Refused(why)) => {
             RestoreError::Refused { why: format!("restore the access control of the archive: {why}") }

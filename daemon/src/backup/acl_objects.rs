@@ -11,7 +11,7 @@ use konsul_state::{AclMode, AclToken, AclWrite, StateError, View};
 
 /// The reason why the named objects cannot be restored.
 #[derive(Debug, thiserror::Error)]
-pub enum SelectError {
+pub enum AclSelectionError {
     #[error("compare access control with that of the archive")]
     State(#[from] StateError),
     #[error("access control is off; begin with `sudo konsulctl acl enable --watch`")]
@@ -24,11 +24,11 @@ pub enum SelectError {
     #[error("the cluster has another {object}, which was created later; rename or delete that one first")]
     NameInUse { object: String },
     #[error("{object} was linked to the deleted {linked}, which may restrict it; add `--only {linked}`")]
-    LinkMissing { object: String, linked: String },
+    LinkedObjectMissing { object: String, linked: String },
 }
 
 /// An object of the archive, compared with the cluster.
-struct ComparedObject<'a> {
+struct ComparedAclObject<'a> {
     difference: AclDifference,
     is_same_in_cluster: bool,
     is_name_in_use: bool,
@@ -40,13 +40,13 @@ fn compare_with_cluster<'a>(
     archive: &'a View,
     here: &View,
     now_ms: u64,
-) -> Result<Vec<ComparedObject<'a>>, StateError> {
+) -> Result<Vec<ComparedAclObject<'a>>, StateError> {
     let difference =
         |object, description: &str, missing| AclDifference { object, description: description.to_owned(), missing };
     let mut all = Vec::new();
     for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
         let known = here.acl_policy(&policy.id)?;
-        all.push(ComparedObject {
+        all.push(ComparedAclObject {
             difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
             is_same_in_cluster: known.is_some_and(|known| known.value == policy),
             is_name_in_use: here.acl_policy_id_by_name(policy.name)?.is_some_and(|id| id != policy.id),
@@ -55,7 +55,7 @@ fn compare_with_cluster<'a>(
     }
     for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
         let known = here.acl_role(&role.id)?;
-        all.push(ComparedObject {
+        all.push(ComparedAclObject {
             difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
             is_same_in_cluster: known.is_some_and(|known| known.value == role),
             is_name_in_use: here.acl_role_id_by_name(role.name)?.is_some_and(|id| id != role.id),
@@ -69,7 +69,7 @@ fn compare_with_cluster<'a>(
         let accessor = uuid::Uuid::from_bytes(token.accessor);
         // Only the cluster that has sealed the copy of the secret can open it.
         let sealed_secret = if is_of_other { &[] } else { token.sealed_secret };
-        all.push(ComparedObject {
+        all.push(ComparedAclObject {
             difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
             is_same_in_cluster: known
                 .is_some_and(|known| token == AclToken { sealed_secret: token.sealed_secret, ..known.value }),
@@ -126,24 +126,24 @@ impl AclSelection {
         here: &View,
         names: &[String],
         now_ms: u64,
-    ) -> Result<AclSelection, SelectError> {
+    ) -> Result<AclSelection, AclSelectionError> {
         let mut named = compare_with_cluster(archive, here, now_ms)?;
         named.retain(|it| names.contains(&it.difference.object));
         if let Some(name) = names.iter().find(|name| named.iter().all(|it| it.difference.object != **name)) {
-            return Err(SelectError::NotInArchive { object: name.clone() });
+            return Err(AclSelectionError::NotInArchive { object: name.clone() });
         }
         if !named.is_empty() && here.acl_mode()? == AclMode::Off {
-            return Err(SelectError::AclDisabled);
+            return Err(AclSelectionError::AclDisabled);
         }
         let mut selection = AclSelection::default();
         for compared in named.into_iter().filter(|it| !it.is_same_in_cluster) {
             if compared.is_name_in_use {
-                return Err(SelectError::NameInUse { object: compared.difference.object });
+                return Err(AclSelectionError::NameInUse { object: compared.difference.object });
             }
             if let Some(linked) =
                 missing_links(&compared.restore_command, archive, here)?.into_iter().find(|it| !names.contains(it))
             {
-                return Err(SelectError::LinkMissing { object: compared.difference.object, linked });
+                return Err(AclSelectionError::LinkedObjectMissing { object: compared.difference.object, linked });
             }
             selection.changes.push(EncodedCommand::of(&compared.restore_command));
             selection.differences.push(compared.difference);

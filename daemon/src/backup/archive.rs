@@ -111,7 +111,7 @@ pub struct CreatorInfo {
 
 /// A finished archive: the head in memory, and the content in a file.
 #[derive(Debug)]
-pub struct NewArchive {
+pub struct CreatedArchive {
     pub header: Header,
     pub framed_header: Vec<u8>,
     /// SHA-256 of the head, which identifies the archive.
@@ -126,7 +126,7 @@ pub struct NewArchive {
 }
 
 /// Creates an archive from one view of the state. `content` is an empty file that receives the content.
-pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<NewArchive, CreateError> {
+pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<CreatedArchive, CreateError> {
     let (last, membership) = position_of(view)?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
@@ -166,7 +166,7 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<NewArc
     whole.write_all(&framed_header)?;
     let (_, sha256, _) = hash_content_and_archive(&mut content, whole)?;
     content.seek(SeekFrom::Start(0))?;
-    Ok(NewArchive {
+    Ok(CreatedArchive {
         header,
         framed_header,
         id,
@@ -186,7 +186,7 @@ pub(super) fn frame_header(header: &[u8]) -> (Vec<u8>, [u8; SHA256_BYTES]) {
     (head, id)
 }
 
-impl NewArchive {
+impl CreatedArchive {
     /// Returns the length of the whole archive.
     pub fn size_bytes(&self) -> u64 {
         to_u64(self.framed_header.len()) + self.header.content_bytes
@@ -238,7 +238,7 @@ impl Archive {
         let header_len = u32::from_le_bytes(head[9..PREAMBLE_BYTES].try_into().expect("four bytes"));
         let header_len = usize::try_from(header_len).expect("32 bits fit usize");
         if header_len > HEADER_BYTES_MAX {
-            return Err(damaged(format!("its header has {header_len} bytes")));
+            return Err(damage_error(format!("its header has {header_len} bytes")));
         }
         head.resize(PREAMBLE_BYTES + header_len, 0);
         read_exact(&mut file, &mut head[PREAMBLE_BYTES..], "the header")?;
@@ -246,7 +246,7 @@ impl Archive {
         read_exact(&mut file, &mut expected, "the hash of the header")?;
         let id: [u8; SHA256_BYTES] = Sha256::digest(&head).into();
         if id != expected {
-            return Err(damaged("the header does not match its SHA-256".to_owned()));
+            return Err(damage_error("the header does not match its SHA-256".to_owned()));
         }
         if head[8] != FORMAT_VERSION {
             return Err(ArchiveError::UnsupportedFormat { found: head[8] });
@@ -255,13 +255,13 @@ impl Archive {
         let content_offset = to_u64(head.len() + SHA256_BYTES);
         let text = content_offset.saturating_add(header.content_bytes);
         if len != text {
-            return Err(damaged(format!("it has {len} bytes, but its header says {text}")));
+            return Err(damage_error(format!("it has {len} bytes, but its header says {text}")));
         }
         let mut whole = HashingWriter::new(io::sink());
         [&head[..], &id].into_iter().try_for_each(|part| whole.write_all(part)).map_err(read)?;
         let (content_sha256, sha256, bytes) = hash_content_and_archive(&mut file, whole).map_err(read)?;
         if bytes != text || content_sha256 != header.content_sha256 {
-            return Err(damaged("its content does not match its SHA-256".to_owned()));
+            return Err(damage_error("its content does not match its SHA-256".to_owned()));
         }
         let last_command_times = read_last_command_times(&file, content_offset).unwrap_or_default();
         let datacenter = trailer::read_datacenter(&file, len).map_err(read)?;
@@ -287,24 +287,24 @@ impl Archive {
         let digest = view.digest().map_err(load)?;
         let header = &self.header;
         if digest != header.digest {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "its restored state has digest {digest}, but its header says {}",
                 header.digest
             )));
         }
         let applied = view.applied_index().map_err(load)?.get();
         if applied != header.last_log_id.index {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "its restored state has index {applied}, but its header says {}",
                 header.last_log_id.index
             )));
         }
         if view.cluster_id().map_err(load)?.is_some_and(|id| id != header.cluster_id) {
-            return Err(damaged("its state belongs to another cluster than its header says".to_owned()));
+            return Err(damage_error("its state belongs to another cluster than its header says".to_owned()));
         }
         let keys = view.key_count().map_err(load)?;
         if keys != header.key_count {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "its restored state has {keys} keys, but its header says {}",
                 header.key_count
             )));
@@ -326,7 +326,7 @@ impl Archive {
             loader.put(records.read().map_err(unpack_error)?).map_err(load)?;
         }
         if !records.is_at_end().map_err(unpack_error)? {
-            return Err(damaged("there is data after its last record".to_owned()));
+            return Err(damage_error("there is data after its last record".to_owned()));
         }
         loader.finish().map(drop).map_err(load)
     }
@@ -361,7 +361,7 @@ fn hash_content_and_archive(
     Ok((content, whole, bytes))
 }
 
-pub(super) fn damaged(why: String) -> ArchiveError {
+pub(super) fn damage_error(why: String) -> ArchiveError {
     ArchiveError::Damaged { why }
 }
 
@@ -370,12 +370,12 @@ fn unpack_error(source: io::Error) -> ArchiveError {
     if source.raw_os_error().is_some() {
         return ArchiveError::Read { source };
     }
-    damaged(format!("its content cannot be unpacked: {source}"))
+    damage_error(format!("its content cannot be unpacked: {source}"))
 }
 
 fn read_exact(file: &mut File, bytes: &mut [u8], what: &str) -> Result<(), ArchiveError> {
     file.read_exact(bytes).map_err(|source| match source.kind() {
-        io::ErrorKind::UnexpectedEof => damaged(format!("it ends in the middle of {what}")),
+        io::ErrorKind::UnexpectedEof => damage_error(format!("it ends in the middle of {what}")),
         _ => ArchiveError::Read { source },
     })
 }

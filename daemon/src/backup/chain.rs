@@ -1,7 +1,7 @@
 //! The segment files of the log that follow an archive, in the order of their entries. Only one segment is in memory at a time.
 
 use super::archive::{Archive, ArchiveError};
-use super::segment::{SegmentHead, read_segment, read_segment_head};
+use super::segment::{SegmentSummary, read_segment, read_segment_summary};
 use crate::raft_types::Entry;
 use std::fs;
 use std::io;
@@ -33,7 +33,7 @@ pub enum ChainError {
 #[derive(Debug, Clone)]
 struct SegmentFile {
     path: PathBuf,
-    head: SegmentHead,
+    head: SegmentSummary,
 }
 
 /// The cluster and the last entry of the archive that the log continues.
@@ -70,7 +70,7 @@ impl SegmentChain {
         for entry in fs::read_dir(dir).map_err(unread)? {
             let path = entry.map_err(unread)?.path();
             if path.extension().is_some_and(|extension| extension == SEGMENT_EXTENSION) {
-                match read_segment_head(&read_segment_file(&path)?) {
+                match read_segment_summary(&read_segment_file(&path)?) {
                     Ok(head) => segments.push(SegmentFile { path, head }),
                     Err(source) => damaged = Some(ChainBreak::Damaged { file: name(&path), source }),
                 }
@@ -125,11 +125,11 @@ fn sort_segments(
         return Err(ChainError::OtherCluster { file: name(&foreign.path) });
     }
     links.sort_by_key(|link| (link.head.first_index, link.head.last_index));
-    let known: Vec<SegmentHead> = links.iter().map(|link| link.head).collect();
+    let known: Vec<SegmentSummary> = links.iter().map(|link| link.head).collect();
     let mut at = base.last_index;
     let mut found = Vec::new();
     for link in links {
-        let SegmentHead { first_index, last_index, lineage, .. } = link.head;
+        let SegmentSummary { first_index, last_index, lineage, .. } = link.head;
         if last_index <= at {
             continue;
         }

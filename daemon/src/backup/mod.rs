@@ -10,41 +10,42 @@
 mod access;
 mod acl_objects;
 mod archive;
-mod carry_forward;
+mod archive_info;
 mod chain;
 pub(crate) mod consul;
-mod facts;
 mod failures;
 mod header;
 mod held_keys;
 mod point_in_time;
 mod registrations;
+mod reindex;
 mod replay;
 mod report;
 mod restore;
 mod segment;
-mod servers;
+mod server_settings;
 mod status;
 mod trailer;
 
 pub use access::{AclRestorePlan, restore_acl};
-pub use acl_objects::{AclSelection, SelectError, acl_differences};
+pub use acl_objects::{AclSelection, AclSelectionError, acl_differences};
 pub use archive::{
-    Archive, ArchiveError, ArchiveFault, CreateError, CreatorInfo, FORMAT_VERSION, NewArchive, RestoredState, create,
+    Archive, ArchiveError, ArchiveFault, CreateError, CreatedArchive, CreatorInfo, FORMAT_VERSION, RestoredState,
+    create,
 };
-pub use carry_forward::{CarryForwardError, CarryForwardOutcome, reindex_restored_state};
 pub use chain::{ChainBreak, ChainError, SegmentChain};
-pub use failures::{FORMER_SERVER_LABEL, Failure, JobResult, read_failures, record_result};
+pub use failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures, record_result};
 pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
 pub use registrations::{mark_lost_members_absent, restore_registrations};
+pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
-pub use report::{BackupRun, LastReports, ReportError, update_metrics};
+pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};
 pub use restore::{
-    ArchiveOrigin, ChunkReceiver, Chunker, KeyEntry, ReceiverDropped, RestoreError, RestoreOutcome, first_unseen_index,
-    replace_all_keys, send_entries,
+    ArchiveOrigin, ChunkReceiver, ChunkSender, OwnedKvEntry, ReceiverDropped, RestoreError, RestoreOutcome,
+    first_index_after_jump, replace_all_keys, send_entries,
 };
 pub use segment::{Lineage, create_segment};
-pub use servers::{cluster_destination, former_member_destination, members_with_settings, record_settings};
+pub use server_settings::{cluster_destination, former_member_destination, members_with_settings, record_settings};
 pub use status::{read_backup_status, record_success};

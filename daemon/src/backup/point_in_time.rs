@@ -13,9 +13,9 @@ use konsul_state::CommandTimes;
 
 /// The clocks of successive leaders may differ by this much without any doubt about a point in time. `konsulctl doctor` reports larger
 /// differences.
-const CLOCK_SKEW_MS_MAX: u64 = 3_000;
+const TOLERATED_CLOCK_SKEW_MS: u64 = 3_000;
 /// Leaders may alternate whose clocks differ by hours, and either may be right. A clock that is further behind has lost its date.
-const CLOCK_LAG_MS_MAX: u64 = 24 * 3_600_000;
+const PLAUSIBLE_CLOCK_LAG_MS_MAX: u64 = 24 * 3_600_000;
 
 /// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) enum AcceptTime {
 
 /// The index and time of a log entry, which are all that the decision needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EntryStamp {
+pub(super) struct EntryIndexAndTime {
     pub index: u64,
     pub accept_time: AcceptTime,
 }
@@ -53,7 +53,7 @@ pub struct RestorePoint {
     /// The time at which the last command in the state was accepted; 0 if unknown.
     pub time_ms: u64,
     /// The number of later entries in the log.
-    pub later_entries: u64,
+    pub later_entry_count: u64,
 }
 
 /// The reason why the state at a point in time is not known.
@@ -61,18 +61,18 @@ pub struct RestorePoint {
 pub enum RestorePointError {
     #[error("the base archive is newer than the requested time")]
     BeforeArchive,
-    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
-    AfterEndOfLog { last: u64, time_ms: u64 },
+    #[error("{}{last_index}{} (--to-index {last_index} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
+    AfterEndOfLog { last_index: u64, time_ms: u64 },
     #[error(
-        "the log entries {first} to {last} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
+        "the log entries {first_index} to {last_index} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
          the leader's clock was ahead; choose an entry with --to-index"
     )]
-    EntriesWithoutTime { first: u64, last: u64 },
+    EntriesWithoutTime { first_index: u64, last_index: u64 },
     #[error(
-        "the leader's clock was wrong: the log entries {first} to {last} may have been accepted before or after this time; \
+        "the leader's clock was wrong: the log entries {first_index} to {last_index} may have been accepted before or after this time; \
          choose one with --to-index"
     )]
-    Ambiguous { first: u64, last: u64 },
+    Ambiguous { first_index: u64, last_index: u64 },
 }
 
 fn describe_time(time_ms: u64) -> String {
@@ -115,7 +115,7 @@ impl RestorePointSearch {
         if is_late {
             return Err(RestorePointError::BeforeArchive);
         }
-        let reached_point = RestorePoint { index, time_ms: accepted.wall_ms, later_entries: 0 };
+        let reached_point = RestorePoint { index, time_ms: accepted.wall_ms, later_entry_count: 0 };
         let first_untimed_index = (accepted.wall_ms == 0).then_some(index);
         Ok(RestorePointSearch {
             target,
@@ -130,7 +130,7 @@ impl RestorePointSearch {
     }
 
     /// Examines the next entry of the log.
-    pub(super) fn examine_entry(&mut self, entry: EntryStamp) {
+    pub(super) fn examine_entry(&mut self, entry: EntryIndexAndTime) {
         self.last_examined_index = entry.index;
         let accepted = match entry.accept_time {
             AcceptTime::At(times) if times.wall_ms > self.now_ms => AcceptTime::Unknown,
@@ -145,8 +145,8 @@ impl RestorePointSearch {
         if let (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) = (self.target, accepted) {
             self.record_ambiguity(entry.index, times, wanted_ms);
         }
-        if is_later || self.reached_point.later_entries > 0 {
-            self.reached_point.later_entries += 1;
+        if is_later || self.reached_point.later_entry_count > 0 {
+            self.reached_point.later_entry_count += 1;
             return;
         }
         self.reached_point.index = entry.index;
@@ -160,21 +160,22 @@ impl RestorePointSearch {
     /// Records whether the times of this entry leave open on which side of the point in time it is.
     fn record_ambiguity(&mut self, index: u64, times: CommandTimes, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
-            if leader_clock_offset_ms(times).saturating_add(CLOCK_SKEW_MS_MAX) >= self.clock_offset_ms_max {
+            if leader_clock_offset_ms(times).saturating_add(TOLERATED_CLOCK_SKEW_MS) >= self.clock_offset_ms_max {
                 self.lagging_clock_range = None;
             }
             return;
         }
         self.clock_offset_ms_max = self.clock_offset_ms_max.max(leader_clock_offset_ms(times));
         let latest_ms = times.cluster_ms.saturating_add(self.clock_offset_ms_max);
-        let follows_later = self.reached_point.later_entries > 0;
-        let entries = if follows_later && times.wall_ms.saturating_add(CLOCK_LAG_MS_MAX) < self.reached_point.time_ms {
-            &mut self.lagging_clock_range
-        } else if follows_later || latest_ms > wanted_ms.saturating_add(CLOCK_SKEW_MS_MAX) {
-            &mut self.ambiguous_range
-        } else {
-            return;
-        };
+        let follows_later = self.reached_point.later_entry_count > 0;
+        let entries =
+            if follows_later && times.wall_ms.saturating_add(PLAUSIBLE_CLOCK_LAG_MS_MAX) < self.reached_point.time_ms {
+                &mut self.lagging_clock_range
+            } else if follows_later || latest_ms > wanted_ms.saturating_add(TOLERATED_CLOCK_SKEW_MS) {
+                &mut self.ambiguous_range
+            } else {
+                return;
+            };
         *entries = Some((entries.map_or(index, |(first, _)| first), index));
     }
 
@@ -189,15 +190,20 @@ impl RestorePointSearch {
             lagging_clock_range,
             ..
         } = self;
-        let ends = Err(RestorePointError::AfterEndOfLog { last: last_examined_index, time_ms: reached_point.time_ms });
+        let ends =
+            Err(RestorePointError::AfterEndOfLog { last_index: last_examined_index, time_ms: reached_point.time_ms });
         match (target, ambiguous_range.or(lagging_clock_range), first_untimed_index) {
             (RestoreTarget::Index(wanted), _, _) if last_examined_index < wanted => ends,
             (RestoreTarget::EndOfLog | RestoreTarget::Index(_), _, _) => Ok(reached_point),
-            (RestoreTarget::Time(_), Some((first, last)), _) => Err(RestorePointError::Ambiguous { first, last }),
-            (RestoreTarget::Time(_), None, Some(first)) => {
-                Err(RestorePointError::EntriesWithoutTime { first, last: reached_point.index })
+            (RestoreTarget::Time(_), Some((first_index, last_index)), _) => {
+                Err(RestorePointError::Ambiguous { first_index, last_index })
             }
-            _ if reached_point.later_entries > 0 || present.is_some_and(|present| last_examined_index >= present) => {
+            (RestoreTarget::Time(_), None, Some(first_index)) => {
+                Err(RestorePointError::EntriesWithoutTime { first_index, last_index: reached_point.index })
+            }
+            _ if reached_point.later_entry_count > 0
+                || present.is_some_and(|present| last_examined_index >= present) =>
+            {
                 Ok(reached_point)
             }
             _ => ends,

@@ -18,17 +18,17 @@ const CHECKS_PER_WRITE: usize = 128;
 
 /// Registers what the archive has and the cluster lacks. Returns the number of restored services.
 pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Result<u64, RestoreError> {
-    if consensus.cluster_version().map_err(read_error)? < VERSION_OF_SESSIONS {
+    if consensus.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
         return Ok(0);
     }
-    let names = archive.view().and_then(|view| read_host_names(&view)).map_err(read_error)?;
+    let names = archive.view().and_then(|view| read_host_names(&view)).map_err(archive_read_error)?;
     let hosts = stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name).await });
     let services =
         hosts.buffer_unordered(CONCURRENT_HOSTS).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
-    for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(read_error)? {
+    for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(archive_read_error)? {
         let known = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
-        if !known.map_err(read_error)? {
-            propose_or_skip(consensus, &PreparedQueryWrite::Create(query.as_row())).await?;
+        if !known.map_err(archive_read_error)? {
+            propose_ignoring_refusal(consensus, &PreparedQueryWrite::Create(query.as_row())).await?;
         }
     }
     if services > 0 {
@@ -37,7 +37,7 @@ pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Re
     Ok(services)
 }
 
-fn read_error(error: StateError) -> RestoreError {
+fn archive_read_error(error: StateError) -> RestoreError {
     RestoreError::ReadArchive { why: chain(&error) }
 }
 
@@ -71,7 +71,7 @@ fn read_prepared_queries(view: &View) -> Result<Vec<OwnedPreparedQuery>, StateEr
 }
 
 /// Writes one registration. A refused one is skipped with a warning, for example because its name now belongs to another one.
-async fn propose_or_skip<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), RestoreError> {
+async fn propose_ignoring_refusal<P: Proposal>(consensus: &Consensus, proposal: &P) -> Result<(), RestoreError> {
     match consensus.propose(proposal).await {
         Ok(_) => Ok(()),
         Err(ProposeError::NotApplied(NotApplied::Refused(why))) => {
@@ -83,14 +83,14 @@ async fn propose_or_skip<P: Proposal>(consensus: &Consensus, proposal: &P) -> Re
 }
 
 async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64, RestoreError> {
-    let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
-    let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(read_error)?;
+    let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
+    let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let missing =
         missing_registrations(&archived, &now).map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
     let mut services = 0;
     for registration in missing {
         services += u64::from(registration.service.is_some());
-        propose_or_skip(consensus, &CatalogWrite::Register(registration)).await?;
+        propose_ignoring_refusal(consensus, &CatalogWrite::Register(registration)).await?;
     }
     Ok(services)
 }
@@ -174,15 +174,18 @@ pub(super) fn absent_host_registration(host: &HostRows) -> Result<Option<Registr
 pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), RestoreError> {
     let undecoded = |error: DecodeError| RestoreError::ReadArchive { why: chain(&error) };
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
-    for host in lost.map_err(read_error)? {
+    for host in lost.map_err(archive_read_error)? {
         let registrations = missing_registrations(&host, &HostRows::default()).map_err(undecoded)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.
-        propose_or_skip(consensus, &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" }))
-            .await?;
+        propose_ignoring_refusal(
+            consensus,
+            &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" }),
+        )
+        .await?;
         for registration in registrations {
-            propose_or_skip(consensus, &CatalogWrite::Register(registration)).await?;
+            propose_ignoring_refusal(consensus, &CatalogWrite::Register(registration)).await?;
         }
     }
     Ok(())

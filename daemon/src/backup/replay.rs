@@ -1,9 +1,9 @@
 //! Restores the state of an earlier point in time from a base archive and the log that follows it.
 
-use super::archive::{Archive, CreateError, CreatorInfo, NewArchive, RestoredState, create};
+use super::archive::{Archive, CreateError, CreatedArchive, CreatorInfo, RestoredState, create};
 use super::chain::{ChainBreak, ChainError, SegmentChain};
 use super::point_in_time::{RestorePoint, RestorePointError, RestorePointSearch, RestoreTarget};
-use super::segment::{command_of, stamp_of};
+use super::segment::{command_of, index_and_time_of};
 use crate::raft_types::{Entry, EntryPayload, StoredMembership};
 use crate::storage::codec;
 use konsul_state::{Index, StateError, Store, Writer};
@@ -25,9 +25,9 @@ pub enum ReplayError {
     PointNotKnown(#[from] RestorePointError),
     /// The rest of the log exists but cannot be used.
     #[error("{point_error}")]
-    BrokenChain { point_error: RestorePointError, source: ChainBreak },
+    TargetAfterChainBreak { point_error: RestorePointError, source: ChainBreak },
     #[error("the log after the archive is incomplete")]
-    Incomplete { source: ChainBreak },
+    IncompleteLog { source: ChainBreak },
 }
 
 /// Finds the point in time in the log that follows the archive. `present` is the last entry that the cluster has applied by now, if known.
@@ -42,13 +42,13 @@ pub fn find_restore_point(
     let mut search =
         RestorePointSearch::after_archive(base.header.last_log_id.index, base.last_command_times, until, now_ms)?;
     log.for_each_segment(|entries| {
-        entries.iter().map(stamp_of).for_each(|entry| search.examine_entry(entry));
+        entries.iter().map(index_and_time_of).for_each(|entry| search.examine_entry(entry));
         Ok::<_, ChainError>(true)
     })?;
     match (search.decide(present), log.take_break_reason()) {
-        (Ok(_), Some(source)) if until == RestoreTarget::EndOfLog => Err(ReplayError::Incomplete { source }),
+        (Ok(_), Some(source)) if until == RestoreTarget::EndOfLog => Err(ReplayError::IncompleteLog { source }),
         (Err(point_error @ RestorePointError::AfterEndOfLog { .. }), Some(source)) => {
-            Err(ReplayError::BrokenChain { point_error, source })
+            Err(ReplayError::TargetAfterChainBreak { point_error, source })
         }
         (found, _) => Ok(found?),
     }
@@ -64,7 +64,7 @@ pub fn replay(restored: &RestoredState, log: &mut SegmentChain, reached: Restore
         Ok::<_, ReplayError>(wanted == entries.len())
     })?;
     // `find_restore_point` has already read these segments without an error, so a break here is new.
-    log.take_break_reason().map_or(Ok(()), |source| Err(ReplayError::Incomplete { source }))
+    log.take_break_reason().map_or(Ok(()), |source| Err(ReplayError::IncompleteLog { source }))
 }
 
 fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
@@ -94,7 +94,7 @@ pub fn create_archive_at_point(
     base: &Archive,
     reached: RestorePoint,
     content: File,
-) -> Result<NewArchive, ReplayError> {
+) -> Result<CreatedArchive, ReplayError> {
     let maker = CreatorInfo {
         cluster_id: base.header.cluster_id,
         epoch: base.header.epoch,

@@ -35,7 +35,7 @@ pub struct BackupRun {
 
 /// The last report of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct LastReports {
+pub struct LastBackupRuns {
     pub saved: Option<BackupRun>,
     pub verified: Option<BackupRun>,
     /// The last archive that was saved among the cluster's own archives, and not into another file.
@@ -80,12 +80,12 @@ impl ReportRecord {
     }
 }
 
-impl LastReports {
+impl LastBackupRuns {
     /// Reads the last reports from a view.
-    pub fn read(view: &View) -> Result<LastReports, StateError> {
+    pub fn read(view: &View) -> Result<LastBackupRuns, StateError> {
         let ReportRecord { saved, verified } = ReportRecord::read(view, LAST_REPORTS_KEY)?;
         let ReportRecord { saved: saved_in_destination, .. } = ReportRecord::read(view, DESTINATION_REPORT_KEY)?;
-        Ok(LastReports { saved, verified, saved_in_destination })
+        Ok(LastBackupRuns { saved, verified, saved_in_destination })
     }
 }
 
@@ -146,8 +146,8 @@ pub(super) async fn update_record(
 /// Updates the metrics of this node from the record, until `stop`.
 pub async fn update_metrics(consensus: Consensus, metrics: BackupMetrics, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        match consensus.state().view().and_then(|view| LastReports::read(&view)) {
-            Ok(LastReports { saved, verified, saved_in_destination: _ }) => {
+        match consensus.state().view().and_then(|view| LastBackupRuns::read(&view)) {
+            Ok(LastBackupRuns { saved, verified, saved_in_destination: _ }) => {
                 for (kind, done) in [(BackupEvent::Saved, saved), (BackupEvent::Verified, verified)] {
                     if let Some(done) = done {
                         metrics.record_success(kind, (done.reported_at_ms, done.took_ms), done.index, done.bytes);

@@ -25,13 +25,13 @@ const CHUNKS_WAITING_MAX: usize = 2;
 const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
 
 /// Returns the first index of a log that continues after an archive with this index. No client can have seen it.
-pub fn first_unseen_index(archived: u64) -> Index {
+pub fn first_index_after_jump(archived: u64) -> Index {
     Index::new(archived.saturating_add(INDEX_JUMP_DISTANCE))
 }
 
 /// A key and its value on the way into the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyEntry {
+pub struct OwnedKvEntry {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     pub flags: u64,
@@ -39,10 +39,10 @@ pub struct KeyEntry {
     pub create_index: u64,
 }
 
-impl KeyEntry {
+impl OwnedKvEntry {
     /// Copies an entry of the state.
-    pub(super) fn of(entry: &Entry<'_>) -> KeyEntry {
-        KeyEntry {
+    pub(super) fn of(entry: &Entry<'_>) -> OwnedKvEntry {
+        OwnedKvEntry {
             key: entry.key.to_vec(),
             value: entry.value.to_vec(),
             flags: entry.flags,
@@ -53,9 +53,9 @@ impl KeyEntry {
 
     /// Raises the lock index above every one that a client has seen. A lock index is never higher than the index of the log entry that set
     /// it, in this cluster or in the archive's, and the log is beyond both.
-    fn raise_lock_index(self, reached: Index) -> KeyEntry {
+    fn raise_lock_index(self, reached: Index) -> OwnedKvEntry {
         let lock_index = if self.lock_index == 0 { 0 } else { self.lock_index.max(reached.get()) };
-        KeyEntry { lock_index, ..self }
+        OwnedKvEntry { lock_index, ..self }
     }
 
     /// Returns the form that is written to the log.
@@ -84,7 +84,7 @@ impl ArchiveOrigin {
     /// after the archive was made. An archive that does not name its cluster is treated as one of this cluster.
     fn required_log_index(&self, ours: [u8; 16]) -> Index {
         match self.cluster_id {
-            Some(other) if other != ours => first_unseen_index(self.index),
+            Some(other) if other != ours => first_index_after_jump(self.index),
             Some(_) | None => Index::new(self.index),
         }
     }
@@ -119,23 +119,23 @@ pub struct ReceiverDropped;
 
 /// Collects entries into chunks for the log. It blocks, so it runs on a thread that may block.
 #[derive(Debug)]
-pub struct Chunker {
-    sender: mpsc::Sender<Result<Vec<KeyEntry>, String>>,
-    chunk: Vec<KeyEntry>,
+pub struct ChunkSender {
+    sender: mpsc::Sender<Result<Vec<OwnedKvEntry>, String>>,
+    chunk: Vec<OwnedKvEntry>,
     chunk_bytes: usize,
 }
 
 /// The receiving end: chunks of entries, or the error that ended them.
-pub type ChunkReceiver = mpsc::Receiver<Result<Vec<KeyEntry>, String>>;
+pub type ChunkReceiver = mpsc::Receiver<Result<Vec<OwnedKvEntry>, String>>;
 
-impl Chunker {
+impl ChunkSender {
     /// Returns a chunker and its receiving end.
-    pub fn channel() -> (Chunker, ChunkReceiver) {
+    pub fn channel() -> (ChunkSender, ChunkReceiver) {
         let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
-        (Chunker { sender, chunk: Vec::new(), chunk_bytes: 0 }, receiver)
+        (ChunkSender { sender, chunk: Vec::new(), chunk_bytes: 0 }, receiver)
     }
 
-    pub fn put(&mut self, entry: KeyEntry) -> Result<(), ReceiverDropped> {
+    pub fn put(&mut self, entry: OwnedKvEntry) -> Result<(), ReceiverDropped> {
         self.chunk_bytes += entry.key.len() + entry.value.len();
         self.chunk.push(entry);
         if self.chunk_bytes < STAGE_BYTES_MAX { Ok(()) } else { self.send() }
@@ -161,7 +161,7 @@ impl Chunker {
 }
 
 /// Sends every entry of a restored state, except [`EphemeralKeys`].
-pub fn send_entries(store: &Store, mut to: Chunker) {
+pub fn send_entries(store: &Store, mut to: ChunkSender) {
     /// The walk also ends early when the receiver was dropped, which is not an error of the state.
     enum ScanError {
         State(StateError),
@@ -178,7 +178,7 @@ pub fn send_entries(store: &Store, mut to: Chunker) {
             if ephemeral.contains(&entry) {
                 return Ok(());
             }
-            to.put(KeyEntry::of(&entry)).map_err(|ReceiverDropped| ScanError::ReceiverDropped)
+            to.put(OwnedKvEntry::of(&entry)).map_err(|ReceiverDropped| ScanError::ReceiverDropped)
         })
     });
     match walked {
@@ -202,7 +202,7 @@ pub async fn replace_all_keys(
     }
     let least = origin.required_log_index(consensus.identity().cluster_id);
     // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-    let leapt = raft::ensure_log_beyond(consensus, least, first_unseen_index(least.get())).await;
+    let leapt = raft::ensure_log_beyond(consensus, least, first_index_after_jump(least.get())).await;
     leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })?;
     let id = *uuid::Uuid::new_v4().as_bytes();
     let (_, reached) = propose_step(consensus, &Restore::Begin { id }).await?;
@@ -235,8 +235,8 @@ async fn stage_entries(
     let mut staged = 0;
     while let Some(chunk) = chunks.recv().await {
         let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
-        let chunk: Vec<KeyEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
-        let entries = chunk.iter().map(KeyEntry::as_staged).collect();
+        let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
+        let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
         let (total, _) = propose_step(consensus, &Restore::Stage { id, entries }).await?;
         staged += to_u64(chunk.len());
         if total != staged {
@@ -291,6 +291,6 @@ mod tests {
         let origin = |cluster_id| ArchiveOrigin { cluster_id, index: 70 };
         assert_eq!(origin(Some([1; 16])).required_log_index([1; 16]), Index::new(70));
         assert_eq!(origin(None).required_log_index([1; 16]), Index::new(70));
-        assert_eq!(origin(Some([2; 16])).required_log_index([1; 16]), first_unseen_index(70));
+        assert_eq!(origin(Some([2; 16])).required_log_index([1; 16]), first_index_after_jump(70));
     }
 }

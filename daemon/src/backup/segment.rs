@@ -2,9 +2,9 @@
 //! names the previous segment, so that a missing or exchanged one is detected.
 
 use super::archive::{
-    ArchiveError, FORMAT_VERSION, HEADER_BYTES_MAX, PREAMBLE_BYTES, ZSTD_LEVEL, damaged, frame_header,
+    ArchiveError, FORMAT_VERSION, HEADER_BYTES_MAX, PREAMBLE_BYTES, ZSTD_LEVEL, damage_error, frame_header,
 };
-use super::point_in_time::{AcceptTime, EntryStamp};
+use super::point_in_time::{AcceptTime, EntryIndexAndTime};
 use crate::raft_types::{Entry, EntryPayload};
 use crate::storage::codec;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ pub struct Lineage {
 
 /// The identity of a segment and the range of its entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SegmentHead {
+pub(super) struct SegmentSummary {
     pub lineage: Lineage,
     /// SHA-256 of the head, which includes the hash of the content.
     pub id: [u8; 32],
@@ -79,31 +79,31 @@ pub(super) fn read_segment(file: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
     let (_, header, content) = split_head_and_content(file)?;
     let sum: [u8; 32] = Sha256::digest(content).into();
     if to_u64(content.len()) != header.content_bytes || sum != header.content_sha256 {
-        return Err(damaged("the content of a segment does not match its SHA-256".to_owned()));
+        return Err(damage_error("the content of a segment does not match its SHA-256".to_owned()));
     }
-    unpack(&header, content)
+    unpack_entries(&header, content)
 }
 
 /// Reads only the head, which has a hash of its own.
-pub(super) fn read_segment_head(file: &[u8]) -> Result<SegmentHead, ArchiveError> {
+pub(super) fn read_segment_summary(file: &[u8]) -> Result<SegmentSummary, ArchiveError> {
     split_head_and_content(file).map(|(head, _, _)| head)
 }
 
-fn split_head_and_content(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), ArchiveError> {
-    let cut = || damaged("a segment is cut off".to_owned());
+fn split_head_and_content(file: &[u8]) -> Result<(SegmentSummary, Header, &[u8]), ArchiveError> {
+    let cut = || damage_error("a segment is cut off".to_owned());
     let fixed = file.get(..PREAMBLE_BYTES).ok_or_else(cut)?;
     if fixed[..8] != MAGIC {
         return Err(ArchiveError::NotAnArchive);
     }
     let len = usize::try_from(u32::from_le_bytes(fixed[9..].try_into().expect("four bytes"))).expect("32 bits fit");
     if len > HEADER_BYTES_MAX {
-        return Err(damaged(format!("the header of a segment has {len} bytes")));
+        return Err(damage_error(format!("the header of a segment has {len} bytes")));
     }
     let head = file.get(..PREAMBLE_BYTES + len).ok_or_else(cut)?;
     let (expected, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut)?;
     let id: [u8; 32] = Sha256::digest(head).into();
     if id != *expected {
-        return Err(damaged("the head of a segment does not match its SHA-256".to_owned()));
+        return Err(damage_error("the head of a segment does not match its SHA-256".to_owned()));
     }
     if head[8] != FORMAT_VERSION {
         return Err(ArchiveError::UnsupportedFormat { found: head[8] });
@@ -111,7 +111,7 @@ fn split_head_and_content(file: &[u8]) -> Result<(SegmentHead, Header, &[u8]), A
     let header: Header = decode_versioned(KIND_SEGMENT, "kind of archive", &head[PREAMBLE_BYTES..])
         .map_err(|source| ArchiveError::DecodeHeader { source })?;
     let head =
-        SegmentHead { lineage: header.lineage, id, first_index: header.first_index, last_index: header.last_index };
+        SegmentSummary { lineage: header.lineage, id, first_index: header.first_index, last_index: header.last_index };
     Ok((head, header, content))
 }
 
@@ -129,8 +129,8 @@ struct Header {
 fields!(Lineage { cluster_id, epoch, previous_segment_id });
 fields!(Header { lineage, first_index, last_index, latest_time_ms, uncompressed_bytes, content_bytes, content_sha256 });
 
-fn unpack(header: &Header, content: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
-    let wrong = |why: &str| damaged(format!("the content of a segment {why}"));
+fn unpack_entries(header: &Header, content: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
+    let wrong = |why: &str| damage_error(format!("the content of a segment {why}"));
     if header.uncompressed_bytes > UNCOMPRESSED_BYTES_MAX {
         return Err(ArchiveError::TooLarge { bytes: header.uncompressed_bytes, max: UNCOMPRESSED_BYTES_MAX });
     }
@@ -158,13 +158,13 @@ pub(super) fn command_of(entry: &Entry) -> Option<&Bytes> {
 }
 
 /// Returns the index and time of an entry, which the search for a point in time needs.
-pub(super) fn stamp_of(entry: &Entry) -> EntryStamp {
+pub(super) fn index_and_time_of(entry: &Entry) -> EntryIndexAndTime {
     let accept_time = match command_of(entry).map(|command| times_of_entry(command)) {
         Some(Some(times)) => AcceptTime::At(times),
         Some(None) => AcceptTime::Unknown,
         None => AcceptTime::RaftInternalEntry,
     };
-    EntryStamp { index: entry.log_id.index, accept_time }
+    EntryIndexAndTime { index: entry.log_id.index, accept_time }
 }
 
 /// Returns the latest time of the commands, which is not that of the last one if the next leader's clock is behind.

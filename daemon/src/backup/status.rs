@@ -1,8 +1,8 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
-use super::failures::{FORMER_SERVER_LABEL, Failure, JobResult, read_failures};
-use super::report::{BackupRun, LastReports, ReportError, decode_or_default, record_backup_run, update_record};
-use super::servers::{StoredDestination, cluster_destination, members_with_settings};
+use super::failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures};
+use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, record_backup_run, update_record};
+use super::server_settings::{StoredDestination, cluster_destination, members_with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
@@ -19,13 +19,13 @@ const RECORD_VERSION: u8 = 1;
 
 /// The source of a report. It repeats the report, because an earlier version may have replaced that one since.
 #[derive(Debug, Clone)]
-struct ReportSource {
+struct BackupRunDetails {
     run: BackupRun,
     node: String,
     destination: StoredDestination,
 }
 
-fields!(ReportSource { run, node, destination });
+fields!(BackupRunDetails { run, node, destination });
 
 #[derive(Debug, Clone)]
 struct RestorablePeriodRecord {
@@ -38,15 +38,15 @@ struct RestorablePeriodRecord {
 fields!(RestorablePeriodRecord { location, from, from_index, until });
 
 #[derive(Debug, Default)]
-struct DetailsRecord {
-    saved: Option<ReportSource>,
-    verified: Option<ReportSource>,
-    saved_in_destination: Option<ReportSource>,
-    verified_copy: Option<ReportSource>,
+struct BackupDetailsRecord {
+    saved: Option<BackupRunDetails>,
+    verified: Option<BackupRunDetails>,
+    saved_in_destination: Option<BackupRunDetails>,
+    verified_extra_copy: Option<BackupRunDetails>,
     restorable_period: Option<RestorablePeriodRecord>,
 }
 
-fields!(DetailsRecord { saved, verified, saved_in_destination, verified_copy, restorable_period });
+fields!(BackupDetailsRecord { saved, verified, saved_in_destination, verified_extra_copy, restorable_period });
 
 /// What a successful operation means for the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,8 +77,8 @@ impl ReportScope {
     }
 }
 
-impl DetailsRecord {
-    fn add(&mut self, source: ReportSource, scope: ReportScope, reported: &BackupReport) {
+impl BackupDetailsRecord {
+    fn add(&mut self, source: BackupRunDetails, scope: ReportScope, reported: &BackupReport) {
         let location = source.destination.to_api().location;
         if let Some(RestorablePeriod { from, from_index, until }) =
             reported.restorable.clone().filter(|_| scope == ReportScope::ClusterDestination)
@@ -93,7 +93,7 @@ impl DetailsRecord {
             (true, ReportScope::CountsForAgeOnly) => self.saved = Some(source),
             (true, ReportScope::ExtraCopy) => {}
             (false, ReportScope::ClusterDestination | ReportScope::CountsForAgeOnly) => self.verified = Some(source),
-            (false, ReportScope::ExtraCopy) => self.verified_copy = Some(source),
+            (false, ReportScope::ExtraCopy) => self.verified_extra_copy = Some(source),
         }
     }
 }
@@ -114,9 +114,9 @@ pub async fn record_success(
     }
     if let Some(destination) = &reported.destination {
         let source =
-            ReportSource { run, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
+            BackupRunDetails { run, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
         let change = |record: Option<&[u8]>| {
-            let mut details: DetailsRecord = decode_or_default(RECORD_VERSION, record)?;
+            let mut details: BackupDetailsRecord = decode_or_default(RECORD_VERSION, record)?;
             details.add(source.clone(), scope, reported);
             Ok(Some(encode_versioned(RECORD_VERSION, &details)).filter(|after| Some(after.as_slice()) != record))
         };
@@ -130,7 +130,7 @@ pub async fn record_success(
     Ok((reported.on_shelf && is_own).then_some(JobResult::ResolvedOnNode { node_id: node.id }))
 }
 
-fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
+fn to_api(done: BackupRun, source: Option<BackupRunDetails>) -> CompletedBackup {
     let source = source.filter(|source| source.run == done);
     CompletedBackup {
         time: rfc3339(done.reported_at_ms),
@@ -144,8 +144,8 @@ fn to_api(done: BackupRun, source: Option<ReportSource>) -> CompletedBackup {
 
 /// Returns everything that the replicated state has about backups.
 pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
-    let of_member = |(kind, failure): (BackupOperation, Failure)| {
-        let former = || failure.outlasts_its_server(kind).then(|| FORMER_SERVER_LABEL.to_owned());
+    let of_member = |(kind, failure): (BackupOperation, BackupJobFailure)| {
+        let former = || failure.survives_server_removal(kind).then(|| FORMER_SERVER_LABEL.to_owned());
         let node = consensus.member(failure.node_id).map(|peer| peer.info.name).or_else(former)?;
         Some(BackupFailure { kind, node, since: rfc3339(failure.first_reported_ms), cause: failure.cause })
     };
@@ -157,8 +157,8 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
     };
     let servers = members_with_settings(view, consensus.status().members.into_iter().map(server))?;
     let destination: Option<BackupDestination> = cluster_destination(&servers).map(|(found, _)| found.clone());
-    let LastReports { saved, verified, saved_in_destination } = LastReports::read(view)?;
-    let details: DetailsRecord =
+    let LastBackupRuns { saved, verified, saved_in_destination } = LastBackupRuns::read(view)?;
+    let details: BackupDetailsRecord =
         decode_or_default(RECORD_VERSION, view.cluster_record(DETAILS_RECORD_KEY)?.map(|(record, _)| record))?;
     let period = details
         .restorable_period
@@ -167,7 +167,7 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
         saved: saved.map(|done| to_api(done, details.saved)),
         verified: verified.map(|done| to_api(done, details.verified)),
         on_shelf: saved_in_destination.map(|done| to_api(done, details.saved_in_destination)),
-        verified_copy: details.verified_copy.map(|source| to_api(source.run, Some(source))),
+        verified_copy: details.verified_extra_copy.map(|source| to_api(source.run, Some(source))),
         restorable: period.map(|RestorablePeriodRecord { from, from_index, until, .. }| RestorablePeriod {
             from,
             from_index,
@@ -186,7 +186,7 @@ mod tests {
     use konsul_api::archive::DEFAULT_DESTINATION;
 
     #[test]
-    fn only_the_destination_of_the_cluster_counts_once_an_operator_has_chosen_one() {
+    fn a_backup_outside_the_configured_cluster_destination_is_classified_as_an_extra_copy() {
         use BackupOperation::{Saved, Verified};
         let at = |location: &str| {
             (!location.is_empty())

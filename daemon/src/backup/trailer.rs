@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_frame_is_a_name_and_zstd_skips_it() {
+    fn the_datacenter_trailer_decodes_only_if_it_is_complete_and_zstd_skips_it() {
         let records = zstd::encode_all(&b"records"[..], 0).unwrap();
         let frame = encode("fra1").unwrap();
         assert_eq!(frame, b"\x50\x2a\x4d\x18\x0b\0\0\0fra1\x04KNSLDC");

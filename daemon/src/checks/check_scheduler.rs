@@ -4,12 +4,12 @@ use super::boot::NewBoot;
 use super::catalog::RowSelection;
 use super::check_state::CheckState;
 use super::definition::{Job, Probe};
-use super::files::{Definitions, lowercase_id};
+use super::definition_files::{Definitions, lowercase_id};
 use super::host_meta;
 use super::probe::CheckResult;
-use super::registrar::Registrar;
+use super::registrar::DefinitionRegistrar;
 use super::rows::is_agent_managed;
-use super::runner::{self, ProbeResources, Task};
+use super::runner::{self, CheckRunner, ProbeResources};
 use super::running_checks::{RunningCheck, RunningChecks};
 use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks};
 use konsul_api::number::to_u64;
@@ -23,21 +23,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Minimum pause between two reads of the catalog that changes cause.
-const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
-const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const CATALOG_READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const CATALOG_READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Reads that changes cause take at most 1/20 of the time, because each reads everything on this host.
-const PAUSE_TO_READ_RATIO: u32 = 20;
+const PAUSE_TO_READ_TIME_RATIO: u32 = 20;
 /// Pause before definitions that could not be written are tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct CheckScheduler {
-    agent: HostChecks,
+    host_checks: HostChecks,
     resources: ProbeResources,
     running: RunningChecks,
     tasks: TaskTracker,
     /// `None`: the files have not been read yet.
     definitions: watch::Receiver<Option<Arc<Definitions>>>,
-    registrar: Registrar,
+    registrar: DefinitionRegistrar,
     /// Whether the initial checks were started. Later ones are new; the initial ones existed when the agent started.
     has_started_checks: bool,
     /// `None`: the id of this boot is stored.
@@ -57,15 +57,15 @@ pub(super) struct RefreshRequest {
 
 impl CheckScheduler {
     pub(super) fn new(
-        agent: HostChecks,
+        host_checks: HostChecks,
         resources: ProbeResources,
         definitions: watch::Receiver<Option<Arc<Definitions>>>,
         unrecorded_boot: Option<NewBoot>,
     ) -> CheckScheduler {
-        let registrar = Registrar::new(resources.host_catalog.clone());
+        let registrar = DefinitionRegistrar::new(resources.host_catalog.clone());
         let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
         CheckScheduler {
-            agent,
+            host_checks,
             resources,
             running,
             tasks,
@@ -91,7 +91,8 @@ impl CheckScheduler {
                 let begun = Instant::now();
                 next = begun + self.poll().await;
                 earliest = Instant::now()
-                    + (begun.elapsed() * PAUSE_TO_READ_RATIO).clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
+                    + (begun.elapsed() * PAUSE_TO_READ_TIME_RATIO)
+                        .clamp(CATALOG_READ_INTERVAL_MIN, CATALOG_READ_INTERVAL_MAX);
             }
             // Requests of clients are served first, even if the next read is already due.
             for _ in 0..REFRESH_QUEUE_CAPACITY {
@@ -159,7 +160,7 @@ impl CheckScheduler {
     async fn store_boot_id_if_ready(&mut self) {
         let is_complete = |_: &mut NewBoot| {
             self.pre_reboot_check_ids.as_ref().is_some_and(HashSet::is_empty)
-                && !self.agent.check_states().values().any(|live| live.has_pre_reboot_status())
+                && !self.host_checks.check_states().values().any(|live| live.has_pre_reboot_status())
         };
         if let Some(boot) = self.unrecorded_boot.take_if(is_complete) {
             boot.store_boot_id().await;
@@ -167,9 +168,10 @@ impl CheckScheduler {
     }
 
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
-        let host = self.agent.host_rows().await?;
+        let host = self.host_checks.host_rows().await?;
         self.sync_running_checks(&host, None)?;
-        host_meta::write_missing_meta(&self.resources.host_catalog, &self.agent.shared.config.host_meta, &host).await?;
+        host_meta::write_missing_meta(&self.resources.host_catalog, &self.host_checks.shared.config.host_meta, &host)
+            .await?;
         // `borrow` does not mark the value as seen, so that `run` still notices that the files were read again.
         let Some(definitions) = self.definitions.borrow().clone() else { return Ok(POLL_INTERVAL) };
         self.has_started_checks = true;
@@ -182,7 +184,7 @@ impl CheckScheduler {
     fn stop_checks(&mut self, part: Option<&RowSelection>, is_over: impl Fn(&str, &RunningCheck) -> bool) {
         for (id, running) in self.running.remove_if(part, is_over) {
             running.stop.cancel();
-            self.agent.check_states().remove(&id);
+            self.host_checks.check_states().remove(&id);
         }
     }
 
@@ -199,7 +201,7 @@ impl CheckScheduler {
                 .get_or_insert_with(|| own.keys().cloned().collect())
                 .retain(|id| own.contains_key(id));
         }
-        let agent = self.agent.clone();
+        let agent = self.host_checks.clone();
         self.stop_checks(part, |id, running| {
             let is_over = !own.get(id).is_some_and(|row| running.matches(&row.value));
             if is_over {
@@ -208,7 +210,7 @@ impl CheckScheduler {
             is_over
         });
         for (id, row) in own {
-            match self.agent.check_state(&id) {
+            match self.host_checks.check_state(&id) {
                 Some(live) => live.adopt_catalog_result(row),
                 None => self.start_check(id, row),
             }
@@ -227,7 +229,7 @@ impl CheckScheduler {
         };
         let (is_new, is_script_refused) = (self.has_started_checks, allowed.is_err());
         let ends = match &allowed {
-            Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.agent.ttl_deadline(&id, *ttl, is_new),
+            Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.host_checks.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         let (live, stop) = (Arc::new(CheckState::new(row, ends)), CancellationToken::new());
@@ -237,7 +239,7 @@ impl CheckScheduler {
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }
         let carried_out = match allowed {
-            Ok(agent_run_spec) => runner::run_check(Task { resources, state: to, job: agent_run_spec }),
+            Ok(agent_run_spec) => runner::run_check(CheckRunner { resources, state: to, job: agent_run_spec }),
             // A check that cannot be run must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");
@@ -252,14 +254,14 @@ impl CheckScheduler {
             is_script_refused,
         };
         self.running.insert(id.clone(), running);
-        self.agent.check_states().insert(id, live);
+        self.host_checks.check_states().insert(id, live);
     }
 
     /// Returns the reason why this host does not run a program. It is checked here as well, because other hosts can write to the
     /// catalog.
     fn script_refusal(&self, job: &Job) -> Option<String> {
         let Probe::Script { args } = &job.probe else { return None };
-        let is_allowed = match self.agent.shared.config.scripts {
+        let is_allowed = match self.host_checks.shared.config.scripts {
             ScriptChecks::Off => false,
             ScriptChecks::Files => {
                 self.definitions.borrow().as_ref().is_some_and(|definitions| definitions.has_script(args))

@@ -40,7 +40,7 @@ pub(super) struct CheckState {
     /// The deadline of a TTL check. A report of a client moves it.
     ttl_deadline: Mutex<Instant>,
     /// Wakes the task of the check after a client has reported or written a result.
-    client_change_signal: Notify,
+    client_result_signal: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
     has_pre_reboot_status: AtomicBool,
 }
@@ -67,7 +67,7 @@ impl CheckState {
             newest_result: Mutex::new(written.result.clone()),
             stored_result: tokio::sync::Mutex::new(written),
             ttl_deadline: Mutex::new(end),
-            client_change_signal: Notify::new(),
+            client_result_signal: Notify::new(),
             has_pre_reboot_status: AtomicBool::new(false),
         }
     }
@@ -114,14 +114,14 @@ impl CheckState {
         if result != written.result {
             lock(&self.newest_result).clone_from(&result);
             *written = StoredResult { result, index: row.modify_index.get(), next_write_at: None };
-            self.client_change_signal.notify_one();
+            self.client_result_signal.notify_one();
         }
     }
 
     /// Starts the TTL again after a report of a client.
     pub(super) fn renew_ttl(&self, ttl: Duration) {
         *lock(&self.ttl_deadline) = Instant::now() + ttl;
-        self.client_change_signal.notify_one();
+        self.client_result_signal.notify_one();
     }
 
     /// Returns the deadline of a TTL check.
@@ -130,12 +130,12 @@ impl CheckState {
     }
 
     /// Returns when a client has reported or written a result since the previous call returned. Only the task of the check may call this.
-    pub(super) async fn wait_for_client_change(&self) {
-        self.client_change_signal.notified().await;
+    pub(super) async fn wait_for_client_result(&self) {
+        self.client_result_signal.notified().await;
     }
 
     /// Records a new result. Returns when the catalog has its status.
-    pub(super) async fn report(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
+    pub(super) async fn report_result(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
         let mut written = self.stored_result.lock().await;
         lock(&self.newest_result).clone_from(&found);
         // The first output is written at once as well, because it explains why a new check fails.

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn without_thresholds_each_result_counts() {
+    fn without_thresholds_each_result_sets_the_status_immediately() {
         let mut counter = ThresholdCounter::new(Thresholds::default());
         for found in [CheckStatus::Critical, CheckStatus::Warning, CheckStatus::Passing, CheckStatus::Critical] {
             assert_eq!(counter.record_result(found), Some(found));

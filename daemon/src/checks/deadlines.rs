@@ -17,12 +17,12 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Deadlines in milliseconds since 1970, by id of the check.
-type DeadlineMap = BTreeMap<String, u64>;
+type DeadlineMsByCheck = BTreeMap<String, u64>;
 
 pub(super) struct TtlDeadlines {
     /// The file; empty: deadlines are not kept.
     path: PathBuf,
-    by_check: Mutex<DeadlineMap>,
+    by_check: Mutex<DeadlineMsByCheck>,
     changed: Notify,
 }
 
@@ -35,17 +35,17 @@ impl TtlDeadlines {
     pub(super) fn read(path: PathBuf) -> TtlDeadlines {
         let ends = match std::fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DeadlineMap::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DeadlineMsByCheck::new()),
             Err(error) => Err(error),
         };
         let ends = ends.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot read when TTL checks expire; each TTL starts again");
-            DeadlineMap::new()
+            DeadlineMsByCheck::new()
         });
         TtlDeadlines { path, by_check: Mutex::new(ends), changed: Notify::new() }
     }
 
-    fn by_check(&self) -> MutexGuard<'_, DeadlineMap> {
+    fn by_check(&self) -> MutexGuard<'_, DeadlineMsByCheck> {
         lock(&self.by_check)
     }
 

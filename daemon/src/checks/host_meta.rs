@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configured_metadata_is_added_to_that_of_clients() {
+    fn configured_host_metadata_is_merged_with_metadata_set_by_clients() {
         let known = Node { name: "n1", meta: Some(vec![("a", "1"), ("rack", "r1")]), ..Node::default() };
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let wanted = [pair("rack", "r2"), pair("zone", "z")];

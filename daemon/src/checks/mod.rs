@@ -12,7 +12,7 @@ mod check_state;
 mod counter;
 mod deadlines;
 mod definition;
-mod files;
+mod definition_files;
 mod host_meta;
 mod probe;
 mod registrar;
@@ -29,8 +29,8 @@ pub use definition::{
     CheckDefinition, HttpProbe, Job, JsonError, Probe, ServiceDefinition, TaggedAddress, Thresholds, TlsVerification,
     Weights,
 };
-pub(crate) use definition::{Document, status_word};
-pub use files::{DefinitionError, Definitions};
+pub(crate) use definition::{DefinitionFile, status_word};
+pub use definition_files::{DefinitionError, Definitions};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
 pub(crate) use rows::{is_agent_managed, is_maintenance};
@@ -43,7 +43,7 @@ use check_scheduler::{CheckScheduler, RefreshRequest};
 pub(crate) use check_state::OUTPUT_AFTER_REBOOT;
 use check_state::{CheckState, HostCatalog};
 use deadlines::TtlDeadlines;
-use files::lowercase_id;
+use definition_files::lowercase_id;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
@@ -51,7 +51,9 @@ use konsul_state::{
     Row, Service,
 };
 use probe::truncated;
-use rows::{CatalogChecks, ChecksWithJobs, NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX, maintenance_check};
+use rows::{
+    CatalogChecks, ChecksWithEncodedJobs, NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX, maintenance_check,
+};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -125,7 +127,7 @@ pub struct HostChecksSetup {
     /// The name of the host in the catalog.
     pub node: String,
     /// How long a request waits until the host is registered.
-    pub registration_wait: Duration,
+    pub host_registration_timeout: Duration,
     pub reload: ReloadRequester,
     /// The file with the deadlines of TTL checks.
     pub deadlines_path: PathBuf,
@@ -136,7 +138,7 @@ pub struct HostChecksSetup {
 struct HostChecksState {
     host_catalog: HostCatalog,
     config: AgentConfig,
-    registration_wait: Duration,
+    host_registration_timeout: Duration,
     reload: ReloadRequester,
     /// Checks that this host runs, by id.
     state_by_check_id: Mutex<HashMap<String, Arc<CheckState>>>,
@@ -150,7 +152,7 @@ struct HostChecksState {
 
 /// The background task of an agent.
 pub struct ChecksTask {
-    agent: HostChecks,
+    host_checks: HostChecks,
     scheduler: CheckScheduler,
     requests: mpsc::Receiver<RefreshRequest>,
 }
@@ -164,18 +166,18 @@ const REFRESH_QUEUE_CAPACITY: usize = 64;
 impl ChecksTask {
     /// Runs the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
     pub async fn run(self, stop: CancellationToken) {
-        let ChecksTask { agent, scheduler, requests } = self;
-        let reader = agent.clone();
+        let ChecksTask { host_checks, scheduler, requests } = self;
+        let reader = host_checks.clone();
         let read = tokio::task::spawn_blocking(move || drop(reader.reload_definitions()));
-        let kept = stop.run_until_cancelled(agent.shared.deadlines.write_loop());
+        let kept = stop.run_until_cancelled(host_checks.shared.deadlines.write_loop());
         tokio::join!(scheduler.run(requests, stop.clone()), kept, async { drop(read.await) });
-        agent.shared.deadlines.write().await;
+        host_checks.shared.deadlines.write().await;
     }
 }
 
 impl HostChecks {
     pub fn new(host: HostChecksSetup, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
-        let HostChecksSetup { catalog, node, registration_wait, reload, deadlines_path, boot_id_path } = host;
+        let HostChecksSetup { catalog, node, host_registration_timeout, reload, deadlines_path, boot_id_path } = host;
         let boot = NewBoot::detect(boot_id_path);
         let has_rebooted = boot.as_ref().is_some_and(|boot| boot.is_reboot);
         let (refresh_requests, requests) = mpsc::channel(REFRESH_QUEUE_CAPACITY);
@@ -186,7 +188,7 @@ impl HostChecks {
         let shared = HostChecksState {
             host_catalog,
             config,
-            registration_wait,
+            host_registration_timeout,
             reload,
             state_by_check_id,
             refresh_requests,
@@ -195,9 +197,10 @@ impl HostChecks {
             has_rebooted,
             metrics,
         };
-        let agent = HostChecks { shared: Arc::new(shared) };
-        let scheduler = CheckScheduler::new(agent.clone(), resources, agent.shared.definitions.subscribe(), boot);
-        (agent.clone(), ChecksTask { agent, scheduler, requests })
+        let host_checks = HostChecks { shared: Arc::new(shared) };
+        let scheduler =
+            CheckScheduler::new(host_checks.clone(), resources, host_checks.shared.definitions.subscribe(), boot);
+        (host_checks.clone(), ChecksTask { host_checks, scheduler, requests })
     }
 
     /// Returns whether this process has started with statuses from an earlier boot of the host.
@@ -212,7 +215,7 @@ impl HostChecks {
         for mistake in &mistakes {
             tracing::error!(%mistake, "a file with definitions is not valid and was ignored");
         }
-        self.shared.metrics.invalid_files.set(to_u64(mistakes.len()));
+        self.shared.metrics.invalid_definition_files.set(to_u64(mistakes.len()));
         self.shared.definitions.send_replace(Some(Arc::new(definitions)));
         mistakes
     }
@@ -258,16 +261,16 @@ impl HostChecks {
     }
 
     /// Returns everything that is registered with this agent.
-    pub async fn agent_rows(&self) -> Result<AgentRows, ChecksError> {
+    pub async fn agent_managed_rows(&self) -> Result<AgentManagedRows, ChecksError> {
         self.with_latest_results(self.host_rows().await?)
     }
 
     /// Returns one service of this agent with its checks and those of the host.
-    pub async fn agent_service_rows(&self, id: &str) -> Result<AgentRows, ChecksError> {
+    pub async fn agent_service_rows(&self, id: &str) -> Result<AgentManagedRows, ChecksError> {
         self.with_latest_results(self.selected_rows(&RowSelection::service_and_host_checks(id)).await?)
     }
 
-    fn with_latest_results(&self, host: HostRows) -> Result<AgentRows, ChecksError> {
+    fn with_latest_results(&self, host: HostRows) -> Result<AgentManagedRows, ChecksError> {
         let live = self.check_states();
         let newest_result_by_id = |row: &Row<Check<'_>>| {
             let id = lowercase_id(row.value.id);
@@ -276,7 +279,7 @@ impl HostChecks {
         };
         let newest_result_by_id = host.checks()?.iter().filter_map(newest_result_by_id).collect();
         drop(live);
-        Ok(AgentRows { host, newest_result_by_id })
+        Ok(AgentManagedRows { host, newest_result_by_id })
     }
 
     /// Subscribes to changes of this host. The caller reads the catalog after this call.
@@ -285,7 +288,7 @@ impl HostChecks {
     }
 
     /// Returns a part of this host, after waiting until the leader has registered the host.
-    async fn wait_registered(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
+    async fn wait_until_host_registered(&self, part: &RowSelection) -> Result<HostRows, ChecksError> {
         let mut changes = self.watch_host();
         let wait = async {
             loop {
@@ -296,7 +299,9 @@ impl HostChecks {
                 changes.next().await;
             }
         };
-        tokio::time::timeout(self.shared.registration_wait, wait).await.unwrap_or(Err(ChecksError::HostNotRegistered))
+        tokio::time::timeout(self.shared.host_registration_timeout, wait)
+            .await
+            .unwrap_or(Err(ChecksError::HostNotRegistered))
     }
 
     /// Registers a service with its checks. `replace_checks` removes its other checks, except the one that marks maintenance.
@@ -308,7 +313,7 @@ impl HostChecks {
         definition.checks.iter().try_for_each(|check| self.require_runnable(check))?;
         let mut part = RowSelection::service(&definition.id);
         part.check_ids.extend(definition.checks.iter().map(|check| check.id.clone()));
-        let host = self.wait_registered(&part).await?;
+        let host = self.wait_until_host_registered(&part).await?;
         let services = host.services()?;
         if services.iter().any(|row| is_reserved_by_leader(row.value.origin, row.value.id, &definition.id)) {
             return Err(ChecksError::ReservedId { id: definition.id.clone() });
@@ -317,7 +322,7 @@ impl HostChecks {
         for check in &definition.checks {
             refuse_reserved(&known, &check.id)?;
         }
-        let jobs = ChecksWithJobs::of(&definition.checks);
+        let jobs = ChecksWithEncodedJobs::of(&definition.checks);
         let mut checks = jobs.rows(&known, RegistrationOrigin::Agent);
         if replace_checks {
             checks
@@ -334,7 +339,7 @@ impl HostChecks {
         let id = &definition.service_id;
         let mut part = RowSelection::check(&definition.id);
         part.service_ids.extend((!id.is_empty()).then(|| id.clone()));
-        let host = self.wait_registered(&part).await?;
+        let host = self.wait_until_host_registered(&part).await?;
         if !id.is_empty() && !has_service(&host, id)? {
             return Err(ChecksError::NoService { id: id.clone() });
         }
@@ -349,7 +354,7 @@ impl HostChecks {
                 live.renew_ttl(*ttl);
             }
         }
-        let jobs = ChecksWithJobs::of([definition]);
+        let jobs = ChecksWithEncodedJobs::of([definition]);
         self.register(None, jobs.rows(&known, RegistrationOrigin::Agent), false, part).await?;
         self.reset_pre_reboot_statuses(std::slice::from_ref(definition)).await
     }
@@ -364,7 +369,7 @@ impl HostChecks {
             if let Probe::Ttl(_) = check.job.probe {
                 self.report_ttl_result(&check.id, status, "").await?;
             } else {
-                live.report(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
+                live.report_result(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
             }
         }
         Ok(())
@@ -448,7 +453,7 @@ impl HostChecks {
         self.shared.deadlines.extend(&key, ttl);
         live.renew_ttl(ttl);
         let found = CheckResult { status, output: truncated(output, job.output_bytes_max) };
-        let reported = live.report(&self.shared.host_catalog, found).await;
+        let reported = live.report_result(&self.shared.host_catalog, found).await;
         // Wakes the task of the check again, so that it notices output that is to be written later.
         live.renew_ttl(ttl);
         Ok(reported?)
@@ -470,7 +475,7 @@ impl HostChecks {
     /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.
     async fn set_maintenance(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
         let part = RowSelection::check(id);
-        let is_on = !self.wait_registered(&part).await?.checks()?.is_empty();
+        let is_on = !self.wait_until_host_registered(&part).await?.checks()?.is_empty();
         match reason {
             Some(reason) if !is_on => {
                 self.register(None, vec![maintenance_check(id, service_id, reason)], false, part).await
@@ -483,13 +488,13 @@ impl HostChecks {
 
 /// The rows that were registered with this agent.
 #[derive(Debug)]
-pub struct AgentRows {
+pub struct AgentManagedRows {
     host: HostRows,
     /// The newest result of each running check, by id. The catalog receives new output later.
     newest_result_by_id: HashMap<String, CheckResult>,
 }
 
-impl AgentRows {
+impl AgentManagedRows {
     /// Returns the services, sorted by id.
     pub fn services(&self) -> Result<Vec<Row<Service<'_>>>, ChecksError> {
         Ok(self.host.services()?.into_iter().filter(|row| is_agent_managed(row.value.origin)).collect())

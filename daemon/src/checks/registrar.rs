@@ -7,9 +7,9 @@
 use super::catalog::CatalogError;
 use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::{DefinitionError, Definitions, lowercase_id};
+use super::definition_files::{DefinitionError, Definitions, lowercase_id};
 use super::probe::truncated;
-use super::rows::{CatalogChecks, ChecksWithJobs, definition_errors_check, service_row};
+use super::rows::{CatalogChecks, ChecksWithEncodedJobs, definition_errors_check, service_row};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
@@ -26,17 +26,17 @@ const DEREGISTERED_CREATE_INDEX: u64 = 0;
 /// Maximum number of writes in one pass. Between two passes the agent handles requests of clients.
 const WRITES_PER_PASS_MAX: usize = 512;
 /// Maximum size of the list of mistakes in the catalog.
-const ERRORS_BYTES_MAX: usize = 4096;
+const ERROR_OUTPUT_BYTES_MAX: usize = 4096;
 
 /// Writes the definitions in files to the catalog.
-pub(super) struct Registrar {
+pub(super) struct DefinitionRegistrar {
     host_catalog: HostCatalog,
     /// The create index of the host to which the other fields refer.
     host_create_index: u64,
     /// The create index of each service at its comparison; `None`: the service was written, and has not been read back yet.
     create_index_by_service: HashMap<String, Option<u64>>,
     /// For each check, the create index of its service at the comparison; 0: the check belongs to the host.
-    service_index_by_check: HashMap<String, u64>,
+    service_create_index_by_check: HashMap<String, u64>,
     /// Definitions that the catalog refused, by type and id.
     refusal_by_definition: BTreeMap<String, Refusal>,
     /// Checks whose service is not registered yet.
@@ -71,13 +71,13 @@ impl CatalogRows<'_> {
     }
 }
 
-impl Registrar {
-    pub(super) fn new(host_catalog: HostCatalog) -> Registrar {
-        Registrar {
+impl DefinitionRegistrar {
+    pub(super) fn new(host_catalog: HostCatalog) -> DefinitionRegistrar {
+        DefinitionRegistrar {
             host_catalog,
             host_create_index: 0,
             create_index_by_service: HashMap::new(),
-            service_index_by_check: HashMap::new(),
+            service_create_index_by_check: HashMap::new(),
             refusal_by_definition: BTreeMap::new(),
             checks_awaiting_service: HashSet::new(),
             has_removed_undefined: false,
@@ -86,7 +86,7 @@ impl Registrar {
 
     /// Forgets all comparisons, because the files were read again.
     pub(super) fn reset(&mut self) {
-        *self = Registrar::new(self.host_catalog.clone());
+        *self = DefinitionRegistrar::new(self.host_catalog.clone());
     }
 
     /// Registers the definitions in files, and removes the rows of deleted definitions. Returns the number of writes; more may be
@@ -133,7 +133,7 @@ impl Registrar {
     ) -> Result<usize, ChecksError> {
         let lines: Vec<String> =
             mistakes.iter().map(DefinitionError::redacted_message).chain(self.refusals()).collect();
-        let output = truncated(&lines.join("\n"), ERRORS_BYTES_MAX);
+        let output = truncated(&lines.join("\n"), ERROR_OUTPUT_BYTES_MAX);
         let check = definition_errors_check(&output);
         let what = format!("check {}", check.id);
         if lines.is_empty() || found.checks.contains_equal(&check) || !self.is_attempt_due(&what) {
@@ -202,7 +202,8 @@ impl Registrar {
                 continue;
             };
             self.checks_awaiting_service.remove(id);
-            if self.service_index_by_check.get(id) != Some(&owner) && self.is_attempt_due(&format!("check {id}")) {
+            if self.service_create_index_by_check.get(id) != Some(&owner) && self.is_attempt_due(&format!("check {id}"))
+            {
                 due.push((id, owner, definition));
             }
         }
@@ -213,7 +214,7 @@ impl Registrar {
             for ((id, owner, _), outcome) in due.iter().zip(outcomes) {
                 let outcome = outcome?;
                 if self.record_outcome(format!("check {id}"), &outcome) {
-                    self.service_index_by_check.insert((*id).clone(), *owner);
+                    self.service_create_index_by_check.insert((*id).clone(), *owner);
                 }
                 writes += usize::from(matches!(outcome, Outcome::Written));
             }
@@ -248,7 +249,7 @@ impl Registrar {
         {
             wanted.tags.clone_from(&before.tags);
         }
-        let jobs = ChecksWithJobs::of(&definition.checks);
+        let jobs = ChecksWithEncodedJobs::of(&definition.checks);
         let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if before == Some(&wanted) && checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
@@ -257,7 +258,7 @@ impl Registrar {
     }
 
     async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
-        let jobs = ChecksWithJobs::of([definition]);
+        let jobs = ChecksWithEncodedJobs::of([definition]);
         let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if checks.iter().all(|check| found.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);

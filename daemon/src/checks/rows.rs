@@ -1,7 +1,7 @@
 //! Converts definitions to rows of the catalog.
 
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::lowercase_id;
+use super::definition_files::lowercase_id;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, RegistrationOrigin, Service};
 use std::collections::BTreeMap;
@@ -39,11 +39,11 @@ pub(super) fn service_row(definition: &ServiceDefinition, origin: RegistrationOr
 }
 
 /// Checks with their jobs in the stored form.
-pub(super) struct ChecksWithJobs<'d>(Vec<(&'d CheckDefinition, String)>);
+pub(super) struct ChecksWithEncodedJobs<'d>(Vec<(&'d CheckDefinition, String)>);
 
-impl<'d> ChecksWithJobs<'d> {
-    pub(super) fn of(definitions: impl IntoIterator<Item = &'d CheckDefinition>) -> ChecksWithJobs<'d> {
-        ChecksWithJobs(definitions.into_iter().map(|definition| (definition, definition.job.encode())).collect())
+impl<'d> ChecksWithEncodedJobs<'d> {
+    pub(super) fn of(definitions: impl IntoIterator<Item = &'d CheckDefinition>) -> ChecksWithEncodedJobs<'d> {
+        ChecksWithEncodedJobs(definitions.into_iter().map(|definition| (definition, definition.job.encode())).collect())
     }
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.

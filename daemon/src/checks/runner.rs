@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 const CONCURRENT_SCRIPTS_MAX: usize = 64;
 /// Maximum number of concurrent probes over the network, and the part (1/4) of this process's descriptors that they may use.
 const SOCKETS_MAX: u64 = 4096;
-const FD_LIMIT_DIVISOR: u64 = 4;
+const FD_LIMIT_TO_SOCKETS_RATIO: u64 = 4;
 /// A probe that starts later than this counts as late in the metrics.
 const LATE_PROBE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Pause after a probe that this host could not run.
@@ -33,10 +33,10 @@ const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Each check runs its first probe within this time, also after a start: its service may have failed while the node was off.
 const FIRST_PROBE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// While the host cannot run the probe, a check keeps its status for this time: the failure says nothing about the service.
-const NO_PROBE_GRACE_PERIOD: Duration = Duration::from_secs(30);
+const EXHAUSTION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Minimum time between two reads of an aliased service, and of one that does not exist.
 const ALIAS_READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
-const ABSENT_ALIAS_INTERVAL: Duration = Duration::from_secs(1);
+const ABSENT_ALIAS_READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resources that all checks of this host share.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ pub(super) struct ProbeResources {
 }
 
 /// The task of one check.
-pub(super) struct Task {
+pub(super) struct CheckRunner {
     pub(super) resources: ProbeResources,
     pub(super) state: Arc<CheckState>,
     pub(super) job: Job,
@@ -59,7 +59,7 @@ pub(super) struct Task {
 impl ProbeResources {
     pub(super) fn new(host_catalog: HostCatalog, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let socket_permits = (descriptors / FD_LIMIT_DIVISOR).clamp(1, SOCKETS_MAX);
+        let socket_permits = (descriptors / FD_LIMIT_TO_SOCKETS_RATIO).clamp(1, SOCKETS_MAX);
         let socket_permits =
             Arc::new(Semaphore::new(usize::try_from(socket_permits).unwrap_or(CONCURRENT_SCRIPTS_MAX)));
         ProbeResources {
@@ -79,7 +79,7 @@ impl ProbeResources {
 
     async fn report(&self, state: &CheckState, found: CheckResult) {
         self.metrics.count_run(found.status.api_name());
-        log_failure(state.report(&self.host_catalog, found).await);
+        log_failure(state.report_result(&self.host_catalog, found).await);
     }
 }
 
@@ -98,9 +98,9 @@ pub(super) fn report_constant_result(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            log_failure(state.report(&home, found.clone()).await);
+            log_failure(state.report_result(&home, found.clone()).await);
             tokio::select! {
-                () = state.wait_for_client_change() => {}
+                () = state.wait_for_client_result() => {}
                 () = state.write_loop(&home) => {}
             }
         }
@@ -109,8 +109,8 @@ pub(super) fn report_constant_result(
 
 /// Runs a check until the returned future is dropped. The future is on the heap, and each type of check has its own: a host may have
 /// thousands of TTL checks, which need much less memory than probes.
-pub(super) fn run_check(task: Task) -> BoxFuture<'static, ()> {
-    let Task { resources, state, job } = task;
+pub(super) fn run_check(task: CheckRunner) -> BoxFuture<'static, ()> {
+    let CheckRunner { resources, state, job } = task;
     match job.probe {
         Probe::Ttl(_) => Box::pin(run_ttl_check(resources.host_catalog, state)),
         // systemd reports changes, so the unit need not be polled. Thresholds count probes, so they require polling.
@@ -127,13 +127,13 @@ pub(super) fn run_check(task: Task) -> BoxFuture<'static, ()> {
         | Probe::Grpc { .. }
         | Probe::H2Ping { .. }
         | Probe::Unit { .. }
-        | Probe::Script { .. } => Box::pin(run_interval_check(Task { resources, state, job })),
+        | Probe::Script { .. } => Box::pin(run_interval_check(CheckRunner { resources, state, job })),
     }
 }
 
 /// Runs a check whose service is probed at an interval.
-async fn run_interval_check(task: Task) {
-    let Task { resources, state, job } = &task;
+async fn run_interval_check(task: CheckRunner) {
+    let CheckRunner { resources, state, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_POLL_INTERVAL } else { job.interval };
     let mut counter = ThresholdCounter::new(job.thresholds);
     // The first probes are spread out, so that they do not all run at once after a start.
@@ -155,7 +155,7 @@ async fn run_interval_check(task: Task) {
         pause = interval;
         let found = match looked {
             Ok(found) => found,
-            Err(hindered) if seen.elapsed() < NO_PROBE_GRACE_PERIOD => {
+            Err(hindered) if seen.elapsed() < EXHAUSTION_GRACE_PERIOD => {
                 if !is_hindered {
                     tracing::warn!(check = state.id(), %hindered, "the status of a check could not be updated; the node \
                                                                   tries again");
@@ -181,7 +181,7 @@ async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
     loop {
         let end = state.ttl_deadline();
         let is_expired = tokio::select! {
-            () = state.wait_for_client_change() => false,
+            () = state.wait_for_client_result() => false,
             () = state.write_results_until(&home, end) => true,
         };
         if !is_expired {
@@ -193,9 +193,9 @@ async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
         } else {
             format!("TTL expired (last output before timeout follows): {last}")
         };
-        log_failure(state.report(&home, CheckResult::critical(output)).await);
+        log_failure(state.report_result(&home, CheckResult::critical(output)).await);
         tokio::select! {
-            () = state.wait_for_client_change() => {}
+            () = state.wait_for_client_result() => {}
             () = state.write_loop(&home) => {}
         }
     }
@@ -207,7 +207,7 @@ async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str)
     let mut seen: Option<Instant> = None;
     loop {
         let Err(error) = follow_until_disconnect(resources, state, unit, &mut seen).await;
-        if seen.is_none_or(|seen| seen.elapsed() >= NO_PROBE_GRACE_PERIOD) {
+        if seen.is_none_or(|seen| seen.elapsed() >= EXHAUSTION_GRACE_PERIOD) {
             let output = format!("{unit}: systemd cannot be queried: {error}");
             resources.report(state, CheckResult::critical(output)).await;
         }
@@ -235,7 +235,7 @@ async fn follow_until_disconnect(
             Some(changed) => changed,
             None => tokio::select! {
                 changed = watched.changed() => changed,
-                () = state.wait_for_client_change() => Ok(()),
+                () = state.wait_for_client_result() => Ok(()),
                 () = state.write_results_until(&resources.host_catalog, Instant::now() + UNIT_REFRESH_INTERVAL) => Ok(()),
             },
         };
@@ -268,10 +268,10 @@ async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str
         if found != state.newest_result() {
             resources.report(state, found).await;
         }
-        let pause = if name.is_none() { ABSENT_ALIAS_INTERVAL } else { ALIAS_READ_INTERVAL_MIN };
+        let pause = if name.is_none() { ABSENT_ALIAS_READ_INTERVAL } else { ALIAS_READ_INTERVAL_MIN };
         tokio::select! {
             () = async { changes.next().await; sleep_until(looked + pause).await } => {}
-            () = state.wait_for_client_change() => {}
+            () = state.wait_for_client_result() => {}
             () = state.write_loop(&resources.host_catalog) => {}
         }
     }

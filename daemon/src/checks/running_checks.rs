@@ -1,7 +1,7 @@
 //! The checks that this host runs, by id and by service.
 
 use super::catalog::RowSelection;
-use super::files::lowercase_id;
+use super::definition_files::lowercase_id;
 use konsul_state::Check;
 use std::collections::{HashMap, HashSet};
 use tokio_util::sync::CancellationToken;

@@ -119,7 +119,7 @@ impl TestAgent {
         let host = HostChecksSetup {
             catalog,
             node: "n1".to_owned(),
-            registration_wait: Duration::from_secs(5),
+            host_registration_timeout: Duration::from_secs(5),
             reload,
             deadlines_path,
             boot_id_path,
@@ -164,7 +164,7 @@ async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
     running.agent.report_ttl_result("service:web", CheckStatus::Passing, "better").await.unwrap();
     let written = state.status("service:web");
     assert_eq!(written, Some((CheckStatus::Passing, "good".to_owned())), "other output alone is written later");
-    let own = running.agent.agent_rows().await.unwrap();
+    let own = running.agent.agent_managed_rows().await.unwrap();
     assert_eq!(own.checks().unwrap()[0].value.output, "better", "and shown at once");
     // Clients register again when they start.
     running.agent.register_service(&web, true).await.unwrap();
@@ -188,7 +188,7 @@ async fn a_ttl_check_is_critical_when_no_client_reports() {
 }
 
 #[tokio::test]
-async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
+async fn a_tcp_check_reflects_whether_its_server_listens_and_an_alias_check_mirrors_its_status() {
     let state = TestCatalog::with_host();
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     // No other test takes the closed port at this address.
@@ -207,7 +207,7 @@ async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
 }
 
 #[tokio::test]
-async fn the_catalog_is_reconciled_with_the_files() {
+async fn the_catalog_is_reconciled_with_the_definition_files() {
     let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let file = dir.path().join("db.hcl");
     std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5432\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
@@ -309,7 +309,7 @@ async fn two_alias_checks_of_a_host_do_not_keep_each_other_critical() {
 }
 
 #[tokio::test]
-async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
+async fn a_file_defined_check_waits_for_its_service_without_blocking_other_checks() {
     let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let check = |name: &str, of: &str| format!(r#"{{"check":{{"name":"{name}","service_id":"{of}","ttl":"1h"}}}}"#);
     std::fs::write(dir.path().join("a.json"), check("early", "later")).unwrap();
@@ -326,7 +326,7 @@ async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
 }
 
 #[tokio::test]
-async fn checks_of_a_file_return_with_their_service() {
+async fn file_defined_checks_are_restored_when_their_service_is_registered_again() {
     let (state, dir) = (TestCatalog::with_host(), tempfile::tempdir().unwrap());
     let text = r#"{"check":{"id":"alone","name":"c","service_id":"web","ttl":"1h"},"service":{"name":"db","check":{"ttl":"1h"}}}"#;
     std::fs::write(dir.path().join("a.json"), text).unwrap();
@@ -419,7 +419,7 @@ async fn after_a_start_all_checks_run_at_once() {
 }
 
 #[tokio::test]
-async fn clients_cannot_register_the_check_of_the_member() {
+async fn clients_cannot_register_a_check_with_the_reserved_serf_health_id() {
     let state = TestCatalog::with_host();
     report_host(&state, CheckStatus::Passing).await;
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
@@ -461,7 +461,7 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
     let passing_after_start = async || {
         let running = start();
         running.agent.refresh_running_checks(None).await;
-        let own = running.agent.agent_rows().await.unwrap();
+        let own = running.agent.agent_managed_rows().await.unwrap();
         running.stop().await;
         own.checks().unwrap().iter().filter(|row| row.value.status == CheckStatus::Passing).count()
     };

@@ -2,10 +2,10 @@
 //! private key by which the cluster knows it.
 
 use super::datacenter::ReportedDatacenter;
-use super::enrol::{self, Applicant, JoinOutcome, RefusalCode};
+use super::enrol::{self, JoinOutcome, JoiningNode, RefusalCode};
 use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
-use super::entry_requests::InitOrJoinError;
 use super::identity::IdentityFiles;
+use super::init_or_join_requests::InitOrJoinError;
 use super::token::{Purpose, Token};
 use crate::durable::{self, DurableError};
 use crate::raft::SupportedVersions;
@@ -102,7 +102,7 @@ struct JoiningAgent<'t> {
     token: &'t Token,
     /// The key of the cluster's CA, according to the token.
     ca_pin: [u8; 32],
-    applicant: Applicant,
+    applicant: JoiningNode,
 }
 
 /// The results of one round of requests.
@@ -177,7 +177,7 @@ impl JoiningAgent<'_> {
         let (name, rpc_address, http_url) = (name.to_owned(), String::new(), String::new());
         // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
         let datacenter = ReportedDatacenter(None);
-        let applicant = Applicant {
+        let applicant = JoiningNode {
             name,
             rpc_address,
             http_url,
@@ -245,7 +245,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn an_identity_is_found_as_it_was_stored_until_it_is_removed() {
+    fn an_agent_identity_is_stored_privately_loaded_unchanged_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(AgentIdentity::load(dir.path()).unwrap(), None);
         let key = IdentityFiles::in_data_dir(dir.path()).load_or_create_joining_key().unwrap();

@@ -7,9 +7,9 @@
 //! number of the others. The metrics count all.  Knows nothing about: who may do what.
 
 pub mod event;
-mod repeats;
+mod row_limits;
 
-use super::entry_requests::Requester;
+use super::init_or_join_requests::Requester;
 use super::token::TokenId;
 use crate::clock::Clock;
 use crate::metrics::{ClusterMetrics, JoinMetric};
@@ -17,7 +17,7 @@ use crate::raft::{Consensus, DuplicateProcess, ProposeError};
 use crate::tls::is_node_name;
 use konsul_api::sync::lock;
 use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
-use repeats::{OncePerDayLimiter, RepeatLimiter};
+use row_limits::{OncePerDayLimiter, RefusalRowLimiter};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -107,11 +107,11 @@ struct AuditState {
 struct Queue {
     rows: VecDeque<Row>,
     /// Refused requests of API clients, and refused attempts to join.
-    denied_attempts: RepeatLimiter,
+    denied_attempts: RefusalRowLimiter,
     /// Refused connections. They have a limit of their own, so that they do not hide refused attempts to join.
-    rejected_peers: RepeatLimiter,
+    rejected_peers: RefusalRowLimiter,
     /// Failed logins, which are only logged.
-    failed_logins: RepeatLimiter,
+    failed_logins: RefusalRowLimiter,
     /// Operations that programs repeat all day.
     routine_operations: OncePerDayLimiter,
     /// Number of events that were dropped because the queue was full, since the last sum.
@@ -165,7 +165,7 @@ impl Audit {
         if event.outcome == Outcome::Done || self.lock().denied_attempts.try_claim_row(&event, "") {
             self.record(event);
         } else {
-            self.shared.metrics.audit_suppressed.inc();
+            self.shared.metrics.suppressed_audit_events.inc();
         }
     }
 
@@ -219,7 +219,7 @@ impl Audit {
         if has_row {
             self.record(event);
         } else {
-            self.shared.metrics.audit_suppressed.inc();
+            self.shared.metrics.suppressed_audit_events.inc();
         }
     }
 
@@ -294,7 +294,7 @@ impl Audit {
                 return Ok(());
             }
             let taken = rows.len();
-            let rows = repeats::drop_rows_over_quota(consensus, rows, self.shared.clock.wall().as_millis());
+            let rows = row_limits::drop_rows_over_quota(consensus, rows, self.shared.clock.wall().as_millis());
             let origins: Vec<String> =
                 rows.iter().map(|row| format_origin(truncated(&row.event.client_address), node)).collect();
             let events: Vec<AuditEvent<'_>> =
@@ -339,7 +339,7 @@ impl Audit {
         let mut queue = self.lock();
         if queue.rows.len() >= QUEUED_ROWS_MAX {
             queue.dropped_event_count += 1;
-            self.shared.metrics.audit_lost.inc();
+            self.shared.metrics.lost_audit_events.inc();
             return;
         }
         queue.rows.push_back(Row { time_ms, event, outcome });
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn few_failed_joins_get_rows_and_all_are_counted() {
+    fn repeated_refused_joins_get_only_three_audit_rows_but_all_count_in_the_metrics() {
         let (audit, metrics) = audit_with_metrics();
         for _ in 0..1000 {
             audit.join_refused("10.0.0.9:1", "stranger", TokenId::parse("abcdefg2"), JoinRefusalReason::BadProof);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_connections_have_rows_by_reason_and_do_not_hide_refused_attempts_to_join() {
+    fn audit_rows_of_refused_connections_are_limited_per_reason_and_separately_from_refused_joins() {
         let (audit, _) = audit_with_metrics();
         for why in ["certificate", "handshake"] {
             (0..1000).for_each(|_| audit.peer_rejected("10.0.0.9", why));
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_of_an_unknown_node_is_cut_between_characters() {
+    fn a_long_audit_target_is_truncated_at_a_character_boundary() {
         let row = Row { time_ms: 1, event: event(&"é".repeat(400)), outcome: OUTCOME_OK.to_owned() };
         assert_eq!(row.to_state_event("").target.len(), 512);
         let row = Row { event: event(&format!("x{}", "é".repeat(400))), ..row };
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_of_a_row_stays_readable_for_earlier_releases() {
+    fn the_origin_of_an_audit_row_is_parsed_in_the_current_and_the_earlier_format() {
         let table = [
             (("10.0.0.9:555", "n2"), "10.0.0.9:555 on n2"),
             (("admin socket", "n2.example"), "admin socket on n2.example"),

@@ -28,7 +28,7 @@ pub enum MayFormCluster {
 
 /// A node without data, and the peers that it may ask.
 #[derive(Debug, Clone)]
-pub struct NewNode {
+pub struct NewStaticPeer {
     pub name: String,
     pub preferred_id: u64,
     pub rpc_address: String,
@@ -49,7 +49,11 @@ const LEADER_REDIRECTS_MAX: usize = 3;
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
 /// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
-pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (Identity, ReportedDatacenter) {
+pub async fn join_or_form(
+    seat: &NewStaticPeer,
+    pool: &Pool,
+    promise: &FoundingPromise,
+) -> (Identity, ReportedDatacenter) {
     if seat.may_form_cluster == MayFormCluster::AsOnlyNode {
         return (new_founder_identity(seat), ReportedDatacenter(None));
     }
@@ -91,7 +95,7 @@ pub async fn join_or_form(seat: &NewNode, pool: &Pool, promise: &FoundingPromise
     }
 }
 
-fn new_founder_identity(seat: &NewNode) -> Identity {
+fn new_founder_identity(seat: &NewStaticPeer) -> Identity {
     let cluster_id = uuid::Uuid::new_v4().into_bytes();
     let node_id = if seat.preferred_id == 0 { 1 } else { seat.preferred_id };
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
@@ -99,7 +103,7 @@ fn new_founder_identity(seat: &NewNode) -> Identity {
 }
 
 /// Asks one peer, and then the leader that it names.
-async fn request_join(node: &NewNode, pool: &Pool, address: &str) -> Option<JoinResponse> {
+async fn request_join(node: &NewStaticPeer, pool: &Pool, address: &str) -> Option<JoinResponse> {
     let request = JoinRequest {
         name: node.name.clone(),
         preferred_id: node.preferred_id,

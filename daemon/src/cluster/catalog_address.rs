@@ -2,7 +2,7 @@
 //!
 //! The leader asks each member for it. A member does not write it itself, because a leader up to 0.4.0 would undo each such write.
 
-use super::local;
+use super::local_address;
 use crate::raft::Consensus;
 use bytes::Bytes;
 use ipnet::IpNet;
@@ -24,27 +24,27 @@ const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// The value of `node.address`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AddressChoice {
+pub enum AddressSelector {
     /// The host need not have it, as behind NAT.
     Fixed(IpAddr),
     Network(IpNet),
     Interface(String),
 }
 
-impl AddressChoice {
-    pub fn parse(text: &str) -> Option<AddressChoice> {
+impl AddressSelector {
+    pub fn parse(text: &str) -> Option<AddressSelector> {
         if let Ok(ip) = text.parse::<IpAddr>() {
-            return is_unicast(ip.to_canonical()).then(|| AddressChoice::Fixed(ip.to_canonical()));
+            return is_unicast(ip.to_canonical()).then(|| AddressSelector::Fixed(ip.to_canonical()));
         }
         if let Ok(network) = text.parse() {
-            return Some(AddressChoice::Network(network));
+            return Some(AddressSelector::Network(network));
         }
         // Only the number of a VLAN or an alias may follow the name, so that a domain is not taken for an interface.
         let (name, number) = text.split_once(['.', ':']).unwrap_or((text, "0"));
         let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         let is_interface = is_name && number.parse::<u16>().is_ok() && text.len() <= INTERFACE_NAME_BYTES_MAX;
-        is_interface.then(|| AddressChoice::Interface(text.to_owned()))
+        is_interface.then(|| AddressSelector::Interface(text.to_owned()))
     }
 
     /// Selects among the addresses of a host: the first that matches, and IPv4 before IPv6.
@@ -53,21 +53,21 @@ impl AddressChoice {
             own.iter().filter(|(name, ip)| matches(name, ip)).map(|(_, ip)| *ip).min_by_key(IpAddr::is_ipv6)
         };
         match self {
-            AddressChoice::Fixed(ip) => Some(*ip),
-            AddressChoice::Network(network) => {
+            AddressSelector::Fixed(ip) => Some(*ip),
+            AddressSelector::Network(network) => {
                 first(&|_, ip| network.contains(ip) && ip.is_loopback() == network.addr().is_loopback())
             }
-            AddressChoice::Interface(wanted) => first(&|name, _| name == wanted),
+            AddressSelector::Interface(wanted) => first(&|name, _| name == wanted),
         }
     }
 }
 
-impl fmt::Display for AddressChoice {
+impl fmt::Display for AddressSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            AddressChoice::Fixed(ip) => ip.fmt(f),
-            AddressChoice::Network(network) => network.fmt(f),
-            AddressChoice::Interface(name) => name.fmt(f),
+            AddressSelector::Fixed(ip) => ip.fmt(f),
+            AddressSelector::Network(network) => network.fmt(f),
+            AddressSelector::Interface(name) => name.fmt(f),
         }
     }
 }
@@ -79,7 +79,7 @@ pub fn is_unicast(ip: IpAddr) -> bool {
 
 /// The address that a member wants to have in the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WantedAddress {
+pub enum DesiredCatalogAddress {
     /// The one that other nodes connect to.
     SameAsPeerAddress,
     Specific(IpAddr),
@@ -87,55 +87,59 @@ pub enum WantedAddress {
     Unknown,
 }
 
-impl WantedAddress {
+impl DesiredCatalogAddress {
     pub fn encode(self) -> Bytes {
         match self {
-            WantedAddress::SameAsPeerAddress => Bytes::new(),
-            WantedAddress::Specific(ip) => [&[MESSAGE_TAG], ip.to_string().as_bytes()].concat().into(),
-            WantedAddress::Unknown => Bytes::from_static(&[MESSAGE_TAG]),
+            DesiredCatalogAddress::SameAsPeerAddress => Bytes::new(),
+            DesiredCatalogAddress::Specific(ip) => [&[MESSAGE_TAG], ip.to_string().as_bytes()].concat().into(),
+            DesiredCatalogAddress::Unknown => Bytes::from_static(&[MESSAGE_TAG]),
         }
     }
 
     /// Reads a response. Those of versions up to 0.4.0 have no mark.
-    fn decode(response: &[u8]) -> WantedAddress {
-        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return WantedAddress::SameAsPeerAddress };
-        String::from_utf8_lossy(text).parse().map_or(WantedAddress::Unknown, WantedAddress::Specific)
+    fn decode(response: &[u8]) -> DesiredCatalogAddress {
+        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return DesiredCatalogAddress::SameAsPeerAddress };
+        String::from_utf8_lossy(text).parse().map_or(DesiredCatalogAddress::Unknown, DesiredCatalogAddress::Specific)
     }
 }
 
 /// Determines the address of this member. Cheap to clone.
 #[derive(Clone)]
-pub struct OwnAddressResolver {
+pub struct CatalogAddressResolver {
     consensus: Consensus,
-    choice: Option<AddressChoice>,
+    selector: Option<AddressSelector>,
     /// The value of `peer.listen`.
     peer_listen: SocketAddr,
     /// Whether the last lookup has failed. Locked during a lookup, so that a resolver that hangs occupies only one thread.
     has_last_lookup_failed: Arc<Mutex<bool>>,
 }
 
-impl OwnAddressResolver {
-    pub fn new(consensus: Consensus, choice: Option<AddressChoice>, peer_listen: SocketAddr) -> OwnAddressResolver {
-        OwnAddressResolver { consensus, choice, peer_listen, has_last_lookup_failed: Arc::default() }
+impl CatalogAddressResolver {
+    pub fn new(
+        consensus: Consensus,
+        selector: Option<AddressSelector>,
+        peer_listen: SocketAddr,
+    ) -> CatalogAddressResolver {
+        CatalogAddressResolver { consensus, selector, peer_listen, has_last_lookup_failed: Arc::default() }
     }
 
     /// Returns the address that this member wants.
-    pub async fn wanted_address(&self) -> WantedAddress {
+    pub async fn desired_address(&self) -> DesiredCatalogAddress {
         let advertised = self.consensus.status().node.info.peer_or_client_address().to_owned();
-        if self.choice.is_none() && advertised.parse::<SocketAddr>().is_ok() {
-            return WantedAddress::SameAsPeerAddress;
+        if self.selector.is_none() && advertised.parse::<SocketAddr>().is_ok() {
+            return DesiredCatalogAddress::SameAsPeerAddress;
         }
         let Ok(mut has_failed) = Arc::clone(&self.has_last_lookup_failed).try_lock_owned() else {
-            return WantedAddress::Unknown;
+            return DesiredCatalogAddress::Unknown;
         };
-        let OwnAddressResolver { choice, peer_listen, .. } = self.clone();
+        let CatalogAddressResolver { selector, peer_listen, .. } = self.clone();
         let lookup = spawn_blocking(move || {
-            let found = match &choice {
-                Some(choice) => choice.select(&local::permanent_addresses()),
+            let found = match &selector {
+                Some(selector) => selector.select(&local_address::permanent_addresses()),
                 None => resolve(&advertised, peer_listen),
             };
             if !std::mem::replace(&mut *has_failed, found.is_none()) && found.is_none() {
-                let sought = choice.map_or(advertised, |choice| choice.to_string());
+                let sought = selector.map_or(advertised, |selector| selector.to_string());
                 tracing::warn!(
                     sought,
                     "this host finds no IP address for the catalog, and keeps its present one; check node.address"
@@ -144,17 +148,17 @@ impl OwnAddressResolver {
             found
         });
         let found = timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).flatten();
-        found.map_or(WantedAddress::Unknown, WantedAddress::Specific)
+        found.map_or(DesiredCatalogAddress::Unknown, DesiredCatalogAddress::Specific)
     }
 
     /// Returns the address that the member with this id wants.
-    pub async fn query_member(&self, id: u64) -> WantedAddress {
+    pub async fn query_member(&self, id: u64) -> DesiredCatalogAddress {
         if id == self.consensus.identity().node_id {
-            return self.wanted_address().await;
+            return self.desired_address().await;
         }
-        let Some(peer) = self.consensus.member(id) else { return WantedAddress::Unknown };
+        let Some(peer) = self.consensus.member(id) else { return DesiredCatalogAddress::Unknown };
         let response = self.consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await;
-        response.map_or(WantedAddress::Unknown, |response| WantedAddress::decode(&response))
+        response.map_or(DesiredCatalogAddress::Unknown, |response| DesiredCatalogAddress::decode(&response))
     }
 }
 
@@ -167,7 +171,7 @@ fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
         return Some(ip);
     }
     // Debian's /etc/hosts gives the name of the host the address 127.0.1.1, which other hosts cannot use.
-    local::advertised_address(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
+    local_address::advertised_address(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
 }
 
 #[cfg(test)]
@@ -194,21 +198,23 @@ mod tests {
             ("wg0", None),
             ("172.16.0.0/12", None),
         ] {
-            let selected = AddressChoice::parse(text).unwrap().select(&own);
+            let selected = AddressSelector::parse(text).unwrap().select(&own);
             assert_eq!(selected, expected.map(|ip| ip.parse().unwrap()), "{text}");
         }
         for text in ["", "0.0.0.0", "::", "224.0.0.1", "10.0.0.7:8300", "10.0.0", "10.0.0.0/33", "n1.example.net"] {
-            assert_eq!(AddressChoice::parse(text), None, "{text}");
+            assert_eq!(AddressSelector::parse(text), None, "{text}");
         }
     }
 
     #[test]
-    fn a_member_of_an_earlier_version_has_its_peer_address() {
-        for wanted in
-            [WantedAddress::SameAsPeerAddress, WantedAddress::Unknown, WantedAddress::Specific([10, 0, 0, 7].into())]
-        {
-            assert_eq!(WantedAddress::decode(&wanted.encode()), wanted);
+    fn the_catalog_address_of_a_member_of_an_earlier_version_defaults_to_its_peer_address() {
+        for wanted in [
+            DesiredCatalogAddress::SameAsPeerAddress,
+            DesiredCatalogAddress::Unknown,
+            DesiredCatalogAddress::Specific([10, 0, 0, 7].into()),
+        ] {
+            assert_eq!(DesiredCatalogAddress::decode(&wanted.encode()), wanted);
         }
-        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::SameAsPeerAddress);
+        assert_eq!(DesiredCatalogAddress::decode(b"\x01\x07unknown request"), DesiredCatalogAddress::SameAsPeerAddress);
     }
 }

@@ -41,7 +41,7 @@ mod tests {
     use super::skew_ms;
 
     #[test]
-    fn a_slow_response_is_no_skew() {
+    fn a_slow_response_does_not_count_as_clock_skew() {
         assert_eq!([400, 1_000, 2_500, 3_700].map(|there_ms| skew_ms(1_000, there_ms, 3_000)), [600, 0, 0, 700]);
     }
 }

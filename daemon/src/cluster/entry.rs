@@ -5,15 +5,15 @@
 //! of as many nodes as the token says must answer that they are in no cluster and let this node form one (see `founder`).
 
 use super::FoundingPromise;
-use super::ca::{IssuePeriod, SealingError, SealingKeys, Subject};
+use super::ca::{IssueTimeAndLifetime, SealingError, SealingKeys, Subject};
 use super::datacenter::ReportedDatacenter;
 use super::discovery::Discovery;
-use super::enrol::{self, Admitted, Applicant, JoinOutcome, RefusalCode};
-use super::entry_requests::{InitOrJoinError, InitOrJoinHandle};
+use super::enrol::{self, GrantedMembership, JoinOutcome, JoiningNode, RefusalCode};
 use super::founding_promise::{FORM_CLUSTER_WINDOW, NonMemberResponses};
 use super::identity::{self, IdentityFiles};
-use super::local::{self, NoAdvertiseAddress};
-use super::take_over::ReportedRetainedEntry;
+use super::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
+use super::local_address::{self, NoAdvertiseAddress};
+use super::quorum_loss_recovery::ReportedRetainedEntry;
 use super::token::{self, Purpose, Token};
 use crate::raft::{Consensus, ProposeError, SupportedVersions};
 use crate::storage::Identity;
@@ -37,7 +37,7 @@ pub(super) const NO_CONTACT_MESSAGE: &str = "no contact point is known; specify 
 
 /// The node that wants to join or form a cluster.
 #[derive(Debug, Clone)]
-pub struct Newcomer {
+pub struct NewNodeConfig {
     pub name: String,
     /// The address that it publishes to other nodes; `None`: detected.
     pub advertised_rpc: Option<String>,
@@ -86,17 +86,21 @@ pub fn sealing_keys(data_dir: &Path, file: Option<&Path>) -> Result<SealingKeys,
     }
 }
 
-impl Newcomer {
+impl NewNodeConfig {
     /// Creates a cluster with its CA, and this node's certificate. Everything is on disk when this returns.
     pub fn form_cluster(&self, now_ms: u64) -> Result<NewMembership, FormClusterError> {
-        let rpc_address = local::advertised_address(self.advertised_rpc.as_deref(), self.peer_listen, None)?;
+        let rpc_address = local_address::advertised_address(self.advertised_rpc.as_deref(), self.peer_listen, None)?;
         let cluster_id = uuid::Uuid::new_v4().into_bytes();
         let mut keys = sealing_keys(&self.data_dir, self.sealing_key_file.as_deref())?;
         let member = MemberId { cluster_id, node_id: FIRST_NODE_ID };
         let first = Subject { member, name: self.name.clone(), extra_host_names: Vec::new() };
         let files = IdentityFiles::in_data_dir(&self.data_dir);
-        let tls_credentials =
-            identity::create_ca(&files, &mut keys, &first, IssuePeriod { now_ms, lifetime: self.cert_lifetime })?;
+        let tls_credentials = identity::create_ca(
+            &files,
+            &mut keys,
+            &first,
+            IssueTimeAndLifetime { now_ms, lifetime: self.cert_lifetime },
+        )?;
         tracing::info!(cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
         let identity =
             Identity { cluster_id, node_id: FIRST_NODE_ID, name: self.name.clone(), is_founder: true, epoch: 0 };
@@ -143,7 +147,7 @@ pub struct JoinParameters<'w> {
     /// Addresses to ask before those that the token and discovery name.
     pub preferred_contacts: &'w [String],
     pub discovery: &'w Discovery,
-    pub entry_handle: &'w InitOrJoinHandle,
+    pub init_or_join_handle: &'w InitOrJoinHandle,
     pub founding_promise: &'w FoundingPromise,
     /// Whether an operator requested it and waits. A refusal or a long silence is then reported instead of retried.
     pub is_interactive: bool,
@@ -172,14 +176,14 @@ struct Contacts {
 
 /// Joins with a token. Repeats its requests until this node is admitted, or may form the cluster.
 pub async fn join_with_token(
-    me: &Newcomer,
+    me: &NewNodeConfig,
     parameters: JoinParameters<'_>,
     now_ms: impl Fn() -> u64,
 ) -> Result<NewMembership, InitOrJoinError> {
     let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
     // The key is the same after a crash, so that a token that was used with it can be used with it again.
     let key = IdentityFiles::in_data_dir(&me.data_dir).load_or_create_joining_key().map_err(|error| failed(&error))?;
-    let mut applicant = Applicant {
+    let mut applicant = JoiningNode {
         name: me.name.clone(),
         rpc_address: String::new(),
         http_url: me.http_url.clone(),
@@ -193,7 +197,7 @@ pub async fn join_with_token(
     loop {
         let began = Instant::now();
         let Contacts { others: contacts, self_contact } = parameters.contacts(me.peer_listen).await;
-        let rpc = local::advertised_address(
+        let rpc = local_address::advertised_address(
             me.advertised_rpc.as_deref(),
             me.peer_listen,
             contacts.first().map(|(_, at)| *at),
@@ -217,7 +221,7 @@ pub async fn join_with_token(
         }
         applicant.wants_to_form_cluster = parameters.should_ask_to_form_cluster(me, &applicant, &round).await;
         if parameters.is_interactive {
-            parameters.check_give_up(&round, started)?;
+            parameters.check_may_retry(&round, started)?;
         }
         let text = round.summary(contacts.len());
         if reported.as_ref() != Some(&text) {
@@ -235,7 +239,7 @@ impl JoinParameters<'_> {
     /// Shows why this node has not joined yet. Unless an operator waits already, another token can be given meanwhile.
     pub(super) fn report_waiting_reason(&self, why: &str) {
         let advice = if self.is_interactive { "" } else { "; `konsulctl cluster join -` joins with another token" };
-        self.entry_handle.set_activity(format!("{why}{advice}"), !self.is_interactive);
+        self.init_or_join_handle.set_activity(format!("{why}{advice}"), !self.is_interactive);
     }
 
     /// Returns an error if an operator would wait in vain, because neither the request nor discovery can name a member. With a bootstrap
@@ -254,13 +258,13 @@ impl JoinParameters<'_> {
         let found = self.discovery.find_contact_points().await;
         let named = self.preferred_contacts.iter().chain(self.token.contacts());
         let named: Vec<String> = named.cloned().chain(found.into_iter().map(|point| point.address)).collect();
-        self.entry_handle.set_contacts(named.clone());
+        self.init_or_join_handle.set_contacts(named.clone());
         let mut contacts = Contacts::default();
         for name in named {
             // A name that cannot be resolved now may be resolvable in the next round.
             let Ok(addresses) = tokio::net::lookup_host(&name).await else { continue };
-            let Some(address) = local::canonical_address(addresses, listen) else { continue };
-            if local::is_own_peer_listener(address, listen) {
+            let Some(address) = local_address::canonical_address(addresses, listen) else { continue };
+            if local_address::is_own_peer_listener(address, listen) {
                 contacts.self_contact = Some(name);
             } else if !contacts.others.iter().any(|(_, other)| *other == address) {
                 contacts.others.push((name, address));
@@ -272,9 +276,9 @@ impl JoinParameters<'_> {
     async fn try_contacts(
         &self,
         contacts: &[(String, SocketAddr)],
-        me: &Applicant,
+        me: &JoiningNode,
         round: &mut JoinRoundResults,
-    ) -> Option<Box<Admitted>> {
+    ) -> Option<Box<GrantedMembership>> {
         for (name, address) in contacts {
             match enrol::join(self.token, name, me).await {
                 Ok(JoinOutcome::Admitted(admitted)) => return Some(admitted),
@@ -307,21 +311,26 @@ impl JoinParameters<'_> {
     }
 
     /// Returns whether this node should ask in the next round for the promise to let it form the cluster.
-    async fn should_ask_to_form_cluster(&self, me: &Newcomer, applicant: &Applicant, round: &JoinRoundResults) -> bool {
+    async fn should_ask_to_form_cluster(
+        &self,
+        me: &NewNodeConfig,
+        applicant: &JoiningNode,
+        round: &JoinRoundResults,
+    ) -> bool {
         let Some(nodes) = self.expected_node_count().filter(|_| me.may_form_cluster) else { return false };
         // The other nodes are known by their addresses, but the published address of this node may contain a name.
         let own = tokio::net::lookup_host(&applicant.rpc_address).await.ok();
-        let own = own.and_then(|addresses| local::canonical_address(addresses, me.peer_listen));
+        let own = own.and_then(|addresses| local_address::canonical_address(addresses, me.peer_listen));
         own.is_some_and(|own| round.non_members.is_lowest_of_majority(own, nodes))
     }
 
     /// Returns whether a majority promised in this round to let this node form the cluster.
-    fn has_founding_majority(&self, applicant: &Applicant, round: &JoinRoundResults) -> bool {
+    fn has_founding_majority(&self, applicant: &JoiningNode, round: &JoinRoundResults) -> bool {
         applicant.wants_to_form_cluster
             && self.expected_node_count().is_some_and(|nodes| round.non_members.majority_allows_founding(nodes))
     }
 
-    fn check_give_up(&self, round: &JoinRoundResults, started: Instant) -> Result<(), InitOrJoinError> {
+    fn check_may_retry(&self, round: &JoinRoundResults, started: Instant) -> Result<(), InitOrJoinError> {
         let waits = |code: RefusalCode| matches!(code, RefusalCode::TryLater);
         match &round.refusal {
             Some((code, why)) if !waits(*code) || started.elapsed() >= JOIN_TIMEOUT => {
@@ -334,11 +343,12 @@ impl JoinParameters<'_> {
 
     fn complete_join(
         &self,
-        me: &Newcomer,
+        me: &NewNodeConfig,
         rpc_address: String,
-        admitted: Admitted,
+        admitted: GrantedMembership,
     ) -> Result<NewMembership, InitOrJoinError> {
-        let Admitted { cluster_id, epoch, node_id, tls_credentials, datacenter, last_retained_entry } = admitted;
+        let GrantedMembership { cluster_id, epoch, node_id, tls_credentials, datacenter, last_retained_entry } =
+            admitted;
         let kept = IdentityFiles::in_data_dir(&me.data_dir).store(&tls_credentials);
         kept.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
         tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "admitted to the cluster");

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(super) const FORM_CLUSTER_WINDOW: Duration = Duration::from_secs(5);
 /// How long a promise to a static peer holds: far longer than that node needs from its first promise to its first entry. Only one of the
 /// static peers ever asks.
-const PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
+const STATIC_PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
 /// How long a promise to a node with a bootstrap token holds. Any such node may ask. If the first one is cut off right after it formed
 /// the cluster, the others must not form a second one meanwhile.
 const BOOTSTRAP_PROMISE_TTL: Duration = Duration::from_secs(600);
@@ -33,7 +33,7 @@ pub struct FoundingPromise {
 impl FoundingPromise {
     /// Creates a promise for static peers.
     pub fn new(clock: Clock) -> FoundingPromise {
-        FoundingPromise { clock, ttl: PEER_PROMISE_TTL, granted_to: Mutex::new(None) }
+        FoundingPromise { clock, ttl: STATIC_PEER_PROMISE_TTL, granted_to: Mutex::new(None) }
     }
 
     /// Creates a promise for nodes that find each other with a bootstrap token.
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_ends_a_promise_unless_the_message_is_late() {
+    fn a_founding_promise_is_released_only_by_its_holder_and_not_right_after_a_renewal() {
         let promise = FoundingPromise::for_bootstrap_token(Clock::start());
         assert!(promise.try_grant_at("a", at(0)));
         promise.release_at("b", at(9_000));

@@ -4,7 +4,7 @@
 //! Discovery only finds addresses. The handshake proves the identity of the node that answers, see `Announcer::announce_at_addresses`.
 
 use super::discovery::Discovery;
-use super::local;
+use super::local_address;
 use crate::raft::Consensus;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -29,7 +29,8 @@ async fn search_if_leaderless(consensus: &Consensus, discovery: &Discovery, list
         return POLL_INTERVAL;
     }
     let points = discovery.find_contact_points().await.into_iter().map(|point| point.address);
-    let is_own = |point: &String| point.parse().is_ok_and(|address| local::is_own_peer_listener(address, listen));
+    let is_own =
+        |point: &String| point.parse().is_ok_and(|address| local_address::is_own_peer_listener(address, listen));
     consensus.announcer().announce_at_addresses(&points.filter(|point| !is_own(point)).collect::<Vec<String>>()).await;
     discovery.next_pause()
 }

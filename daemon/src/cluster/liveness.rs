@@ -3,7 +3,7 @@
 //! server refuses the heartbeats of copies, and takes no changes from an agent before it is known to be none.  Knows nothing about: the
 //! catalog, HTTP.
 
-use super::agent_copies::{AgentProcess, HEARTBEAT_TIMEOUT, HostProcesses};
+use super::cloned_hosts::{AgentProcess, HEARTBEAT_TIMEOUT, HostProcesses};
 use crate::clock::{Clock, Timestamp};
 use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
@@ -30,22 +30,22 @@ const LONG_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 const HOST_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// Processes that run on copies: the name of the host in lower case, and the number of the process.
-type HostCopyProcesses = BTreeSet<(String, u64)>;
+type ClonedHostProcesses = BTreeSet<(String, u64)>;
 
 /// What the heartbeats of all agents show.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct HostCopyFindings {
-    processes_on_copies: HostCopyProcesses,
+struct ClonedHostFindings {
+    processes_on_clones: ClonedHostProcesses,
     /// The process that started first, for each host of which several were heard lately. The others may run on copies.
-    first_process_by_host: BTreeMap<String, u64>,
+    oldest_process_by_host: BTreeMap<String, u64>,
 }
 
 /// The last findings of a leader that has heard every agent.
 #[derive(Debug, Default)]
-struct CompleteCopyFindings {
-    first_process_by_host: BTreeMap<String, u64>,
+struct CompleteCloneFindings {
+    oldest_process_by_host: BTreeMap<String, u64>,
     /// The findings consider the heartbeats until this time.
-    heartbeats_until: Timestamp,
+    covers_heartbeats_until: Timestamp,
 }
 
 /// The agents that were heard lately. Cheap to clone.
@@ -53,10 +53,10 @@ struct CompleteCopyFindings {
 pub struct AgentLiveness {
     clock: Clock,
     /// By name in lower case.
-    heard: Arc<Mutex<HashMap<String, HeardHost>>>,
+    heard: Arc<Mutex<HashMap<String, HostLiveness>>>,
     /// The processes whose heartbeats are refused.
-    refused_processes: watch::Sender<HostCopyProcesses>,
-    complete_findings: watch::Sender<CompleteCopyFindings>,
+    refused_processes: watch::Sender<ClonedHostProcesses>,
+    complete_findings: watch::Sender<CompleteCloneFindings>,
     /// Signals that a host is heard again.
     host_heard_again: watch::Sender<()>,
 }
@@ -76,7 +76,7 @@ impl LivenessTicker {
 
 /// A host that was heard.
 #[derive(Debug, Default)]
-struct HeardHost {
+struct HostLiveness {
     last_heard_at: Timestamp,
     processes: HostProcesses,
 }
@@ -105,7 +105,7 @@ impl AgentLiveness {
     }
 
     /// Notes that the agent of this host sent a request.
-    pub fn heard(&self, name: &str) {
+    pub fn record_request(&self, name: &str) {
         self.record_contact(name, None);
     }
 
@@ -139,7 +139,7 @@ impl AgentLiveness {
     }
 
     /// Returns as soon as this process is known to run on a copy of the host.
-    pub async fn until_known_as_copy(&self, name: &str, process: AgentProcess) {
+    pub async fn until_known_as_clone(&self, name: &str, process: AgentProcess) {
         let copy = (name.to_ascii_lowercase(), process.random_id);
         let mut copies = self.refused_processes.subscribe();
         // The sender exists as long as this value.
@@ -154,9 +154,9 @@ impl AgentLiveness {
         let mut settled = self.complete_findings.subscribe();
         // The next report is sent at once.
         self.host_heard_again.send_replace(());
-        let is_first = |settled: &CompleteCopyFindings| {
-            settled.heartbeats_until > heard
-                && settled.first_process_by_host.get(&name).is_none_or(|first| *first == process.random_id)
+        let is_first = |settled: &CompleteCloneFindings| {
+            settled.covers_heartbeats_until > heard
+                && settled.oldest_process_by_host.get(&name).is_none_or(|first| *first == process.random_id)
         };
         // The sender exists as long as this value.
         drop(settled.wait_for(is_first).await);
@@ -178,18 +178,18 @@ impl AgentLiveness {
                 (Some(report), Some(leader)) => {
                     stop.run_until_cancelled(send_report(&consensus, &leader, &report)).await.flatten()
                 }
-                (Some(_) | None, _) => Some(self.find_host_copies()),
+                (Some(_) | None, _) => Some(self.find_cloned_hosts()),
             };
-            let Some(HostCopyFindings { processes_on_copies, first_process_by_host }) = found else {
+            let Some(ClonedHostFindings { processes_on_clones, oldest_process_by_host }) = found else {
                 led_since = None;
                 continue;
             };
-            self.set_refused_processes(processes_on_copies);
+            self.set_refused_processes(processes_on_clones);
             led_since = leader_id.map(|id| led_since.filter(|(known, _)| *known == id).unwrap_or((id, now)));
             // By then, every agent has sent a heartbeat that reached this leader.
             if led_since.is_some_and(|(_, since)| now.since(since) >= HEARTBEAT_TIMEOUT) {
                 self.complete_findings
-                    .send_replace(CompleteCopyFindings { first_process_by_host, heartbeats_until: now });
+                    .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until: now });
             }
         }
     }
@@ -203,7 +203,8 @@ impl AgentLiveness {
         if heard.is_empty() {
             return None;
         }
-        let hosts: Vec<(&String, &HeardHost)> = heard.iter().filter(|(_, host)| host.last_heard_at >= since).collect();
+        let hosts: Vec<(&String, &HostLiveness)> =
+            heard.iter().filter(|(_, host)| host.last_heard_at >= since).collect();
         let mut out = Writer::new();
         out.u8(MESSAGE_TAG);
         out.u8(REPORT_FORMAT_VERSION);
@@ -224,31 +225,31 @@ impl AgentLiveness {
     pub fn handle_report(&self, report: &[u8]) -> Bytes {
         match decode_report(report) {
             Ok(hosts) => hosts.into_iter().for_each(|ReportedHost { name, processes }| {
-                self.heard(name);
+                self.record_request(name);
                 processes.into_iter().for_each(|process| self.record_heartbeat(name, process));
             }),
             Err(error) => tracing::debug!(%error, "the report of a server about agents cannot be read"),
         }
-        self.find_host_copies().encode()
+        self.find_cloned_hosts().encode()
     }
 
     /// Returns what this server finds in the heartbeats that it knows.
-    fn find_host_copies(&self) -> HostCopyFindings {
+    fn find_cloned_hosts(&self) -> ClonedHostFindings {
         let now = self.clock.now();
-        let mut found = HostCopyFindings::default();
-        for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.may_include_copy()) {
+        let mut found = ClonedHostFindings::default();
+        for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.may_include_clone()) {
             found
-                .processes_on_copies
-                .extend(host.processes.ids_of_copies().into_iter().map(|number| (name.clone(), number)));
+                .processes_on_clones
+                .extend(host.processes.process_ids_on_clones().into_iter().map(|number| (name.clone(), number)));
             found
-                .first_process_by_host
+                .oldest_process_by_host
                 .extend(host.processes.oldest_id_if_several(now).map(|number| (name.clone(), number)));
         }
         found
     }
 
     /// Refuses the heartbeats of these processes, and of no others.
-    fn set_refused_processes(&self, copies: HostCopyProcesses) {
+    fn set_refused_processes(&self, copies: ClonedHostProcesses) {
         self.refused_processes.send_if_modified(|known| {
             for (agent, _) in copies.difference(known) {
                 tracing::warn!(
@@ -264,7 +265,7 @@ impl AgentLiveness {
 }
 
 /// Sends a report to the leader, and returns its findings; `None`: it has not answered.
-async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<HostCopyFindings> {
+async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<ClonedHostFindings> {
     let response = match consensus.call_member(leader, report, REPORT_INTERVAL).await {
         Ok(response) => response,
         Err(error) => {
@@ -272,7 +273,7 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
             return None;
         }
     };
-    let found = HostCopyFindings::decode(&response);
+    let found = ClonedHostFindings::decode(&response);
     found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
@@ -292,32 +293,32 @@ fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     Ok(hosts)
 }
 
-impl HostCopyFindings {
+impl ClonedHostFindings {
     /// Encodes the response to a report.
     fn encode(&self) -> Bytes {
         let mut out = Writer::new();
         out.u8(REPORT_FORMAT_VERSION);
-        out.usize(self.processes_on_copies.len());
-        for (name, number) in &self.processes_on_copies {
+        out.usize(self.processes_on_clones.len());
+        for (name, number) in &self.processes_on_clones {
             out.str(name);
             out.u64(*number);
         }
-        out.usize(self.first_process_by_host.len());
-        for (name, number) in &self.first_process_by_host {
+        out.usize(self.oldest_process_by_host.len());
+        for (name, number) in &self.oldest_process_by_host {
             out.str(name);
             out.u64(*number);
         }
         out.into_vec().into()
     }
 
-    fn decode(response: &[u8]) -> Result<HostCopyFindings, DecodeError> {
+    fn decode(response: &[u8]) -> Result<ClonedHostFindings, DecodeError> {
         let mut from = Reader::new(response);
         from.expect_version("version of a response about agents", REPORT_FORMAT_VERSION)?;
         let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
         from.expect_end("response about agents")?;
-        Ok(HostCopyFindings {
-            processes_on_copies: copies.into_iter().collect(),
-            first_process_by_host: firsts.into_iter().collect(),
+        Ok(ClonedHostFindings {
+            processes_on_clones: copies.into_iter().collect(),
+            oldest_process_by_host: firsts.into_iter().collect(),
         })
     }
 }
@@ -339,7 +340,7 @@ mod tests {
         follower.record_heartbeat("Web7", process);
         assert!(follower.time_since_heard("web7").is_some() && leader.time_since_heard("web7").is_none());
         let report = follower.encode_report(Timestamp::default()).unwrap();
-        assert_eq!(HostCopyFindings::decode(&leader.handle_report(&report)), Ok(HostCopyFindings::default()));
+        assert_eq!(ClonedHostFindings::decode(&leader.handle_report(&report)), Ok(ClonedHostFindings::default()));
         assert!(leader.time_since_heard("WEB7").is_some_and(|silence| silence < HOST_RETENTION));
         let known = leader.encode_report(Timestamp::default()).unwrap();
         let hosts = decode_report(&known).unwrap();
@@ -355,46 +356,48 @@ mod tests {
     fn only_a_host_heard_after_a_long_silence_causes_an_early_tick() {
         let liveness = AgentLiveness::new(Clock::start());
         let LivenessTicker(mut returned) = liveness.ticker();
-        liveness.heard("web7");
+        liveness.record_request("web7");
         assert!(returned.has_changed().unwrap());
         returned.mark_unchanged();
-        liveness.heard("Web7");
+        liveness.record_request("Web7");
         assert!(!returned.has_changed().unwrap());
     }
 
     #[tokio::test]
-    async fn a_server_refuses_the_copies_that_the_leader_names() {
+    async fn a_server_refuses_the_agent_processes_that_the_leader_reports_as_clones() {
         let liveness = AgentLiveness::new(Clock::start());
-        let found = HostCopyFindings {
-            processes_on_copies: HostCopyProcesses::from([("web7".to_owned(), 8)]),
-            first_process_by_host: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
+        let found = ClonedHostFindings {
+            processes_on_clones: ClonedHostProcesses::from([("web7".to_owned(), 8)]),
+            oldest_process_by_host: BTreeMap::from([("web7".to_owned(), 7), ("db1".to_owned(), 3)]),
         };
         let response = found.encode();
-        assert_eq!(HostCopyFindings::decode(&response), Ok(found));
-        liveness.set_refused_processes(HostCopyFindings::decode(&response).unwrap().processes_on_copies);
+        assert_eq!(ClonedHostFindings::decode(&response), Ok(found));
+        liveness.set_refused_processes(ClonedHostFindings::decode(&response).unwrap().processes_on_clones);
         let process = |random_id| AgentProcess { random_id, age: Duration::ZERO };
-        liveness.until_known_as_copy("Web7", process(8)).await;
-        let first = timeout(Duration::from_millis(10), liveness.until_known_as_copy("Web7", process(7)));
+        liveness.until_known_as_clone("Web7", process(8)).await;
+        let first = timeout(Duration::from_millis(10), liveness.until_known_as_clone("Web7", process(7)));
         assert!(first.await.is_err());
-        crate::mangled::fuzz(&[response.to_vec()], |bytes| drop(HostCopyFindings::decode(bytes)));
+        crate::mangled::fuzz(&[response.to_vec()], |bytes| drop(ClonedHostFindings::decode(bytes)));
     }
 
     #[tokio::test]
-    async fn a_process_is_the_first_if_the_leader_has_heard_no_older_one_since() {
+    async fn an_agent_process_is_confirmed_as_the_original_once_the_leader_reports_no_older_one() {
         let liveness = AgentLiveness::new(Clock::start());
         let is_first = async |random_id| {
             let process = AgentProcess { random_id, age: Duration::ZERO };
             timeout(Duration::from_millis(10), liveness.until_known_as_original("Web7", process)).await.is_ok()
         };
         assert!(!is_first(7).await, "no leader has heard it yet");
-        let heartbeats_until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
-        let first_process_by_host = BTreeMap::from([("web7".to_owned(), 7)]);
-        liveness.complete_findings.send_replace(CompleteCopyFindings { first_process_by_host, heartbeats_until });
+        let covers_heartbeats_until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
+        let oldest_process_by_host = BTreeMap::from([("web7".to_owned(), 7)]);
+        liveness
+            .complete_findings
+            .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until });
         assert!(is_first(7).await);
         assert!(!is_first(8).await, "it may run on a copy");
         liveness
             .complete_findings
-            .send_replace(CompleteCopyFindings { first_process_by_host: BTreeMap::new(), heartbeats_until });
+            .send_replace(CompleteCloneFindings { oldest_process_by_host: BTreeMap::new(), covers_heartbeats_until });
         assert!(is_first(8).await, "it is the only one");
     }
 }

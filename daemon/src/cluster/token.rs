@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_good_for_its_signer_its_connection_and_its_request_only() {
+    fn a_token_proof_is_valid_only_for_its_signer_connection_and_request() {
         let random = SystemRandom::new();
         let token = generate(Purpose::Join { ca_pin: CA_PIN }, Vec::new(), &random).unwrap();
         let other = generate(Purpose::Join { ca_pin: CA_PIN }, Vec::new(), &random).unwrap();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_tokens_are_alike() {
+    fn generated_tokens_are_unique() {
         let random = SystemRandom::new();
         let token = || generate(Purpose::Bootstrap { node_count: 3 }, Vec::new(), &random).unwrap();
         let tokens: Vec<Token> = (0..64).map(|_| token()).collect();

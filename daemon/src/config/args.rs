@@ -50,7 +50,7 @@ pub struct Args {
     set: Vec<String>,
     /// Work on files instead of running a node
     #[command(subcommand)]
-    pub offline: Option<Offline>,
+    pub offline: Option<OfflineCommand>,
     /// Check the configuration, the service files and the certificate files, and exit: 0 valid, 2 not
     #[arg(long)]
     pub check_config: bool,
@@ -64,13 +64,13 @@ pub struct Args {
 
 /// Work on files instead of running a node.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub enum Offline {
+pub enum OfflineCommand {
     /// Read an archive of the state. The result is JSON on standard output
     #[command(subcommand)]
-    Archive(OfflineArchive),
+    Archive(OfflineArchiveCommand),
     /// Read or change the data of a stopped node. The result is JSON on standard output
     #[command(subcommand)]
-    Data(OfflineData),
+    Data(OfflineDataCommand),
     /// Write drop-ins for the systemd units, derived from the configuration. systemd runs this
     Units {
         /// The directory for generated units
@@ -86,7 +86,7 @@ pub enum Offline {
 
 /// Commands that `konsulctl recover` runs.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub enum OfflineData {
+pub enum OfflineDataCommand {
     /// Describe the data of a node: 0 done, 3 not possible now
     Inspect {
         /// Its data directory [default: that of the configuration]
@@ -131,7 +131,7 @@ pub enum OfflineData {
 
 /// Commands that `konsulctl snapshot` runs, because only the daemon can read a state.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
-pub enum OfflineArchive {
+pub enum OfflineArchiveCommand {
     /// Check every byte of an archive and describe it: 0 good, 4 damaged, 5 made by a newer version
     Inspect {
         /// The archive
@@ -183,7 +183,8 @@ impl Args {
     /// Returns the settings that flags give, and the problems with them.
     pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
         let (mut given, mut problems) = (Vec::new(), Vec::new());
-        for (flag, path, text) in self.dedicated_flag_settings().into_iter().chain(self.set_flag_settings()) {
+        for (flag, path, text) in self.settings_from_dedicated_flags().into_iter().chain(self.settings_from_set_flags())
+        {
             let origin = Origin::Flag { name: flag };
             let Some(key) = keys::find(&path) else {
                 problems.push(Problem::at(&origin, keys::unknown_key_error(&path)));
@@ -198,7 +199,7 @@ impl Args {
     }
 
     /// Returns the flag, the key and the value of each setting that has a flag of its own.
-    fn dedicated_flag_settings(&self) -> Vec<(String, String, String)> {
+    fn settings_from_dedicated_flags(&self) -> Vec<(String, String, String)> {
         let list = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(","));
         let flags = [
             ("--data-dir", keys::STORAGE_DATA_DIR.path, self.data_dir.clone()),
@@ -216,7 +217,7 @@ impl Args {
         given.collect()
     }
 
-    fn set_flag_settings(&self) -> Vec<(String, String, String)> {
+    fn settings_from_set_flags(&self) -> Vec<(String, String, String)> {
         let split = |pair: &String| match pair.split_once('=') {
             Some((path, text)) => {
                 // The quotes are those of the configuration file.

@@ -21,7 +21,7 @@ pub(super) fn validate_referenced_files(config: &Config) -> Result<Vec<Problem>,
     for (section, error) in [("tls", peer_tls_error(config)), ("https", client_tls_error(config))] {
         match error {
             None => {}
-            Some(error) if may_be_readable_by_service(&error) => {
+            Some(error) if may_be_readable_by_daemon(&error) => {
                 warnings.push(Problem::in_section(section, format!("the files were not checked: {}", chain(&error))));
             }
             Some(error) => mistakes.push(Problem::in_section(section, chain(&error))),
@@ -72,7 +72,7 @@ fn client_tls_error(config: &Config) -> Option<TlsError> {
 }
 
 /// Returns whether the service may be able to read a file that this process cannot read.
-fn may_be_readable_by_service(error: &TlsError) -> bool {
+fn may_be_readable_by_daemon(error: &TlsError) -> bool {
     matches!(error, TlsError::Read { path, source, .. }
         if source.kind() == ErrorKind::PermissionDenied || path.starts_with(SYSTEMD_CREDENTIALS_DIR))
 }

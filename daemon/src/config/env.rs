@@ -27,7 +27,7 @@ const NON_DAEMON_VARIABLES: [&str; 15] = [
 const VARIABLE_PREFIX: &str = "KONSUL_";
 
 /// The present meaning of a variable of an earlier release.
-enum LegacyMeaning {
+enum LegacyVariableKind {
     /// Another name of this key.
     AliasOfKey(&'static Key),
     /// The key `tls.min_version`, with values such as `TLSv1.3`.
@@ -41,31 +41,31 @@ enum LegacyMeaning {
 }
 
 #[rustfmt::skip]
-const LEGACY_VARIABLES: [(&str, LegacyMeaning); 19] = [
-    ("KONSUL_RAFT_TLS_ENABLED", LegacyMeaning::TlsEnabled),
-    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_CERT_FILE.key)),
-    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_KEY_FILE.key)),
-    ("KONSUL_RAFT_TLS_CA_FILE", LegacyMeaning::AliasOfKey(&keys::TLS_CA_FILE.key)),
-    ("KONSUL_RAFT_TLS_MIN_VERSION", LegacyMeaning::TlsVersion),
-    ("KONSUL_RAFT_TLS_VERIFY_PEER", LegacyMeaning::AlwaysOn("any client could act as a node and change all data")),
-    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_METHODS.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_DNS_DOMAIN.key)),
-    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_DNS_PORT.key)),
-    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_SEEDS.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_REGION.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_TAG_KEY.key)),
-    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyMeaning::AliasOfKey(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
-    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", LegacyMeaning::AlwaysOn("the log no longer contains the entries before the \
+const LEGACY_VARIABLES: [(&str, LegacyVariableKind); 19] = [
+    ("KONSUL_RAFT_TLS_ENABLED", LegacyVariableKind::TlsEnabled),
+    ("KONSUL_RAFT_TLS_CERT_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_CERT_FILE.key)),
+    ("KONSUL_RAFT_TLS_KEY_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_KEY_FILE.key)),
+    ("KONSUL_RAFT_TLS_CA_FILE", LegacyVariableKind::AliasOfKey(&keys::TLS_CA_FILE.key)),
+    ("KONSUL_RAFT_TLS_MIN_VERSION", LegacyVariableKind::TlsVersion),
+    ("KONSUL_RAFT_TLS_VERIFY_PEER", LegacyVariableKind::AlwaysOn("any client could act as a node and change all data")),
+    ("KONSUL_RAFT_DISCOVERY_METHOD", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_METHODS.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_DOMAIN", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_DNS_DOMAIN.key)),
+    ("KONSUL_RAFT_DISCOVERY_DNS_PORT", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_DNS_PORT.key)),
+    ("KONSUL_RAFT_DISCOVERY_SEEDS", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_SEEDS.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_REGION", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_REGION.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_KEY", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_TAG_KEY.key)),
+    ("KONSUL_RAFT_DISCOVERY_AWS_TAG_VALUE", LegacyVariableKind::AliasOfKey(&keys::DISCOVERY_AWS_TAG_VALUE.key)),
+    ("KONSUL_RAFT_SNAPSHOT_RESTORE_ON_STARTUP", LegacyVariableKind::AlwaysOn("the log no longer contains the entries before the \
                                                                    snapshot")),
-    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", LegacyMeaning::AlwaysOn("a damaged snapshot would become the state")),
-    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyMeaning::HashAlgorithm),
-    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", LegacyMeaning::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
-    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", LegacyMeaning::AlwaysOn("an old leader would answer reads with outdated data")),
-    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", LegacyMeaning::AlwaysOn("two nodes would act as the leader")),
+    ("KONSUL_RAFT_SNAPSHOT_VALIDATION_ENABLED", LegacyVariableKind::AlwaysOn("a damaged snapshot would become the state")),
+    ("KONSUL_RAFT_SNAPSHOT_CHECKSUM_ALGORITHM", LegacyVariableKind::HashAlgorithm),
+    ("KONSUL_RAFT_QUORUM_CHECK_ENABLED", LegacyVariableKind::AlwaysOn("a leader without a quorum would lose acknowledged writes")),
+    ("KONSUL_RAFT_LEADERSHIP_LEASE_ENFORCEMENT", LegacyVariableKind::AlwaysOn("an old leader would answer reads with outdated data")),
+    ("KONSUL_RAFT_STEPDOWN_ON_PARTITION", LegacyVariableKind::AlwaysOn("two nodes would act as the leader")),
 ];
 
 /// The settings that the environment gives.
-pub(super) struct Environment {
+pub(super) struct EnvironmentLayer {
     pub(super) assignments: Vec<Assignment>,
     /// The variable of an earlier release that switches TLS off, if there is one.
     pub(super) legacy_tls_off_origin: Option<Origin>,
@@ -76,8 +76,8 @@ pub(super) struct Environment {
 
 /// Reads the variables that start with `KONSUL_`. Unknown variables are ignored with a warning: other programs use this prefix too,
 /// so they must not stop the node.
-pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
-    let mut environment = Environment {
+pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> EnvironmentLayer {
+    let mut environment = EnvironmentLayer {
         assignments: Vec::new(),
         legacy_tls_off_origin: None,
         problems: Vec::new(),
@@ -138,7 +138,7 @@ fn service_link_warning(first: &str, count: usize) -> Problem {
     Problem::at(&Origin::EnvVariable { name: first.to_owned() }, text)
 }
 
-impl Environment {
+impl EnvironmentLayer {
     fn set(&mut self, key: &'static Key, text: &str, origin: Origin) {
         match key.kind.parse_env_or_flag_text(text) {
             Ok(raw) => self.assignments.push(Assignment { key, raw, origin }),
@@ -146,10 +146,10 @@ impl Environment {
         }
     }
 
-    fn set_legacy(&mut self, meaning: &LegacyMeaning, text: &str, origin: Origin) {
+    fn set_legacy(&mut self, meaning: &LegacyVariableKind, text: &str, origin: Origin) {
         match meaning {
-            LegacyMeaning::AliasOfKey(key) => self.set(key, text, origin),
-            LegacyMeaning::TlsVersion => {
+            LegacyVariableKind::AliasOfKey(key) => self.set(key, text, origin),
+            LegacyVariableKind::TlsVersion => {
                 let plain = text.trim_start_matches(|c: char| c.is_ascii_alphabetic());
                 self.assignments.push(Assignment {
                     key: &keys::TLS_MIN_VERSION.key,
@@ -157,12 +157,12 @@ impl Environment {
                     origin,
                 });
             }
-            LegacyMeaning::TlsEnabled => match parse_bool(text) {
+            LegacyVariableKind::TlsEnabled => match parse_bool(text) {
                 Some(true) => {}
                 Some(false) => self.legacy_tls_off_origin = Some(origin),
                 None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyMeaning::AlwaysOn(reason) => match parse_bool(text) {
+            LegacyVariableKind::AlwaysOn(reason) => match parse_bool(text) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("this cannot be disabled: {reason}; remove the variable");
@@ -170,7 +170,7 @@ impl Environment {
                 }
                 None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },
-            LegacyMeaning::HashAlgorithm => {
+            LegacyVariableKind::HashAlgorithm => {
                 if !matches!(text.to_ascii_lowercase().as_str(), "sha256" | "sha-256") {
                     let text = format!(
                         "snapshots are verified with sha256, and \"{text}\" is not supported; remove the variable"

@@ -2,10 +2,10 @@
 //! default configuration and the checks of single values are all derived from this table.
 
 use super::hint::did_you_mean;
-use super::value::{Kind, Setting};
-use super::{Founder, StaticPeer, Timing, TlsMode};
+use super::value::{Kind, SettingType};
+use super::{FounderPolicy, StaticPeer, Timing, TlsMode};
 use crate::checks::ScriptChecks;
-use crate::cluster::catalog_address::AddressChoice;
+use crate::cluster::catalog_address::AddressSelector;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
@@ -85,7 +85,7 @@ const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 
-const fn key<T: Setting>(
+const fn key<T: SettingType>(
     path: &'static str,
     kind: Kind,
     default_or_example: &'static str,
@@ -95,7 +95,11 @@ const fn key<T: Setting>(
     TypedKey { key, value_type: PhantomData }
 }
 
-const fn choice_key<T: Setting>(path: &'static str, value: &'static str, doc: &'static [&'static str]) -> TypedKey<T> {
+const fn choice_key<T: SettingType>(
+    path: &'static str,
+    value: &'static str,
+    doc: &'static [&'static str],
+) -> TypedKey<T> {
     key(path, Kind::Choice(T::WORDS), value, doc)
 }
 
@@ -138,7 +142,7 @@ keys! {
     NODE_NAME: Option<String> = key("node.name", Kind::NODE_NAME, "\"n1\"",
         &["Name of the node, unique in the cluster. Default: the host name at the time when the node joins; it keeps that",
           "name."]),
-    NODE_ADDRESS: Option<AddressChoice> = key("node.address", Kind::HOST_ADDRESS, "\"10.0.0.7\"",
+    NODE_ADDRESS: Option<AddressSelector> = key("node.address", Kind::HOST_ADDRESS, "\"10.0.0.7\"",
         &["IP address of this host in the catalog and in DNS, also for its services without an address. The name of an",
           "interface or a network, such as `eth1` or `10.0.0.0/8`, selects the first such address of the host, IPv4 before",
           "IPv6. Default: on a server that of `peer.advertise`, whose name is resolved; on an agent the one from which it",
@@ -216,7 +220,7 @@ keys! {
     CLUSTER_PEERS: Vec<StaticPeer> = key("cluster.peers", Kind::Peers, "[]",
         &["All nodes of the cluster, this one included; the same list on all of them. Empty: a cluster of one.",
           "peers = [{ id = 1, name = \"n1\", rpc = \"10.0.0.1:8300\" }, { id = 2, name = \"n2\", rpc = \"10.0.0.2:8300\" }]"]),
-    CLUSTER_FORM: Founder = choice_key("cluster.form", "\"auto\"",
+    CLUSTER_FORM: FounderPolicy = choice_key("cluster.form", "\"auto\"",
         &["\"auto\": of the peers, the one with the lowest id forms the cluster once, and the others join. \"never\": this node",
           "only joins. \"preferred\": this node forms the cluster although its id is not the lowest; use it on one node only,",
           "with \"never\" on the others. Without peers, \"auto\" forms a cluster of one at once, \"init\" waits for `konsulctl",

@@ -15,11 +15,11 @@ mod print;
 mod raw;
 mod reload;
 mod settings;
-mod units;
+mod systemd_units;
 mod validate;
 mod value;
 
-pub use args::{Args, Offline, OfflineArchive, OfflineData};
+pub use args::{Args, OfflineArchiveCommand, OfflineCommand, OfflineDataCommand};
 pub(crate) use keys::{KEYS, Key, SECTIONS};
 pub use listen::is_ipv6_only;
 pub use reload::{LoadedConfig, ReloadPlan};
@@ -27,7 +27,7 @@ pub use settings::Problem;
 
 use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
-use crate::cluster::catalog_address::AddressChoice;
+use crate::cluster::catalog_address::AddressSelector;
 use crate::cluster::discovery::{AwsEnvironment, DiscoveryConfig};
 use crate::dns::DnsConfig;
 use crate::http::HttpConfig;
@@ -70,7 +70,7 @@ pub struct NodeSection {
     /// The requested node id. With static peers it is the id of this node's entry.
     pub id: Option<u64>,
     /// The address in the catalog; `None`: the one that this host uses within its cluster.
-    pub address: Option<AddressChoice>,
+    pub address: Option<AddressSelector>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,7 +132,7 @@ pub enum TlsMode {
 pub struct ClusterSection {
     /// All static peers, sorted by id. This node is included, unless it only joins.
     pub peers: Vec<StaticPeer>,
-    pub form: Founder,
+    pub form: FounderPolicy,
     /// A member that has been unreachable for this long is critical in the catalog.
     pub critical_after: Duration,
     /// Whether an agent leaves when its host is powered off.
@@ -179,7 +179,7 @@ impl Config {
     /// its first start was removed from the configuration.
     pub fn for_joined_node(mut self) -> Config {
         if !self.cluster.uses_init_or_join() {
-            self.cluster.form = Founder::Init;
+            self.cluster.form = FounderPolicy::Init;
             let address = self.peer.address;
             self.peer.listen = Some(address);
             let bound = (!address.ip().is_unspecified()).then(|| address.to_string());
@@ -200,7 +200,7 @@ pub struct StaticPeer {
 
 /// The node that forms the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Founder {
+pub enum FounderPolicy {
     /// The static peer with the lowest id.
     Auto,
     /// The node on which an operator runs `konsulctl cluster init`.
@@ -211,12 +211,12 @@ pub enum Founder {
     Preferred,
 }
 
-impl Founder {
+impl FounderPolicy {
     /// Returns whether a node without peers waits for an operator to form or join a cluster.
     fn waits_for_operator(self) -> bool {
         match self {
-            Founder::Init | Founder::Never => true,
-            Founder::Auto | Founder::Preferred => false,
+            FounderPolicy::Init | FounderPolicy::Never => true,
+            FounderPolicy::Auto | FounderPolicy::Preferred => false,
         }
     }
 }
@@ -234,13 +234,13 @@ pub enum ConfigError {
 
 /// Text that the command line has requested.
 #[derive(Debug)]
-pub struct PrintOutput {
+pub struct RequestedOutput {
     pub text: String,
     pub warnings: Vec<Problem>,
 }
 
 /// The layers above the defaults, before they are parsed.
-struct Sources<'a> {
+struct UnparsedLayers<'a> {
     file: Option<(&'a Path, &'a str)>,
     env_variables: Vec<(String, String)>,
     /// Files that the service manager provides, each with the key for which it is the default.
@@ -255,9 +255,9 @@ fn format_problems(problems: &[Problem]) -> String {
 
 impl Args {
     /// Returns the text that these flags print instead of running a node. The environment of the process is read as well.
-    pub fn render_requested_output(&self) -> Result<PrintOutput, ConfigError> {
+    pub fn render_requested_output(&self) -> Result<RequestedOutput, ConfigError> {
         if self.print_default_config {
-            return Ok(PrintOutput { text: keys::render_default_config(), warnings: Vec::new() });
+            return Ok(RequestedOutput { text: keys::render_default_config(), warnings: Vec::new() });
         }
         let loaded = LoadedConfig::load(self)?;
         let mut warnings = loaded.warnings().to_vec();
@@ -268,7 +268,7 @@ impl Args {
             );
         }
         let text = if self.print_config { loaded.render() } else { "configuration is valid\n".to_owned() };
-        Ok(PrintOutput { text, warnings })
+        Ok(RequestedOutput { text, warnings })
     }
 }
 
@@ -306,7 +306,7 @@ fn read_layers(args: &Args) -> Result<MergedLayers, ConfigError> {
         (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
     };
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    Ok(merge_layers(Sources {
+    Ok(merge_layers(UnparsedLayers {
         file: text.as_deref().map(|text| (path, text)),
         env_variables: std::env::vars_os().map(lossy).collect(),
         credentials: find_systemd_credentials(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref().map(Path::new)),
@@ -336,7 +336,7 @@ struct MergedLayers {
     aws: AwsEnvironment,
 }
 
-fn merge_layers(sources: Sources<'_>) -> MergedLayers {
+fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     let mut settings = Settings::defaults();
     settings.put_credentials(&sources.credentials);
     let (given, mut problems) = sources.file.map_or_else(Default::default, |(path, text)| file::read(path, text));

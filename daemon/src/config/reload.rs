@@ -74,7 +74,7 @@ impl LoadedConfig {
         let config = layers.build().map_err(|problems| ConfigError::Invalid {
             problems: problems
                 .into_iter()
-                .map(|problem| Problem::caused_by_pending_keys(problem, &keys_needing_restart))
+                .map(|problem| Problem::with_pending_restart_note(problem, &keys_needing_restart))
                 .collect(),
         })?;
         let (settings, warnings) = (layers.settings, layers.warnings);
@@ -86,7 +86,7 @@ impl LoadedConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Sources, merge_layers};
+    use crate::config::{UnparsedLayers, merge_layers};
     use clap::Parser;
     use std::path::Path;
 
@@ -94,7 +94,8 @@ mod tests {
         let args = Args::try_parse_from(["konsuld"]).unwrap();
         let file = Some((Path::new("/etc/konsul/konsul.toml"), text));
         let (env_variables, credentials) = (Vec::new(), Vec::new());
-        let found = merge_layers(Sources { file, env_variables, credentials, args: &args, host_name: "host-7".into() });
+        let found =
+            merge_layers(UnparsedLayers { file, env_variables, credentials, args: &args, host_name: "host-7".into() });
         (args, found)
     }
 
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn live_keys_change_and_others_are_reported_as_pending() {
+    fn a_reload_applies_reloadable_keys_and_reports_the_others_as_pending() {
         let before = load("[log]\nlevel = \"info\"\n[http]\nvalue_bytes_max = \"1KiB\"\n");
         let text = "[log]\nlevel = \"debug\"\n[http]\nvalue_bytes_max = \"2KiB\"\ndatacenter = \"dc2\"\n[raft]\ntiming = \"wan\"\n";
         let again = before.plan_reload(read(text).1).unwrap();
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_conflict_until_a_restart_are_refused_with_the_waiting_key() {
+    fn a_reload_that_conflicts_with_a_restart_only_key_is_refused_and_names_that_key() {
         let before = load("");
         let text =
             "[raft]\ninflight_bytes_max = \"1GiB\"\n[http]\nvalue_bytes_max = \"64MiB\"\ntxn_bytes_max = \"64MiB\"\n";

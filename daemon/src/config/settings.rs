@@ -2,7 +2,7 @@
 
 use super::keys::{KEYS, Key, TypedKey};
 use super::raw::RawValue;
-use super::value::{BadValue, Setting, Value};
+use super::value::{BadValue, SettingType, Value};
 use crate::checks::DefinitionError;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -77,7 +77,7 @@ impl Problem {
     }
 
     /// Returns a problem that arises only because some of the new settings are pending until a restart.
-    pub(super) fn caused_by_pending_keys(self, pending: &[&'static str]) -> Problem {
+    pub(super) fn with_pending_restart_note(self, pending: &[&'static str]) -> Problem {
         let text = format!("{} (as long as {} does not change, until a restart)", self.text, pending.join(" and "));
         Problem { text, ..self }
     }
@@ -152,7 +152,7 @@ impl Settings {
         self.values.get(key.path).map(|(value, _)| value)
     }
 
-    pub(super) fn get<T: Setting>(&self, key: &TypedKey<T>) -> T {
+    pub(super) fn get<T: SettingType>(&self, key: &TypedKey<T>) -> T {
         // A test builds the defaults and the examples, and thereby reads every key.
         T::of(self.value(key)).expect("the kind of each key has values of its type")
     }

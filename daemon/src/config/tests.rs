@@ -37,7 +37,7 @@ fn layers_of_case(text: &str) -> MergedLayers {
     let flags = flags.iter().flat_map(|line| line.splitn(2, ' '));
     let split = |pair: &String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).unwrap();
     let credential = |(key, path): (String, String)| (keys::find(&key).unwrap(), PathBuf::from(path));
-    merge_layers(Sources {
+    merge_layers(UnparsedLayers {
         file: Some((Path::new("/etc/konsul/konsul.toml"), text)),
         env_variables: variables.iter().map(split).collect(),
         credentials: words("#credential ").iter().map(split).map(credential).collect(),
@@ -88,7 +88,7 @@ fn every_case_in_testdata_matches_its_golden_file() {
 }
 
 #[test]
-fn the_default_file_sets_every_key_and_means_the_defaults() {
+fn the_default_file_sets_every_key_to_its_default_value() {
     let text = keys::render_default_config();
     let mut written = load(&text);
     // A configured port is required, even if Consul runs on the same host.
@@ -125,7 +125,7 @@ fn the_examples_of_keys_without_a_default_are_valid() {
 }
 
 #[test]
-fn every_key_has_a_section_with_a_place_in_the_file() {
+fn every_config_key_is_unique_and_belongs_to_a_known_section() {
     for key in KEYS {
         assert!(SECTIONS.iter().any(|(section, _)| *section == key.section()), "{}", key.path);
         assert_eq!(KEYS.iter().filter(|other| other.path == key.path).count(), 1, "{} is there twice", key.path);
@@ -173,7 +173,7 @@ fn service_link_variables_are_ignored() {
 }
 
 #[test]
-fn a_path_that_is_typed_is_relative_to_the_working_directory() {
+fn a_relative_path_in_a_flag_is_resolved_against_the_working_directory() {
     let here = std::env::current_dir().unwrap();
     assert_eq!(load("#flag --data-dir data\n").storage.data_dir, here.join("data"));
     for (line, why) in
@@ -233,7 +233,7 @@ fn flags_win_over_the_environment_and_the_environment_over_the_file() {
 }
 
 #[test]
-fn a_node_alone_needs_no_tls_and_binds_no_peer_port() {
+fn a_standalone_node_needs_no_tls_and_binds_no_peer_port() {
     let config = load("");
     assert_eq!((config.peer.listen, config.tls.files), (None, None));
     assert_eq!(config.node.name, "host-7");
@@ -250,7 +250,7 @@ fn discovery_is_on_as_soon_as_one_of_its_methods_is_set() {
 }
 
 #[test]
-fn traces_need_a_binary_built_with_them() {
+fn trace_settings_require_a_binary_built_with_tracing_support() {
     let found = run_case("[telemetry]\notlp_endpoint = \"http://127.0.0.1:4318\"\notlp_sample_ratio = 0.5\n");
     if cfg!(feature = "otlp") {
         let traces = found.unwrap().traces.unwrap();
@@ -275,12 +275,12 @@ fn aws_discovery_needs_only_a_tag() {
 }
 
 #[test]
-fn a_wildcard_is_advertised_by_name() {
+fn a_wildcard_listen_address_is_advertised_with_the_host_name() {
     assert_eq!(load("[http]\nlisten = [\"0.0.0.0:8501\"]\n").http.advertise, "http://host-7:8501");
 }
 
 #[test]
-fn a_file_that_was_named_must_exist() {
+fn an_explicitly_given_config_file_must_exist() {
     let args = Args::try_parse_from(["konsuld", "--config", "/nowhere/konsul.toml"]).unwrap();
     assert!(matches!(args.render_requested_output(), Err(ConfigError::ReadFile { .. })));
 }
@@ -292,7 +292,7 @@ fn the_argument_definitions_are_valid() {
 }
 
 #[test]
-fn the_shown_configuration_means_the_same_as_its_source() {
+fn the_printed_configuration_parses_back_to_the_same_settings() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config/testdata");
     let mut valid = 0;
     for entry in std::fs::read_dir(&dir).unwrap() {
@@ -313,7 +313,7 @@ fn the_shown_configuration_means_the_same_as_its_source() {
 }
 
 #[test]
-fn a_member_of_a_cluster_that_issues_certificates_stays_encrypted_despite_its_file() {
+fn a_joined_node_uses_the_cluster_ca_even_if_its_file_sets_tls_mode_off() {
     for (mode, alone) in [("required", true), ("off", false)] {
         let text = format!("[node]\nname = \"n1\"\n[tls]\nmode = \"{mode}\"\n");
         let config = resolve_case(&text).unwrap().0;

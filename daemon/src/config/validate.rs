@@ -7,10 +7,10 @@ mod listen;
 
 use super::keys::{self, Key, TypedKey};
 use super::settings::{Origin, Problem, Settings};
-use super::value::{Setting, format_size};
+use super::value::{SettingType, format_size};
 use super::{
-    ClusterSection, Config, Founder, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer, StorageSection,
-    Timing, TlsConfig, TlsMode, TlsSection,
+    ClusterSection, Config, FounderPolicy, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer,
+    StorageSection, Timing, TlsConfig, TlsMode, TlsSection,
 };
 use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
@@ -73,12 +73,12 @@ struct Validator<'s> {
 }
 
 impl Validator<'_> {
-    fn get<T: Setting>(&self, key: &TypedKey<T>) -> T {
+    fn get<T: SettingType>(&self, key: &TypedKey<T>) -> T {
         self.settings.get(key)
     }
 
     /// Returns the value of a key, unless it is the default because nothing sets it.
-    fn explicit_value<T: Setting>(&self, key: &TypedKey<T>) -> Option<T> {
+    fn explicit_value<T: SettingType>(&self, key: &TypedKey<T>) -> Option<T> {
         (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
@@ -185,7 +185,7 @@ impl Validator<'_> {
                 );
                 self.report_problem(&keys::CLUSTER_PEERS, text);
             }
-            (None, None) if !peers.is_empty() && self.get(&keys::CLUSTER_FORM) != Founder::Never => {
+            (None, None) if !peers.is_empty() && self.get(&keys::CLUSTER_FORM) != FounderPolicy::Never => {
                 let text = format!(
                     "`cluster.peers` does not contain this node, \"{name}\"; add it, set node.name to a name in the \
                      list, or set cluster.form = \"never\" if the node only joins"
@@ -201,9 +201,9 @@ impl Validator<'_> {
         }
     }
 
-    fn cluster_founder(&mut self, peers: &[StaticPeer]) -> Founder {
+    fn cluster_founder(&mut self, peers: &[StaticPeer]) -> FounderPolicy {
         let form = self.get(&keys::CLUSTER_FORM);
-        if form == Founder::Init && !peers.is_empty() {
+        if form == FounderPolicy::Init && !peers.is_empty() {
             let text = "`cluster.form` is \"init\", but the nodes in `cluster.peers` form a cluster by themselves; \
                         remove one of the two settings";
             self.report_problem(&keys::CLUSTER_FORM, text);
@@ -215,7 +215,7 @@ impl Validator<'_> {
         &mut self,
         peers: &[StaticPeer],
         node: &NodeSection,
-        form: Founder,
+        form: FounderPolicy,
         has_token: bool,
     ) -> PeerSection {
         let entered = peers.is_empty() && (form.waits_for_operator() || has_token);
@@ -228,7 +228,7 @@ impl Validator<'_> {
         let bound = (!listen.ip().is_unspecified()).then(|| listen.to_string());
         let advertise = self.get(&keys::PEER_ADVERTISE).or(own).or(bound);
         // A node that enters its cluster later determines its own address then.
-        if advertise.is_none() && form == Founder::Never && !entered {
+        if advertise.is_none() && form == FounderPolicy::Never && !entered {
             let text = format!("other nodes cannot connect to {listen}; set peer.advertise to this node's host:port");
             self.report_problem(&keys::PEER_LISTEN, text);
         }
@@ -236,7 +236,7 @@ impl Validator<'_> {
     }
 
     /// Checks that a cluster that is entered by `init` or a token can use its own CA.
-    fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Founder, has_token: bool) {
+    fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: FounderPolicy, has_token: bool) {
         if !peers.is_empty() || !(form.waits_for_operator() || has_token) {
             return;
         }

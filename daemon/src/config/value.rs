@@ -1,7 +1,7 @@
 //! Parses the value of a single key according to its kind.
 
 use crate::checks::ScriptChecks;
-use crate::cluster::catalog_address::AddressChoice;
+use crate::cluster::catalog_address::AddressSelector;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::raw::{LocatedValue, RawValue};
-use super::{Founder, StaticPeer, Timing, TlsMode, listen};
+use super::{FounderPolicy, StaticPeer, Timing, TlsMode, listen};
 
 /// The kind of value that a key accepts.
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +82,7 @@ pub(super) enum Value {
 }
 
 /// A type of settings.
-pub(super) trait Setting: Sized {
+pub(super) trait SettingType: Sized {
     /// Whether every key of this type has a default.
     const HAS_DEFAULT: bool = true;
     /// The valid words, if the type is a choice.
@@ -92,7 +92,7 @@ pub(super) trait Setting: Sized {
     fn of(value: Option<&Value>) -> Option<Self>;
 }
 
-impl<T: Setting> Setting for Option<T> {
+impl<T: SettingType> SettingType for Option<T> {
     const HAS_DEFAULT: bool = false;
 
     fn of(value: Option<&Value>) -> Option<Option<T>> {
@@ -102,7 +102,7 @@ impl<T: Setting> Setting for Option<T> {
 
 macro_rules! types {
     ($($type:ty: $variant:ident,)*) => {$(
-        impl Setting for $type {
+        impl SettingType for $type {
             fn of(value: Option<&Value>) -> Option<$type> {
                 if let Some(Value::$variant(found)) = value { found.clone().try_into().ok() } else { None }
             }
@@ -129,15 +129,15 @@ types! {
     Vec<StaticPeer>: Peers,
 }
 
-impl Setting for AddressChoice {
-    fn of(value: Option<&Value>) -> Option<AddressChoice> {
-        AddressChoice::parse(&String::of(value)?)
+impl SettingType for AddressSelector {
+    fn of(value: Option<&Value>) -> Option<AddressSelector> {
+        AddressSelector::parse(&String::of(value)?)
     }
 }
 
 macro_rules! choices {
     ($($type:ident: $($word:literal => $variant:ident),*;)*) => {$(
-        impl Setting for $type {
+        impl SettingType for $type {
             const WORDS: &'static [&'static str] = &[$($word),*];
 
             fn of(value: Option<&Value>) -> Option<$type> {
@@ -153,7 +153,7 @@ macro_rules! choices {
 choices! {
     TlsMode: "required" => Required, "permissive" => Permissive, "off" => Off;
     TlsVersion: "1.2" => V1_2, "1.3" => V1_3;
-    Founder: "auto" => Auto, "init" => Init, "never" => Never, "preferred" => Preferred;
+    FounderPolicy: "auto" => Auto, "init" => Init, "never" => Never, "preferred" => Preferred;
     NonLeaderWrites: "forward" => Forward, "redirect" => Redirect, "reject" => Reject;
     Consistency: "stale" => Stale, "leader" => Leader, "strong" => Strong;
     ScriptChecks: "off" => Off, "files" => Files, "all" => All;
@@ -181,7 +181,7 @@ impl Kind {
     pub(super) const NODE_NAME: Kind =
         Kind::Text(is_node_name, "a name of at most 63 letters, digits, `-`, `_` and `.`");
     pub(super) const HOST_ADDRESS: Kind = Kind::Text(
-        |text| AddressChoice::parse(text).is_some(),
+        |text| AddressSelector::parse(text).is_some(),
         "an IP address, an interface or a network, like \"10.0.0.7\", \"eth1\" or \"10.0.0.0/8\"",
     );
     /// An address to connect to.
@@ -464,7 +464,7 @@ fn parse_raft_timing(raw: &RawValue) -> Result<Timing, BadValue> {
         RawValue::Text(text) if text == "lan" => Ok(Timing::LAN),
         RawValue::Text(text) if text == "wan" => Ok(Timing::WAN),
         RawValue::Table(entries) => {
-            let fields = CheckedTable::with_known_names(
+            let fields = TableWithKnownNames::with_known_names(
                 "raft.timing",
                 entries,
                 None,
@@ -494,8 +494,12 @@ fn parse_peer(node: &LocatedValue) -> Result<StaticPeer, BadValue> {
         RawValue::Text(text) => parse_peer_shorthand(text)
             .ok_or_else(|| bad(format!("holds \"{text}\", expected ID=NAME@HOST:PORT, like \"1=n1@10.0.0.1:8300\""))),
         RawValue::Table(entries) => {
-            let fields =
-                CheckedTable::with_known_names("cluster.peers", entries, Some(node.line), &["id", "name", "rpc"])?;
+            let fields = TableWithKnownNames::with_known_names(
+                "cluster.peers",
+                entries,
+                Some(node.line),
+                &["id", "name", "rpc"],
+            )?;
             Ok(StaticPeer {
                 id: fields.parse_field("id", Kind::Count { min: 1, max: u64::MAX >> 1 })?,
                 name: fields.parse_field("name", Kind::NODE_NAME)?,
@@ -514,20 +518,20 @@ fn parse_peer_shorthand(text: &str) -> Option<StaticPeer> {
 }
 
 /// The entries of a table whose names were checked.
-struct CheckedTable<'a> {
+struct TableWithKnownNames<'a> {
     entries: &'a [(String, LocatedValue)],
     line: Option<usize>,
 }
 
-impl<'a> CheckedTable<'a> {
+impl<'a> TableWithKnownNames<'a> {
     fn with_known_names(
         path: &str,
         entries: &'a [(String, LocatedValue)],
         line: Option<usize>,
         known: &[&str],
-    ) -> Result<CheckedTable<'a>, BadValue> {
+    ) -> Result<TableWithKnownNames<'a>, BadValue> {
         match entries.iter().find(|(name, _)| !known.contains(&name.as_str())) {
-            None => Ok(CheckedTable { entries, line }),
+            None => Ok(TableWithKnownNames { entries, line }),
             Some((name, node)) => {
                 let hint = super::hint::did_you_mean(name, known);
                 Err(BadValue::on_line(node.line, format!("has an unknown key `{path}.{name}`; {hint}")))
@@ -535,7 +539,7 @@ impl<'a> CheckedTable<'a> {
         }
     }
 
-    fn parse_field<T: Setting>(&self, name: &str, kind: Kind) -> Result<T, BadValue> {
+    fn parse_field<T: SettingType>(&self, name: &str, kind: Kind) -> Result<T, BadValue> {
         let Some((_, node)) = self.entries.iter().find(|(known, _)| known == name) else {
             return Err(BadValue { line: self.line, message: format!("lacks `{name}`") });
         };

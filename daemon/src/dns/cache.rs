@@ -13,18 +13,18 @@ const BYTES_MAX: usize = 32 << 20;
 const SLOW_ANSWER_THRESHOLD: Duration = Duration::from_millis(1);
 /// An expensive answer stays valid for this multiple of the time that it took to compute, even after a change. So a large service
 /// that changes constantly occupies the thread for a fifth of the time at most.
-const STALE_TO_COMPUTE_RATIO: u32 = 4;
+const REUSE_TO_COMPUTE_TIME_RATIO: u32 = 4;
 /// The maximum time for which an expensive answer stays valid after a change.
 const STALE_PERIOD_MAX: Duration = Duration::from_millis(500);
 
 /// Answers by question. Questions that differ only in case are equal.
 #[derive(Default)]
 pub(super) struct AnswerCache {
-    answers: HashMap<Query, Answer>,
+    answers: HashMap<Query, CachedAnswer>,
     used_bytes: usize,
 }
 
-struct Answer {
+struct CachedAnswer {
     reply: Reply,
     entry_order: Vec<u32>,
     read_at_index: Index,
@@ -41,7 +41,7 @@ pub(super) struct CacheHit<'k> {
 }
 
 /// The origin of an answer.
-pub(super) struct AnswerOrigin {
+pub(super) struct AnswerComputation {
     /// The subscription to changes, which began before the state was read.
     pub(super) watch: Watch,
     /// The index of the state from which the answer was computed.
@@ -58,10 +58,10 @@ impl AnswerCache {
             self.used_bytes -= gone.reply.memory_bytes();
             return None;
         }
-        self.answers.get_mut(question).map(Answer::as_cache_hit)
+        self.answers.get_mut(question).map(CachedAnswer::as_cache_hit)
     }
 
-    pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerOrigin) -> CacheHit<'_> {
+    pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerComputation) -> CacheHit<'_> {
         let bytes = reply.memory_bytes();
         if self.used_bytes + bytes > BYTES_MAX {
             self.answers.clear();
@@ -69,8 +69,8 @@ impl AnswerCache {
         }
         let took = made.compute_started_at.elapsed();
         let reuse_until = (took > SLOW_ANSWER_THRESHOLD)
-            .then(|| Instant::now() + (took * STALE_TO_COMPUTE_RATIO).min(STALE_PERIOD_MAX));
-        let answer = Answer {
+            .then(|| Instant::now() + (took * REUSE_TO_COMPUTE_TIME_RATIO).min(STALE_PERIOD_MAX));
+        let answer = CachedAnswer {
             entry_order: initial_entry_order(&reply),
             reply,
             read_at_index: made.read_at_index,
@@ -86,7 +86,7 @@ impl AnswerCache {
     }
 }
 
-impl Answer {
+impl CachedAnswer {
     fn is_valid(&self) -> bool {
         self.last_change.index() <= self.read_at_index || self.reuse_until.is_some_and(|until| Instant::now() < until)
     }

@@ -44,7 +44,7 @@ const FIRST_CONFIRM_DELAY: Duration = Duration::from_millis(250);
 
 /// The DNS interface for agents. Cheap to clone.
 #[derive(Clone)]
-pub struct AgentDns(mpsc::Sender<(RequestingAgent, Job)>);
+pub struct DnsForAgents(mpsc::Sender<(RequestingAgent, Job)>);
 
 /// An agent.
 pub struct RequestingAgent {
@@ -68,14 +68,14 @@ enum Job {
 
 type FrameSender = mpsc::Sender<io::Result<Bytes>>;
 
-impl AgentDns {
+impl DnsForAgents {
     /// Starts the thread, which serves until `stop` is cancelled. The returned future completes when it no longer uses the state.
     pub fn start(
         config: DnsConfig,
         acl: AclResolver,
         consensus: Consensus,
         stop: CancellationToken,
-    ) -> io::Result<(AgentDns, impl Future<Output = ()> + Send)> {
+    ) -> io::Result<(DnsForAgents, impl Future<Output = ()> + Send)> {
         let (jobs, received) = mpsc::channel(QUEUED_JOBS_MAX);
         let ended = spawn_runtime_thread("dns-agents", async move || {
             let worker = Worker {
@@ -89,7 +89,7 @@ impl AgentDns {
             };
             Rc::new(worker).serve(received, stop).await;
         })?;
-        Ok((AgentDns(jobs), ended))
+        Ok((DnsForAgents(jobs), ended))
     }
 
     /// Returns the response to a forwarded query, or `None` if the message gets no reply.
@@ -154,7 +154,7 @@ impl Worker {
                 let subscription = Subscription {
                     worker: &self,
                     resolver: &resolver,
-                    agent_reads_freshness: host.overrides.is_some(),
+                    agent_supports_freshness: host.overrides.is_some(),
                     frame_sender: &reply_sender,
                 };
                 tokio::select! {
@@ -225,7 +225,7 @@ struct Subscription<'s> {
     worker: &'s Worker,
     resolver: &'s Resolver,
     /// Whether the host can read the sources of answers.
-    agent_reads_freshness: bool,
+    agent_supports_freshness: bool,
     frame_sender: &'s FrameSender,
 }
 
@@ -301,7 +301,7 @@ impl Subscription<'_> {
     }
 
     fn source(&self, state: Index) -> Option<ServerFreshness> {
-        self.agent_reads_freshness.then(|| self.worker.source(self.resolver, state))
+        self.agent_supports_freshness.then(|| self.worker.source(self.resolver, state))
     }
 
     async fn send(&self, frames: Vec<u8>) {

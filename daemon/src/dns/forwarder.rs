@@ -3,10 +3,10 @@
 
 use super::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamReply, UpstreamStatus, may_be_prepared_query};
 use super::config::{DnsConfig, DnsOverrides};
-use super::message::{self, Request, Transport};
+use super::message::{self, Request, TransportLimits};
+use super::query_coalescer::QueryCoalescer;
 use super::records::Reply;
 use super::responder::{Client, QueryAdmission};
-use super::shared_replies::QueryCoalescer;
 use super::subscription::{AnswerFrame, read_answer, read_udp_limits, split_freshness, take_frame};
 use super::tcp::{self, Connections, QueryHandler};
 use super::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
@@ -50,7 +50,7 @@ const RESUBSCRIBE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
 const RETRY_DELAY_S: Range<f64> = 0.1..1.0;
 /// Pause after a server has refused the questions. Versions before 0.3.0 do not know them.
-const REFUSED_BACKOFF: Duration = Duration::from_secs(60);
+const SUBSCRIBE_REFUSED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The parts of the DNS interface of an agent.
 pub struct ForwarderResources {
@@ -79,9 +79,9 @@ async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationTok
         upstream,
         runtime,
         coalescer: QueryCoalescer::default(),
-        store: RefCell::new(AnswerStore::new(Transport::udp(&config.udp), config.max_stale)),
+        store: RefCell::new(AnswerStore::new(TransportLimits::udp(&config.udp), config.max_stale)),
         overrides_parameter: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
-        warns_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
+        should_warn_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         resubscribe: Notify::new(),
     });
     let mut tasks = JoinSet::new();
@@ -149,7 +149,7 @@ async fn answer_udp_queries(
         };
         let (query, replies, forwarder) = (query.to_vec(), replies.clone(), Rc::clone(forwarder));
         tasks.spawn_local(async move {
-            let mut reply = forwarder.answer_upstream(&request, &query, false).await;
+            let mut reply = forwarder.answer_by_forwarding(&request, &query, false).await;
             replies.send(&forwarder.admission, &query, &mut reply, arrived).await;
             drop(place);
         });
@@ -166,7 +166,7 @@ struct Forwarder {
     /// The settings of this host, as a parameter of requests.
     overrides_parameter: String,
     /// Whether this host has settings, and has not logged yet that a server ignores them.
-    warns_of_old_server: Cell<bool>,
+    should_warn_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
     resubscribe: Notify,
 }
@@ -194,7 +194,7 @@ impl QueryHandler for Forwarder {
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool {
         let before = reply.len();
         if let Some(request) = self.answer_locally(query, Client::Tcp, reply) {
-            reply.extend(self.answer_upstream(&request, query, true).await);
+            reply.extend(self.answer_by_forwarding(&request, query, true).await);
         }
         reply.len() > before
     }
@@ -218,7 +218,7 @@ impl Forwarder {
     }
 
     /// Returns the reply of a server, or else the last one that this host knows.
-    async fn answer_upstream(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
+    async fn answer_by_forwarding(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
         let acl_version = self.status_for(&request.question).acl_version;
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
@@ -229,12 +229,17 @@ impl Forwarder {
                 .spawn_on_runtime(forward(self.upstream.clone(), path, query.to_vec(), acl_version, limit))
                 .await
                 .ok()??;
-            if forwarded.source.is_none() && self.warns_of_old_server.take() {
+            if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
                 tracing::warn!(
                     "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
                 );
             }
-            self.store.borrow_mut().newest_reply(request, is_tcp, forwarded, &self.status_for(&request.question))
+            self.store.borrow_mut().newer_of_stored_and_forwarded(
+                request,
+                is_tcp,
+                forwarded,
+                &self.status_for(&request.question),
+            )
         };
         let reply = self.coalescer.reply(query, is_tcp, acl_version, forward).await;
         self.reply_or_fallback(request, is_tcp, reply)
@@ -242,10 +247,11 @@ impl Forwarder {
 
     /// Returns this reply of a server, or else the last one that this host knows, or else SERVFAIL.
     fn reply_or_fallback(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
-        let last = || self.store.borrow_mut().last_reply(request, is_tcp, &self.status_for(&request.question));
+        let last =
+            || self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &self.status_for(&request.question));
         let reply = reply.or_else(last).unwrap_or_else(|| {
             let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
-            message::write_reply(&mut reply, request, &failed, &mut [], Transport::Tcp, &mut rand::rng());
+            message::write_reply(&mut reply, request, &failed, &mut [], TransportLimits::Tcp, &mut rand::rng());
             reply
         });
         self.admission.count_query(request, result_for_metrics(&reply));
@@ -256,10 +262,10 @@ impl Forwarder {
     async fn run_subscription(&self) {
         let mut gather = RESUBSCRIBE_DELAY_MIN;
         loop {
-            let (questions, request) = self.store.borrow_mut().subscribe(&self.anonymous_status());
+            let (questions, request) = self.store.borrow_mut().subscribe(&self.status_for_anonymous_acl());
             let more = async {
                 // Queries that arrived before the last request may have signalled as well.
-                while !self.store.borrow().needs_resubscribe(&self.anonymous_status()) {
+                while !self.store.borrow().needs_resubscribe(&self.status_for_anonymous_acl()) {
                     // Nothing signals that a question is no longer asked.
                     drop(timeout(IDLE_TIMEOUT, self.resubscribe.notified()).await);
                 }
@@ -280,9 +286,9 @@ impl Forwarder {
                     continue;
                 }
             };
-            self.store.borrow_mut().unsubscribe(&self.anonymous_status());
+            self.store.borrow_mut().unsubscribe(&self.status_for_anonymous_acl());
             match ended {
-                Some(Err(SubscribeError::Refused(_))) => sleep(REFUSED_BACKOFF).await,
+                Some(Err(SubscribeError::Refused(_))) => sleep(SUBSCRIBE_REFUSED_BACKOFF).await,
                 ended => {
                     tracing::debug!(?ended, "no server keeps the DNS answers of this host up to date; trying again");
                     self.wait_before_resubscribe().await;
@@ -325,8 +331,10 @@ impl Forwarder {
                 }
                 let AnswerFrame { question_number, reply, source } = read_answer(&frame)?;
                 match (questions.get(question_number), source) {
-                    (Some(question), _) => store.store_answer(question, reply, source, &self.anonymous_status()),
-                    (None, Some(source)) => store.confirm_up_to_date(source, &self.anonymous_status()),
+                    (Some(question), _) => {
+                        store.store_answer(question, reply, source, &self.status_for_anonymous_acl())
+                    }
+                    (None, Some(source)) => store.confirm_up_to_date(source, &self.status_for_anonymous_acl()),
                     (None, None) => {}
                 }
             }
@@ -336,7 +344,7 @@ impl Forwarder {
 
     /// Returns the current upstream status for a question.
     fn status_for(&self, question: &Query) -> UpstreamStatus {
-        let upstream_status = self.anonymous_status();
+        let upstream_status = self.status_for_anonymous_acl();
         if may_be_prepared_query(question) {
             UpstreamStatus { acl_version: self.upstream.revocation_index().get(), ..upstream_status }
         } else {
@@ -345,13 +353,13 @@ impl Forwarder {
     }
 
     /// Returns the current upstream status for questions that only depend on the permissions of clients without a token.
-    fn anonymous_status(&self) -> UpstreamStatus {
+    fn status_for_anonymous_acl(&self) -> UpstreamStatus {
         let upstream = &self.upstream;
         let since_leader_contact = upstream.leader_contact_age();
         UpstreamStatus {
             now: Instant::now(),
-            reach: upstream.connectivity(),
-            have_all_failed: since_leader_contact
+            connectivity: upstream.connectivity(),
+            have_all_servers_failed: since_leader_contact
                 .is_some_and(|since_leader_contact| since_leader_contact > SERVER_SEARCH_DURATION_MAX)
                 || upstream.servers_if_unreachable().is_some(),
             since_leader_contact,
@@ -379,8 +387,8 @@ async fn forward(
 ) -> Option<UpstreamReply> {
     let request = || upstream::build_request(Method::POST, &path, query.clone()).ok();
     let answered = timeout(limit, async {
-        match upstream.send_internal(request()?).await {
-            Err(UpstreamError::LostAfterSend) => upstream.send_internal(request()?).await.ok(),
+        match upstream.send_own_request(request()?).await {
+            Err(UpstreamError::LostAfterSend) => upstream.send_own_request(request()?).await.ok(),
             answered => answered.ok(),
         }
     });

@@ -1,13 +1,13 @@
 //! Determines the content of an answer, as a function of the question, the rules and one version of the state.
 
 use super::config::RecordRules;
-use super::names::{CatalogNames, DottedNameKind};
-use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition};
+use super::names::{CatalogNameIndex, DottedNameKind};
+use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
 use super::zone::{NameCategory, NameSubject, Zone};
-use crate::acl::{AccessError, AclResolver, Guard};
+use crate::acl::{AccessError, AclGuard, AclResolver};
 use crate::go_format::duration::parse_nanos;
 use crate::prepared_query::near::{ClientLocation, Near};
-use crate::prepared_query::{QueryError, find_and_render, selects_instance, token_holder};
+use crate::prepared_query::{QueryError, caller_of_stored_token, find_and_render, selects_instance};
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use hickory_proto::op::ResponseCode;
@@ -40,10 +40,10 @@ pub(super) struct Lookup<'a> {
     pub(super) rules: &'a RecordRules,
     pub(super) view: &'a View,
     /// Filters what clients may see.
-    pub(super) acl_guard: &'a Guard,
+    pub(super) acl_guard: &'a AclGuard,
     /// Resolves the token of a prepared query that has one.
     pub(super) acl: &'a AclResolver,
-    pub(super) names: &'a Mutex<CatalogNames>,
+    pub(super) names: &'a Mutex<CatalogNameIndex>,
     /// The name of the client's host.
     pub(super) node: &'a str,
     /// The serial number of the zone, in seconds since 1970.
@@ -115,10 +115,10 @@ impl Lookup<'_> {
         }
         match self.zone.parse_subject(name, domain) {
             NameSubject::Service { name, tag } => self.service_reply(asked, &name, tag.as_deref()),
-            NameSubject::Node { name } => self.node(asked, &name),
+            NameSubject::Node { name } => self.node_reply(asked, &name),
             NameSubject::PreparedQuery { name } => self.prepared_query_reply(asked, &name),
             NameSubject::Address(address) => {
-                Ok(self.single_reply(asked, address_record(kind, self.rules.node_ttl, address)))
+                Ok(self.single_record_reply(asked, address_record(kind, self.rules.node_ttl, address)))
             }
             NameSubject::EmptyNonTerminal => Ok(self.negative_reply(domain, ResponseCode::NoError)),
             NameSubject::Nonexistent => Ok(self.negative_reply(domain, ResponseCode::NXDomain)),
@@ -126,7 +126,7 @@ impl Lookup<'_> {
     }
 
     /// Returns a reply with this record, or a reply without answers if there is no such record.
-    fn single_reply(&self, asked: DomainQuestion<'_>, record: Option<Record>) -> Reply {
+    fn single_record_reply(&self, asked: DomainQuestion<'_>, record: Option<Record>) -> Reply {
         match record {
             Some(record) => {
                 Reply { entries: vec![RecordGroup::from_record(record)], ..Reply::empty(ResponseCode::NoError) }
@@ -164,8 +164,11 @@ impl Lookup<'_> {
         for UsableInstance { instance, .. } in self.usable_instances(SERVER_SERVICE_NAME, None)? {
             let node = &instance.node.value;
             let Some(name) = self.zone.node_name(node.name, domain).map(|name| name.to_lowercase()) else { continue };
-            let target =
-                TargetPosition { offset: NS_TARGET_OFFSET, prefix_bytes: label_bytes(node.name), suffix: Suffix::Node };
+            let target = TargetNamePosition {
+                offset: NS_TARGET_OFFSET,
+                prefix_bytes: label_bytes(node.name),
+                suffix: TargetNameSuffix::Node,
+            };
             let Some(record) = Record::new(OwnerName::name(domain), ttl, RData::NS(NS(name))) else { continue };
             let address = node.address.parse().ok().and_then(|address| address_rdata(RecordType::ANY, address));
             let glue = address.and_then(|data| Record::new(OwnerName::Target, ttl, data));
@@ -178,7 +181,7 @@ impl Lookup<'_> {
         Ok(servers)
     }
 
-    fn node(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
+    fn node_reply(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
         use RecordType as T;
         let Some(node) = self.view.node(name)?.filter(|node| self.acl_guard.may_see_node(node.value.name)) else {
             let reply = self.no_records_reply(asked, self.has_subdomain(DottedNameKind::Node, name)?);
@@ -245,7 +248,7 @@ impl Lookup<'_> {
                 return Ok(Reply::empty(ResponseCode::ServFail));
             }
         };
-        let guard = match token_holder(&query).map(|holder| self.acl.guard_for(holder, self.view)) {
+        let guard = match caller_of_stored_token(&query).map(|holder| self.acl.guard_for(holder, self.view)) {
             None => self.acl_guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
@@ -370,15 +373,15 @@ impl Lookup<'_> {
                     // If the name of a host cannot be part of a DNS name, its address is used instead.
                     let by_node = self.zone.node_name(node.name, asked.domain).filter(|_| service.address.is_empty());
                     let (name, prefix_bytes, suffix) = match by_node {
-                        Some(name) => (name, label_bytes(node.name), Suffix::Node),
+                        Some(name) => (name, label_bytes(node.name), TargetNameSuffix::Node),
                         None => {
                             let Some(name) = self.zone.address_name(address, asked.domain) else { continue };
-                            (name, if address.is_ipv4() { 9 } else { 33 }, Suffix::Address)
+                            (name, if address.is_ipv4() { 9 } else { 33 }, TargetNameSuffix::Address)
                         }
                     };
                     let glue = address_rdata(RecordType::ANY, address)
                         .and_then(|data| Record::new(OwnerName::Target, ttl, data));
-                    let target = Some(TargetPosition { offset: SRV_TARGET_OFFSET, prefix_bytes, suffix });
+                    let target = Some(TargetNamePosition { offset: SRV_TARGET_OFFSET, prefix_bytes, suffix });
                     let glue = glue.into_iter().collect();
                     srv_record(ttl, *weight, service.port, name).map(|record| RecordGroup {
                         target,

@@ -1,7 +1,7 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
 use super::config::UdpLimits;
-use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition, put_name};
+use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix, put_name};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, RecordType};
@@ -49,7 +49,7 @@ pub(super) enum InvalidQuery {
 
 /// The transport of a reply, with its limits.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Transport {
+pub(super) enum TransportLimits {
     Udp {
         /// Maximum number of answers for a client without EDNS; 0: no limit.
         answers_max: usize,
@@ -60,10 +60,10 @@ pub(super) enum Transport {
     Tcp,
 }
 
-impl Transport {
-    pub(super) fn udp(limits: &UdpLimits) -> Transport {
+impl TransportLimits {
+    pub(super) fn udp(limits: &UdpLimits) -> TransportLimits {
         let UdpLimits { answers_max, bytes_max, marks_truncated, .. } = *limits;
-        Transport::Udp { answers_max, bytes_max, marks_truncated }
+        TransportLimits::Udp { answers_max, bytes_max, marks_truncated }
     }
 }
 
@@ -170,7 +170,7 @@ pub(super) fn write_reply(
     request: &Request,
     reply: &Reply,
     order: &mut [u32],
-    transport: Transport,
+    transport: TransportLimits,
     random: &mut impl Rng,
 ) -> bool {
     let (bytes_max, entries_max) = request.reply_limits(transport);
@@ -193,7 +193,7 @@ pub(super) fn write_reply(
         reply.optional_records.iter().for_each(|note| page.put_record(note, None));
         page.section_counts[2] += to_u16(reply.optional_records.len());
     }
-    let marks_truncated = matches!(transport, Transport::Udp { marks_truncated: true, .. });
+    let marks_truncated = matches!(transport, TransportLimits::Udp { marks_truncated: true, .. });
     page.end(request, reply, is_cut && marks_truncated);
     is_cut
 }
@@ -207,10 +207,10 @@ pub(super) fn write_truncated(out: &mut Vec<u8>, request: &Request) {
 
 impl Request {
     /// Returns the maximum size and the maximum number of answers of the reply.
-    fn reply_limits(&self, transport: Transport) -> (usize, usize) {
+    fn reply_limits(&self, transport: TransportLimits) -> (usize, usize) {
         match transport {
-            Transport::Tcp => (MESSAGE_BYTES_MAX, usize::MAX),
-            Transport::Udp { answers_max, bytes_max, .. } => {
+            TransportLimits::Tcp => (MESSAGE_BYTES_MAX, usize::MAX),
+            TransportLimits::Udp { answers_max, bytes_max, .. } => {
                 let accepted =
                     self.edns.as_ref().map_or(NON_EDNS_UDP_BYTES_MAX, |it| usize::from(it.udp_reply_bytes_max));
                 let bytes = accepted.min(bytes_max).max(NON_EDNS_UDP_BYTES_MAX);
@@ -305,14 +305,14 @@ impl<'p> MessageWriter<'p> {
     }
 
     /// Returns the known suffixes including that of this target, whose record has its body at `at`.
-    fn suffix_offsets_with(&self, target: TargetPosition, at: usize) -> [Option<u16>; 2] {
+    fn suffix_offsets_with(&self, target: TargetNamePosition, at: usize) -> [Option<u16>; 2] {
         let mut tails = self.suffix_offsets;
         let tail = &mut tails[suffix_index(target.suffix)];
         *tail = tail.or_else(|| compression_pointer(at + target.offset + target.prefix_bytes));
         tails
     }
 
-    fn put_record(&mut self, record: &Record, target: Option<(TargetPosition, usize, &[u8])>) {
+    fn put_record(&mut self, record: &Record, target: Option<(TargetNamePosition, usize, &[u8])>) {
         match (&record.owner, target) {
             (OwnerName::Encoded(name), _) => self.out.extend_from_slice(name),
             (OwnerName::Target, Some((target, at, body))) => self.put_target(target, at, body),
@@ -322,7 +322,7 @@ impl<'p> MessageWriter<'p> {
     }
 
     /// Writes the target of a record again, as a pointer to it or to its common suffix.
-    fn put_target(&mut self, target: TargetPosition, at: usize, body: &[u8]) {
+    fn put_target(&mut self, target: TargetNamePosition, at: usize, body: &[u8]) {
         if let Some(pointer) = compression_pointer(at + target.offset) {
             return self.put_pointer(pointer);
         }
@@ -369,7 +369,7 @@ fn owner_bytes(owner: &OwnerName) -> usize {
     }
 }
 
-fn target_bytes(tails: [Option<u16>; 2], target: TargetPosition, at: usize, body: &[u8]) -> usize {
+fn target_bytes(tails: [Option<u16>; 2], target: TargetNamePosition, at: usize, body: &[u8]) -> usize {
     match (compression_pointer(at + target.offset), tails[suffix_index(target.suffix)]) {
         (Some(_), _) => POINTER_BYTES,
         (None, Some(_)) => target.prefix_bytes + POINTER_BYTES,
@@ -377,10 +377,10 @@ fn target_bytes(tails: [Option<u16>; 2], target: TargetPosition, at: usize, body
     }
 }
 
-fn suffix_index(tail: Suffix) -> usize {
+fn suffix_index(tail: TargetNameSuffix) -> usize {
     match tail {
-        Suffix::Node => 0,
-        Suffix::Address => 1,
+        TargetNameSuffix::Node => 0,
+        TargetNameSuffix::Address => 1,
     }
 }
 

@@ -15,12 +15,12 @@ pub mod forwarder;
 mod lookup;
 mod message;
 mod names;
+mod query_coalescer;
 mod records;
 mod recursor;
 mod resolver;
 mod responder;
 mod shared_answers;
-mod shared_replies;
 mod subscription;
 mod tcp;
 mod udp;
@@ -33,7 +33,7 @@ mod recording;
 mod tests;
 
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
-pub use for_agents::{AgentDns, RequestingAgent};
+pub use for_agents::{DnsForAgents, RequestingAgent};
 pub use resolver::{Protocol, StateUnavailable};
 pub use subscription::decode_questions;
 

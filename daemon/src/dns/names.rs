@@ -3,7 +3,7 @@
 //! The catalog is sorted by name, so these searches read all of it. This happens once for each change, not for each query.
 
 use super::zone::Zone;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use hickory_proto::rr::Name;
 use konsul_state::{CatalogTable, Index, StateError, View};
 use std::collections::{HashMap, HashSet};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 /// After reading the catalog, changes are ignored for this multiple of the time that reading took. So a large catalog that changes
 /// constantly occupies the thread for a tenth of the time at most.
-const STALE_TO_SCAN_RATIO: u32 = 9;
+const REUSE_TO_SCAN_TIME_RATIO: u32 = 9;
 
 /// Names that were read from the catalog.
 #[derive(Default)]
-pub(super) struct CatalogNames {
+pub(super) struct CatalogNameIndex {
     /// The name for each address: that of its host, or else that of the first service with this address. Only used for reverse
     /// lookups.
     by_address: HashMap<IpAddr, Name>,
@@ -25,7 +25,7 @@ pub(super) struct CatalogNames {
     /// The indexes of the state that was read.
     read_at_indexes: Option<[Index; 4]>,
     reuse_until: Option<Instant>,
-    reads_addresses: bool,
+    includes_addresses: bool,
 }
 
 /// The types of names that may contain dots.
@@ -35,17 +35,17 @@ pub(super) enum DottedNameKind {
     PreparedQuery,
 }
 
-impl CatalogNames {
-    /// Creates an empty value. `reads_addresses`: whether the server answers reverse lookups.
-    pub(super) fn new(reads_addresses: bool) -> CatalogNames {
-        CatalogNames { reads_addresses, ..CatalogNames::default() }
+impl CatalogNameIndex {
+    /// Creates an empty value. `includes_addresses`: whether the server answers reverse lookups.
+    pub(super) fn new(includes_addresses: bool) -> CatalogNameIndex {
+        CatalogNameIndex { includes_addresses, ..CatalogNameIndex::default() }
     }
 
     /// Returns the name for a reverse lookup.
     pub(super) fn reverse_lookup(
         &mut self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         zone: &Zone,
         address: IpAddr,
     ) -> Result<Option<&Name>, StateError> {
@@ -57,7 +57,7 @@ impl CatalogNames {
     pub(super) fn has_subdomain(
         &mut self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         zone: &Zone,
         (kind, name): (DottedNameKind, &str),
     ) -> Result<bool, StateError> {
@@ -65,28 +65,28 @@ impl CatalogNames {
         Ok(!self.name_suffixes.is_empty() && self.name_suffixes.contains(&(kind, name.to_owned())))
     }
 
-    fn refresh(&mut self, view: &View, guard: &Guard, zone: &Zone) -> Result<(), StateError> {
+    fn refresh(&mut self, view: &View, guard: &AclGuard, zone: &Zone) -> Result<(), StateError> {
         let begun = Instant::now();
         if self.reuse_until.is_some_and(|until| begun < until) {
             return Ok(());
         }
         let of = |table| view.catalog_index(table);
-        let services = if self.reads_addresses { of(CatalogTable::Services)? } else { Index::ZERO };
+        let services = if self.includes_addresses { of(CatalogTable::Services)? } else { Index::ZERO };
         let indexes = [of(CatalogTable::Nodes)?, services, view.prepared_query_index()?, guard.index()];
         if self.read_at_indexes != Some(indexes) {
             self.name_suffixes = read_name_suffixes(view, guard)?;
-            if self.reads_addresses {
+            if self.includes_addresses {
                 self.by_address = read_names_by_address(view, guard, zone)?;
             }
             self.read_at_indexes = Some(indexes);
             let took: Duration = begun.elapsed();
-            self.reuse_until = Some(Instant::now() + took * STALE_TO_SCAN_RATIO);
+            self.reuse_until = Some(Instant::now() + took * REUSE_TO_SCAN_TIME_RATIO);
         }
         Ok(())
     }
 }
 
-fn read_name_suffixes(view: &View, guard: &Guard) -> Result<HashSet<(DottedNameKind, String)>, StateError> {
+fn read_name_suffixes(view: &View, guard: &AclGuard) -> Result<HashSet<(DottedNameKind, String)>, StateError> {
     let mut parents = HashSet::new();
     let mut add = |kind, name: &str| {
         let ends = name.match_indices('.').map(|(at, _)| name[at + 1..].to_ascii_lowercase());
@@ -100,7 +100,7 @@ fn read_name_suffixes(view: &View, guard: &Guard) -> Result<HashSet<(DottedNameK
     Ok(parents)
 }
 
-fn read_names_by_address(view: &View, guard: &Guard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
+fn read_names_by_address(view: &View, guard: &AclGuard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
     let domain = zone.main_domain();
     let mut names = HashMap::new();
     for node in view.nodes()?.into_iter().filter(|node| guard.may_see_node(node.value.name)) {

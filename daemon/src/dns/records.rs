@@ -30,24 +30,24 @@ pub(super) struct RecordGroup {
     /// Records that follow in the same section: the addresses of an alias.
     pub(super) alias_records: Vec<Record>,
     /// The position of the name to which the record points.
-    pub(super) target: Option<TargetPosition>,
+    pub(super) target: Option<TargetNamePosition>,
     /// The addresses of that name, for the additional section.
     pub(super) glue: Vec<Record>,
 }
 
 /// A name in the body of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TargetPosition {
+pub(super) struct TargetNamePosition {
     /// The offset of the name.
     pub(super) offset: usize,
     /// The number of bytes before the suffix that all names of this kind have in common.
     pub(super) prefix_bytes: usize,
-    pub(super) suffix: Suffix,
+    pub(super) suffix: TargetNameSuffix,
 }
 
 /// A common suffix of names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Suffix {
+pub(super) enum TargetNameSuffix {
     /// `node.<datacenter>.<domain>`
     Node,
     /// `addr.<datacenter>.<domain>`

@@ -50,16 +50,16 @@ pub(super) struct Recursor {
     udp_bytes_max: usize,
     metrics: DnsMetrics,
     permits: Arc<ClientSlots<IpAddr>>,
-    lookups: RefCell<HashMap<Question, SharedAnswer>>,
+    lookups: RefCell<HashMap<RecursorQuestion, LookupResultCell>>,
     tasks: TaskTracker,
 }
 
 /// The result of a lookup; `None`: all recursors have failed.
-type SharedAnswer = Rc<SetOnce<Option<Message>>>;
+type LookupResultCell = Rc<SetOnce<Option<Message>>>;
 
 /// The parts of a query that recursors receive.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Question {
+struct RecursorQuestion {
     query: Query,
     dnssec_ok: bool,
     checking_disabled: bool,
@@ -70,7 +70,7 @@ pub(super) struct PendingReply {
     recursor: Rc<Recursor>,
     /// The reply of this host: an error, or an alias.
     local_reply: Message,
-    question: Question,
+    question: RecursorQuestion,
     _permit: ClientSlot<IpAddr>,
 }
 
@@ -124,7 +124,7 @@ impl Recursor {
         }
         let local_reply = Message::from_vec(reply).ok()?;
         let wanted = if is_error { local_reply.queries.first().cloned() } else { alias_target_question(&local_reply) };
-        let question = Question {
+        let question = RecursorQuestion {
             query: wanted.filter(|wanted| self.may_recurse_for(wanted))?,
             dnssec_ok: Message::from_vec(query).ok()?.edns.is_some_and(|edns| edns.flags().dnssec_ok),
             checking_disabled: local_reply.metadata.checking_disabled,
@@ -141,23 +141,23 @@ impl Recursor {
         None
     }
 
-    fn count_query(&self, question: &Question, result: DnsResult) {
+    fn count_query(&self, question: &RecursorQuestion, result: DnsResult) {
         self.metrics.count_query(message::type_metric_label(question.query.query_type()), result);
     }
 
     /// Returns the lookup of this question, and starts it if necessary. Returns `None` if there are too many.
-    fn join_or_start_lookup(self: &Rc<Self>, question: &Question) -> Option<SharedAnswer> {
+    fn join_or_start_lookup(self: &Rc<Self>, question: &RecursorQuestion) -> Option<LookupResultCell> {
         let mut lookups = self.lookups.borrow_mut();
         if lookups.contains_key(question) || lookups.len() >= PENDING_QUERIES_MAX {
             return lookups.get(question).cloned();
         }
-        let shared = SharedAnswer::default();
+        let shared = LookupResultCell::default();
         lookups.insert(question.clone(), Rc::clone(&shared));
         self.tasks.spawn_local(Rc::clone(self).resolve(question.clone(), Rc::clone(&shared)));
         Some(shared)
     }
 
-    async fn resolve(self: Rc<Self>, question: Question, shared: SharedAnswer) {
+    async fn resolve(self: Rc<Self>, question: RecursorQuestion, shared: LookupResultCell) {
         let answer = timeout(LOOKUP_TIMEOUT, first_answer(&self.config.servers, &question)).await.ok().flatten();
         let has_failed = answer.is_none();
         shared.set(answer).expect("a lookup has one task");
@@ -208,7 +208,7 @@ impl PendingReply {
 }
 
 /// Asks the servers in their order, and then once more, because a datagram may be lost.
-async fn first_answer(servers: &[SocketAddr], question: &Question) -> Option<Message> {
+async fn first_answer(servers: &[SocketAddr], question: &RecursorQuestion) -> Option<Message> {
     let mut servers = servers.iter().chain(servers);
     let mut attempts = FuturesUnordered::new();
     loop {
@@ -221,7 +221,7 @@ async fn first_answer(servers: &[SocketAddr], question: &Question) -> Option<Mes
     }
 }
 
-async fn query_recursor(server: SocketAddr, question: &Question) -> io::Result<Message> {
+async fn query_recursor(server: SocketAddr, question: &RecursorQuestion) -> io::Result<Message> {
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.metadata.checking_disabled = question.checking_disabled;

@@ -3,11 +3,11 @@
 use super::cache::initial_entry_order;
 use super::config::DnsConfig;
 use super::lookup::{Lookup, topics_to_watch};
-use super::message::{self, InvalidQuery, Transport};
-use super::names::CatalogNames;
+use super::message::{self, InvalidQuery, TransportLimits};
+use super::names::CatalogNameIndex;
 use super::records::{OwnerName, Record, RecordGroup, Reply};
 use super::zone::{NameCategory, NameSubject, Zone};
-use crate::acl::{AccessError, AclResolver, Caller, Guard, Principal};
+use crate::acl::{AccessError, AclGuard, AclResolver, Caller, Principal};
 use crate::raft::{Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::Topic;
 use hickory_proto::op::{Query, ResponseCode};
@@ -24,7 +24,7 @@ pub(super) struct Resolver {
     acl: AclResolver,
     /// `None`: the configuration has an invalid domain. Its validation refuses that.
     zone: Option<Zone>,
-    names: Mutex<CatalogNames>,
+    names: Mutex<CatalogNameIndex>,
 }
 
 /// The instances that a question is about.
@@ -54,7 +54,7 @@ impl Resolver {
     pub(super) fn new(config: DnsConfig, acl: AclResolver) -> Resolver {
         Resolver {
             zone: Zone::new(&config.domains, &config.datacenter),
-            names: Mutex::new(CatalogNames::new(config.answers_reverse)),
+            names: Mutex::new(CatalogNameIndex::new(config.answers_reverse)),
             config,
             acl,
         }
@@ -104,10 +104,10 @@ impl Resolver {
     }
 
     /// Returns the limits for replies over this protocol.
-    pub(super) fn transport(&self, protocol: Protocol) -> Transport {
+    pub(super) fn transport(&self, protocol: Protocol) -> TransportLimits {
         match protocol {
-            Protocol::Tcp => Transport::Tcp,
-            Protocol::Udp => Transport::udp(&self.config.udp),
+            Protocol::Tcp => TransportLimits::Tcp,
+            Protocol::Udp => TransportLimits::udp(&self.config.udp),
         }
     }
 
@@ -134,7 +134,7 @@ impl Resolver {
     }
 
     /// Returns what clients may see. Over DNS they never have a token.
-    pub(super) fn anonymous_guard(&self, view: &View) -> Result<Guard, ReadError> {
+    pub(super) fn anonymous_guard(&self, view: &View) -> Result<AclGuard, ReadError> {
         self.acl.guard_for(Caller::without_address(Principal::Dns), view).map_err(|error| match error {
             AccessError::State(source) => ReadError::StateUnreadable { source },
             // Clients without a token always have the anonymous one.

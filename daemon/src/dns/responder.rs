@@ -1,8 +1,8 @@
 //! Computes the bytes of a reply from the bytes of a query.
 
-use super::cache::{AnswerCache, AnswerOrigin, CacheHit, initial_entry_order};
+use super::cache::{AnswerCache, AnswerComputation, CacheHit, initial_entry_order};
 use super::config::DnsConfig;
-use super::message::{self, InvalidQuery, Request, Transport};
+use super::message::{self, InvalidQuery, Request, TransportLimits};
 use super::records::Reply;
 use super::recursor::{PendingReply, Recursor};
 use super::resolver::{Protocol, Resolver};
@@ -30,7 +30,7 @@ pub(super) struct Responder {
     pub(super) admission: QueryAdmission,
     cache_and_rng: RefCell<ResponderState>,
     /// Whether the last queries were answered from the state.
-    answers_from_state: Cell<bool>,
+    was_state_available: Cell<bool>,
 }
 
 struct ResponderState {
@@ -104,7 +104,7 @@ impl QueryAdmission {
         if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_outside_zone(&request.question)) {
             self.count_query(&request, DnsResult::Refused);
             let reply = Reply::non_authoritative(ResponseCode::Refused);
-            message::write_reply(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
+            message::write_reply(out, &request, &reply, &mut [], TransportLimits::Tcp, &mut rand::rng());
             return None;
         }
         Some(request)
@@ -141,7 +141,7 @@ impl Responder {
             consensus: OnceCell::new(),
             admission,
             cache_and_rng: RefCell::new(memory),
-            answers_from_state: Cell::new(true),
+            was_state_available: Cell::new(true),
         }
     }
 
@@ -154,7 +154,7 @@ impl Responder {
     pub(super) async fn permit(&self) -> Option<ReadPermit> {
         let consensus = self.consensus.get()?;
         let permit = self.resolver.permit(consensus).await;
-        match (&permit, self.answers_from_state.replace(permit.is_ok())) {
+        match (&permit, self.was_state_available.replace(permit.is_ok())) {
             (Err(error), true) => tracing::warn!(error = chain(error), "DNS queries are answered with SERVFAIL"),
             (Ok(_), false) => tracing::info!("DNS queries are answered again"),
             (Ok(_), true) | (Err(_), false) => {}
@@ -206,7 +206,11 @@ impl Responder {
     }
 
     /// Computes a reply. Returns `None` if the state may not be used.
-    fn compute_reply(&self, question: &Query, permit: Option<&ReadPermit>) -> Option<(Reply, Option<AnswerOrigin>)> {
+    fn compute_reply(
+        &self,
+        question: &Query,
+        permit: Option<&ReadPermit>,
+    ) -> Option<(Reply, Option<AnswerComputation>)> {
         let place = self.resolver.category(question)?;
         if place == NameCategory::Foreign {
             return Some((Reply::non_authoritative(ResponseCode::Refused), None));
@@ -223,7 +227,10 @@ impl Responder {
             let view = consensus.view(permit)?;
             let read_at_index = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
             let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
-            Ok::<_, ReadError>((reply, watch.map(|watch| AnswerOrigin { watch, read_at_index, compute_started_at })))
+            Ok::<_, ReadError>((
+                reply,
+                watch.map(|watch| AnswerComputation { watch, read_at_index, compute_started_at }),
+            ))
         };
         match read() {
             Ok(read) => Some(read),

@@ -6,7 +6,7 @@
 use super::config::DnsOverrides;
 use super::resolver::{InstanceSelector, Resolver};
 use super::subscription::encode_reply;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::raft::ReadError;
 use bytes::Bytes;
 use hickory_proto::op::Query;
@@ -37,7 +37,7 @@ struct ServiceDigests {
     /// The indexes of the last changes of the service and of the permissions.
     service_and_acl_indexes: [Index; 2],
     read_at_index: Index,
-    all_instances: u64,
+    all_instances_digest: u64,
     /// A name also depends on the tags that end with a dot and its tag.
     by_tag: HashMap<String, u64>,
 }
@@ -107,7 +107,7 @@ impl SharedAnswers {
             let empty = ServiceDigests {
                 service_and_acl_indexes,
                 read_at_index: applied,
-                all_instances: 0,
+                all_instances_digest: 0,
                 by_tag: HashMap::new(),
             };
             let scan = empty.add_instances(&selection.service, view, &guard).map_err(failed)?;
@@ -148,7 +148,7 @@ impl SharedAnswers {
 
 impl ServiceDigests {
     /// Adds everything of the instances of a service on which answers depend.
-    fn add_instances(mut self, service: &str, view: &View, guard: &Guard) -> Result<ServiceDigests, StateError> {
+    fn add_instances(mut self, service: &str, view: &View, guard: &AclGuard) -> Result<ServiceDigests, StateError> {
         for instance in view.instances(service)?.iter().filter(|instance| guard.may_see_instance(instance)) {
             let (node, service) = (&instance.node, &instance.service);
             let mut checks = view.checks_of_instance(node.value.name, "")?;
@@ -156,7 +156,7 @@ impl ServiceDigests {
             let status = checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
             let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
             let own = hash(&(rows, std::mem::discriminant(&status)));
-            self.all_instances = hash(&(self.all_instances, own));
+            self.all_instances_digest = hash(&(self.all_instances_digest, own));
             for tag in service.value.tags.iter().flatten() {
                 let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
                 for end in std::iter::once(*tag).chain(ends) {
@@ -169,7 +169,10 @@ impl ServiceDigests {
     }
 
     fn digest(&self, selection: &InstanceSelector) -> u64 {
-        selection.tag.as_ref().map_or(self.all_instances, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
+        selection
+            .tag
+            .as_ref()
+            .map_or(self.all_instances_digest, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
     }
 
     fn memory_bytes(&self) -> usize {

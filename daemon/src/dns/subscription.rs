@@ -7,8 +7,8 @@
 //! query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
 
 use super::config::{DnsOverrides, UdpLimits};
-use super::message::{self, Transport};
-use super::records::{OwnerName, Record, RecordGroup, Reply, Suffix, TargetPosition};
+use super::message::{self, TransportLimits};
+use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
 use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
@@ -108,9 +108,9 @@ pub(super) fn put_udp_limits(out: &mut Vec<u8>, udp: &UdpLimits) {
 }
 
 /// Decodes the first frame.
-pub(super) fn read_udp_limits(frame: &[u8]) -> Result<Transport, DecodeError> {
+pub(super) fn read_udp_limits(frame: &[u8]) -> Result<TransportLimits, DecodeError> {
     let (answers_max, bytes_max, marks_truncated) = decode_versioned(FORMAT_VERSION, "limits of DNS answers", frame)?;
-    Ok(Transport::Udp { answers_max, bytes_max, marks_truncated })
+    Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated })
 }
 
 /// Appends another frame. `reply`: from [`encode_reply`].
@@ -195,8 +195,8 @@ fields!(DnsOverrides {
     marks_truncated
 });
 fields!(RecordGroup { record, alias_records, target, glue });
-fields!(TargetPosition { offset, prefix_bytes, suffix });
-variants!(Suffix { 0 => Address, 1 => Node });
+fields!(TargetNamePosition { offset, prefix_bytes, suffix });
+variants!(TargetNameSuffix { 0 => Address, 1 => Node });
 fields!(Record { owner, body });
 variants!(OwnerName { 0 => Question, 1 => Target, 2 => Encoded(name) });
 
@@ -211,7 +211,7 @@ mod tests {
         let entry = RecordGroup {
             record: record(OwnerName::Question, b"srv record"),
             alias_records: vec![record(OwnerName::Encoded(b"\x01a\0".as_slice().into()), b"address")],
-            target: Some(TargetPosition { offset: 2, prefix_bytes: 3, suffix: Suffix::Address }),
+            target: Some(TargetNamePosition { offset: 2, prefix_bytes: 3, suffix: TargetNameSuffix::Address }),
             glue: vec![record(OwnerName::Target, b"glue")],
         };
         let optional_records = vec![record(OwnerName::Question, b"text")];

@@ -3,8 +3,8 @@
 use super::cache::initial_entry_order;
 use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use super::lookup::Lookup;
-use super::message::{self, InvalidQuery, Transport};
-use super::names::CatalogNames;
+use super::message::{self, InvalidQuery, TransportLimits};
+use super::names::CatalogNameIndex;
 use super::recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
@@ -38,7 +38,7 @@ struct Server {
     random: RefCell<SmallRng>,
 }
 
-const UDP: Transport = Transport::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
+const UDP: TransportLimits = TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
 
 impl Server {
     fn new(registrations: impl IntoIterator<Item = Value>) -> Server {
@@ -124,13 +124,13 @@ impl Server {
         self.apply(&Command::PreparedQuery(PreparedQueryWrite::Create(query)));
     }
 
-    fn reply(&self, query: &[u8], transport: Transport) -> Vec<u8> {
+    fn reply(&self, query: &[u8], transport: TransportLimits) -> Vec<u8> {
         let request = message::parse_query(query).unwrap();
         let view = self.scratch.store().view().unwrap();
         let (name, kind) = (request.question.name(), request.question.query_type());
         let acl = AclResolver::new("dc1", Clock::start());
         let acl_guard = acl.guard_for(Caller::without_address(Principal::Dns), &view).unwrap();
-        let names = Mutex::new(CatalogNames::new(true));
+        let names = Mutex::new(CatalogNameIndex::new(true));
         let reply = match self.zone.category(name) {
             NameCategory::Reverse(address) => {
                 let mut names = names.lock().unwrap();
@@ -165,21 +165,21 @@ fn pairs(object: &Value) -> Vec<(String, String)> {
     object.as_object().into_iter().flatten().map(pair).collect()
 }
 
-fn written(request: &message::Request, reply: &Reply, transport: Transport, random: &mut SmallRng) -> Vec<u8> {
+fn written(request: &message::Request, reply: &Reply, transport: TransportLimits, random: &mut SmallRng) -> Vec<u8> {
     let mut out = Vec::new();
     message::write_reply(&mut out, request, reply, &mut initial_entry_order(reply), transport, random);
     out
 }
 
 #[test]
-fn questions_are_answered_as_consul_answered_them() {
+fn answers_match_the_recorded_answers_of_consul() {
     let server = Server::new(registrations());
     server.register(&json!({
         "Node": "server-1", "Address": "127.0.0.1", "Service": { "ID": "consul", "Service": "consul", "Port": 8300 },
     }));
     let wrong = differences("server-1", |query, over| match over {
         DnsTransport::Udp => server.reply(query, UDP),
-        DnsTransport::Tcp => server.reply(query, Transport::Tcp),
+        DnsTransport::Tcp => server.reply(query, TransportLimits::Tcp),
     });
     assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
 }
@@ -241,7 +241,7 @@ fn a_prepared_query_has_its_own_ttl_and_order() {
 }
 
 #[test]
-fn only_passing_leaves_out_instances_that_warn() {
+fn the_only_passing_setting_omits_instances_with_a_warning() {
     let mut server = Server::new(registrations());
     assert_eq!(server.answers("dweb.service.consul", "A").len(), 2);
     server.rules.only_passing = true;
@@ -297,7 +297,7 @@ fn a_host_with_addresses_of_both_families_has_records_of_both() {
 }
 
 #[test]
-fn each_instance_whose_address_is_a_name_gets_clients() {
+fn answers_vary_among_instances_whose_address_is_a_host_name() {
     let instance = |name: &str| json!({ "Node": name, "Address": "10.0.0.9", "Service": { "ID": "db", "Service": "db", "Address": name } });
     let server = Server::new(["a.example", "b.example", "c.example"].map(instance));
     let answers: std::collections::BTreeSet<_> = (0..100).map(|_| server.answers("db.service.consul", "A")).collect();
@@ -305,7 +305,7 @@ fn each_instance_whose_address_is_a_name_gets_clients() {
 }
 
 #[test]
-fn an_instance_is_found_at_its_tagged_address_and_at_a_mapped_one() {
+fn a_and_aaaa_answers_use_tagged_addresses_and_ipv4_mapped_addresses() {
     let server = Server::new([]);
     for (name, address) in [("tagged", ""), ("mapped", "::ffff:10.0.0.1")] {
         let tagged_addresses = Some(vec![("lan_ipv6", "fd00::1", 80)]);
@@ -368,13 +368,17 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
             let reply = server.reply(&query("m.service.consul", kind, payload), transport);
             let message = Message::from_vec(&reply).unwrap();
             let most = match transport {
-                Transport::Tcp => 65_535,
-                Transport::Udp { bytes_max, .. } => usize::from(payload.unwrap_or(512)).min(bytes_max),
+                TransportLimits::Tcp => 65_535,
+                TransportLimits::Udp { bytes_max, .. } => usize::from(payload.unwrap_or(512)).min(bytes_max),
             };
             assert!(reply.len() <= most, "{count} {kind} {payload:?}: {} bytes", reply.len());
             let is_whole = message.answers.len() == usize::try_from(count).unwrap();
             let is_marked = message.metadata.truncation;
-            assert_eq!(is_marked, !is_whole && !matches!(transport, Transport::Tcp), "{count} {kind} {payload:?}");
+            assert_eq!(
+                is_marked,
+                !is_whole && !matches!(transport, TransportLimits::Tcp),
+                "{count} {kind} {payload:?}"
+            );
             if kind == "SRV" {
                 for (place, address) in message.answers.iter().zip(&message.additionals) {
                     assert!(line(place).ends_with(&format!(" {}", address.name)), "{place} {address}");
@@ -388,13 +392,13 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
             assert_eq!(ask(kind, None, UDP), all.min(3));
             assert!(ask(kind, Some(1_232), UDP) >= all.min(20));
             assert!(ask(kind, Some(65_000), UDP) >= all.min(130));
-            assert_eq!(ask(kind, None, Transport::Tcp), all, "{kind}");
+            assert_eq!(ask(kind, None, TransportLimits::Tcp), all, "{kind}");
         }
     }
 }
 
 #[test]
-fn clients_that_take_the_first_answer_are_spread_over_all_instances() {
+fn the_first_record_of_an_answer_varies_over_all_instances() {
     let server = Server::new(many_instances("m", 8));
     let mut first: Vec<String> = (0..200)
         .map(|_| {
@@ -450,7 +454,7 @@ fn arbitrary_bytes_cause_no_panic() {
 }
 
 #[test]
-fn a_resolver_answers_one_query_from_the_given_state() {
+fn a_resolver_answers_from_the_given_view_and_marks_which_answers_are_cacheable() {
     let server = Server::new([json!({ "Node": "n1", "Address": "10.0.5.1" })]);
     let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let view = server.scratch.store().view().unwrap();
@@ -502,7 +506,7 @@ fn shard(number: u32, tag: &str, check: &str, status: &str) -> Value {
 }
 
 #[test]
-fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
+fn a_subscribed_answer_is_computed_once_for_all_hosts_and_only_if_its_instances_changed() {
     let server = Server::new((0..20).map(|number| shard(number, &format!("shard{number}"), "up", "passing")));
     let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let mut shared = SharedAnswers::default();
@@ -525,7 +529,7 @@ fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
 }
 
 #[test]
-fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
+fn a_shared_answer_equals_the_answer_computed_separately_for_each_host() {
     let server = Server::new([]);
     let only_passing = DnsOverrides { only_passing: Some(true), service_ttl: Some(5), ..DnsOverrides::default() };
     let configs = [config(), config().with_overrides(&DnsOverrides::decode(&only_passing.encode()).unwrap())];

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_resolved_to_its_subject() {
+    fn a_dns_name_is_parsed_into_the_object_that_it_refers_to() {
         let node = |name: &str| NameSubject::Node { name: name.to_owned() };
         let table = [
             ("web.service.consul.", service("web", None)),

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_needs_no_stack() {
+    fn deeply_nested_json_does_not_overflow_the_stack() {
         let text = "[".repeat(1_000_000);
         assert_eq!(parse(text.as_bytes()).unwrap_err(), "unexpected EOF");
         let text = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));

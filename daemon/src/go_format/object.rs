@@ -4,7 +4,7 @@
 
 mod values;
 
-pub(crate) use values::{Nanos, nanos_or_empty};
+pub(crate) use values::{Nanos, parse_nanos_or_empty};
 
 use super::json::{Kind, Value, parse};
 use super::quoted;
@@ -37,16 +37,16 @@ pub(crate) enum NameMatching {
     /// In any case, as in Go.
     AnyCase,
     /// Also with underscores: clients write definitions with `TLSSkipVerify` or `tls_skip_verify`.
-    RequestDefinition,
+    DefinitionInRequest,
     /// The same. Definitions in files may have more fields than those in requests.
-    FileDefinition,
+    DefinitionInFile,
 }
 
 impl NameMatching {
     pub(crate) fn are_same(self, known: &str, given: &[u8]) -> bool {
         match self {
             NameMatching::AnyCase => known.as_bytes().eq_ignore_ascii_case(given),
-            NameMatching::RequestDefinition | NameMatching::FileDefinition => {
+            NameMatching::DefinitionInRequest | NameMatching::DefinitionInFile => {
                 let plain = given.iter().filter(|byte| **byte != b'_').map(u8::to_ascii_lowercase);
                 plain.eq(known.bytes().map(|byte| byte.to_ascii_lowercase()))
             }
@@ -243,7 +243,7 @@ impl<'j> FieldVisitor<'j> {
     }
 
     /// A text that is one of `choices`. The caller checks this, because each route has its own error.
-    pub(crate) fn unchecked_enum_field<T: JsonType<'j>>(
+    pub(crate) fn schema_only_enum_field<T: JsonType<'j>>(
         &mut self,
         name: &'static str,
         to: &mut T,
@@ -281,7 +281,7 @@ impl<'j> FieldVisitor<'j> {
 
     /// Another name for a field, which only files may use.
     pub(crate) fn file_only_alias<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T) {
-        if self.context.name_matching == NameMatching::FileDefinition {
+        if self.context.name_matching == NameMatching::DefinitionInFile {
             self.field(name, to, "");
         }
     }
@@ -450,7 +450,7 @@ mod tests {
         const IGNORES_UNKNOWN: bool = true;
 
         fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-            list.unchecked_enum_field("ID", &mut self.id, &["a", "b"], "Its id.");
+            list.schema_only_enum_field("ID", &mut self.id, &["a", "b"], "Its id.");
             list.file_only_alias("CheckID", &mut self.id);
             list.field("Flags", &mut self.flags, "A number.");
         }
@@ -473,14 +473,14 @@ mod tests {
     }
 
     #[test]
-    fn definitions_allow_underscores_and_files_allow_more_fields() {
+    fn definitions_accept_snake_case_field_names_and_definition_files_accept_extra_fields() {
         let definition = br#"{"check_every":5000000000,"port":80.0,"checks":{"id":"a"}}"#;
-        let service: Service = parse_with_matching(definition, NameMatching::RequestDefinition).unwrap();
+        let service: Service = parse_with_matching(definition, NameMatching::DefinitionInRequest).unwrap();
         assert_eq!((service.interval, service.port, service.checks.len()), (Nanos(5_000_000_000), 80, 1));
         assert!(parse_body::<Service>(definition).is_err());
         let id = |names| parse_with_matching::<Check>(br#"{"check_id":"b"}"#, names).unwrap().id;
         assert_eq!(
-            (id(NameMatching::RequestDefinition).as_str(), id(NameMatching::FileDefinition).as_str()),
+            (id(NameMatching::DefinitionInRequest).as_str(), id(NameMatching::DefinitionInFile).as_str()),
             ("", "b")
         );
     }

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn expensive_expressions_are_refused_although_their_result_is_small() {
+    fn patterns_that_are_expensive_to_compile_are_refused_even_if_their_compiled_size_is_small() {
         for text in [
             format!("(?i){}", r"\p{Any}".repeat(17)),
             format!("(?i:{})", r"[\x00-\x{10FFFF}]".repeat(17)),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_expressions_of_one_request_share_the_limit() {
+    fn the_regular_expressions_of_one_request_share_one_cost_limit() {
         let mut compiler = Compiler::new(256 << 10);
         let accepted = (0..64).take_while(|_| compiler.compile("(?i)[а-я]").is_ok()).count();
         assert_eq!(accepted, LARGE_CLASSES_MAX / CASE_FOLDING_COST_FACTOR);

@@ -55,7 +55,7 @@ impl AuditedOperation {
     }
 
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
-    fn record_routine_success(mut self, topic: String) {
+    fn record_success_once_per_day(mut self, topic: String) {
         if let Some(event) = self.unrecorded_event.take() {
             self.audit.record_once_per_day(Event { outcome: Outcome::Done, ..event }, topic);
         }
@@ -133,7 +133,7 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     if gone >= BULK_DELETE_KEYS_MIN || (gone > 0 && prefixes.contains(&b"".as_slice())) {
         attempt.record_result(&proposed);
     } else if gone > 0 && proposed.is_ok() {
-        attempt.record_routine_success(top_level_prefix(prefixes));
+        attempt.record_success_once_per_day(top_level_prefix(prefixes));
     } else {
         attempt.discard();
     }
@@ -155,7 +155,7 @@ fn top_level_prefix(prefixes: &[&[u8]]) -> String {
 }
 
 /// Returns the prefixes under which these writes delete every key.
-pub(crate) fn deleted_trees<'c>(writes: impl IntoIterator<Item = &'c KvWrite<'c>>) -> Vec<&'c [u8]> {
+pub(crate) fn deleted_prefixes<'c>(writes: impl IntoIterator<Item = &'c KvWrite<'c>>) -> Vec<&'c [u8]> {
     let tree = |write: &'c KvWrite<'c>| match *write {
         KvWrite::DeleteTree { prefix } => Some(prefix),
         KvWrite::Set { .. } | KvWrite::Cas { .. } | KvWrite::Delete { .. } | KvWrite::DeleteCas { .. } => None,
@@ -193,13 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_names_its_prefixes_and_how_much_is_gone() {
+    fn the_audit_row_of_a_deletion_gives_the_prefixes_and_the_number_of_deleted_keys() {
         let (a, b) = (KvWrite::DeleteTree { prefix: b"a/" }, KvWrite::DeleteTree { prefix: b"b/" });
         let (one, all) = (KvWrite::Delete { key: b"c" }, KvWrite::DeleteTree { prefix: b"" });
-        let reported = |writes: &[KvWrite<'_>]| describe_deletion(&deleted_trees(writes), Some(100));
+        let reported = |writes: &[KvWrite<'_>]| describe_deletion(&deleted_prefixes(writes), Some(100));
         assert_eq!(reported(&[a]), r#"the keys under "a/": about 100"#);
         assert_eq!(reported(&[a, one, b]), r#"the keys under "a/", "b/": about 100"#);
         assert_eq!(reported(&[a, all]), "all keys: about 100");
-        assert!(deleted_trees([&one]).is_empty());
+        assert!(deleted_prefixes([&one]).is_empty());
     }
 }

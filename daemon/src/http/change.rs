@@ -1,6 +1,6 @@
 //! Changes of the services and checks of a host, as clients request them.
 
-use crate::checks::{CheckDefinition, Document, ServiceDefinition, status_word};
+use crate::checks::{CheckDefinition, DefinitionFile, ServiceDefinition, status_word};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;
@@ -101,8 +101,8 @@ impl fmt::Display for RequestedChange {
 fn parse_definitions_file(format: &str, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
     let text = konsul_api::text::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let unknown = || ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl"));
-    let document = Document::parse(format, &text).ok_or_else(unknown)?;
-    let Document { services, checks } =
+    let document = DefinitionFile::parse(format, &text).ok_or_else(unknown)?;
+    let DefinitionFile { services, checks } =
         document.map_err(|error| ApiError::bad_request(format!("line {}: {error}", error.line)))?;
     let services =
         services.into_iter().map(|service| RequestedChange::RegisterService { service, replaces_checks: false });
@@ -121,7 +121,7 @@ impl Object<'_> for CheckUpdateBody {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
-        list.unchecked_enum_field("Status", &mut self.status, &statuses, "The new status of the check.");
+        list.schema_only_enum_field("Status", &mut self.status, &statuses, "The new status of the check.");
         list.field("Output", &mut self.output, "The reason, for people.");
         list.require(&["Status"]);
     }

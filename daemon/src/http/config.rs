@@ -5,10 +5,10 @@ use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::datacenter::Datacenter;
-use crate::cluster::entry_requests::InitOrJoinHandle;
 use crate::cluster::identity::CertificateStatus;
+use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::liveness::AgentLiveness;
-use crate::dns::AgentDns;
+use crate::dns::DnsForAgents;
 use crate::http::limits::{HttpLimits, LiveLimits};
 use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
@@ -142,7 +142,7 @@ pub struct HostContext {
 pub struct WaitingNode {
     pub host: HostContext,
     /// Accepts the requests `init` and `join`.
-    pub entry_handle: InitOrJoinHandle,
+    pub init_or_join: InitOrJoinHandle,
     /// How long a request that only a member can answer waits on a node that is about to become a member again. `None`: the node is in
     /// no cluster.
     pub membership_wait_max: Option<Duration>,
@@ -163,13 +163,13 @@ pub struct ClusterHandles {
     /// When each agent was heard last.
     pub liveness: AgentLiveness,
     /// Answers DNS queries of agents.
-    pub agent_dns: AgentDns,
+    pub agent_dns: DnsForAgents,
     /// The shortest TTL of a new session.
     pub session_ttl_min: Duration,
     /// Changes of the services and checks of this host that wait for a leader.
     pub pending_changes: PendingChanges,
     /// Accepts the request to join another cluster.
-    pub entry_handle: InitOrJoinHandle,
+    pub init_or_join: InitOrJoinHandle,
 }
 
 /// A host that belongs to a cluster without being a member.
@@ -186,7 +186,7 @@ pub struct AgentResources {
     /// Set while a client lets this host leave the cluster, and afterwards.
     pub is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub entry_handle: InitOrJoinHandle,
+    pub init_or_join: InitOrJoinHandle,
     /// Owns the tasks that send long responses.
     pub tasks: TaskTracker,
 }
@@ -206,7 +206,7 @@ impl HostContext {
 impl WaitingNode {
     /// Explains why this node cannot answer a request that only a cluster member can answer.
     pub(crate) fn non_member_reason(&self) -> String {
-        let doing = self.entry_handle.activity();
+        let doing = self.init_or_join.activity();
         if doing.has_joined {
             return "this node has joined its cluster and still receives the state; retry later, or use another node"
                 .to_owned();

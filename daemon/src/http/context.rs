@@ -2,9 +2,9 @@
 
 use crate::acl::Caller;
 use crate::checks::{Catalog, HostChecks};
-use crate::cluster::attempts::FailureRateLimiter;
-use crate::cluster::entry_requests::InitOrJoinHandle;
-use crate::http::agent_contacts::ClusterInfoCache;
+use crate::cluster::failure_rate_limit::FailureRateLimiter;
+use crate::cluster::init_or_join_requests::InitOrJoinHandle;
+use crate::http::cluster_info::ClusterInfoCache;
 use crate::http::config::{AgentResources, ClusterHandles, HostContext, NonLeaderWrites, WaitingNode};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
@@ -16,11 +16,11 @@ use crate::http::protocol::upload::BodyLimit;
 use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::pending::PendingChanges;
 use crate::http::proxy::permission_cache::{PermissionCache, report_refusals};
-use crate::http::proxy::relay::{NoResponse, Relay};
+use crate::http::proxy::relay::{Relay, RelayError};
 use crate::http::read::blocking::BlockingQueries;
 use crate::http::read::large::{LargeResponseSender, Workers};
-use crate::http::read::reader::LargeReader;
-use crate::http::waiter::WaiterGuard;
+use crate::http::read::reader::LargeQueryReader;
+use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, ReadPermit};
 use crate::upstream::Upstream;
 use bytes::Bytes;
@@ -58,7 +58,7 @@ impl WaitingNode {
         &self,
         context: &'c SetOnce<MemberContext>,
     ) -> Option<&'c MemberContext> {
-        let _counted = WaiterGuard::register(&self.host.metrics.http.held_until_member);
+        let _counted = WaiterGaugeGuard::register(&self.host.metrics.http.requests_awaiting_join);
         timeout(self.membership_wait_max.unwrap_or_default(), context.wait()).await.ok()
     }
 }
@@ -70,10 +70,10 @@ pub(crate) struct MemberContext {
     pub(crate) host_checks: HostChecks,
     pub(crate) cluster: ClusterHandles,
     /// Performs reads that are too large for the threads that serve requests.
-    pub(crate) large_reader: LargeReader,
+    pub(crate) large_reader: LargeQueryReader,
     pub(crate) blocking_queries: BlockingQueries,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
-    pub(crate) logins_by_token_hash: Mutex<FailureRateLimiter<[u8; 32]>>,
+    pub(crate) login_rate_limiter: Mutex<FailureRateLimiter<[u8; 32]>>,
     /// The agents that use this node.
     pub(crate) cluster_info: ClusterInfoCache,
     /// Owns tasks that outlive their request.
@@ -83,7 +83,7 @@ pub(crate) struct MemberContext {
 }
 
 /// The response for all clients that share a query. `None`: it is too long to be shared.
-pub(crate) type SharedResponse = Result<Option<Response<Bytes>>, NoResponse>;
+pub(crate) type CoalescedResponse = Result<Option<Response<Bytes>>, RelayError>;
 
 /// An agent. It answers requests about itself, and forwards all others.
 pub(crate) struct AgentNode {
@@ -97,13 +97,13 @@ pub(crate) struct AgentNode {
     /// Set while a client lets this host leave the cluster, and afterwards.
     pub(crate) is_leaving: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
-    pub(crate) entry_handle: InitOrJoinHandle,
+    pub(crate) init_or_join: InitOrJoinHandle,
     /// The permissions of clients, as servers have returned them.
     pub(crate) permissions: PermissionCache,
     /// Sends the requests of clients to a server.
     pub(crate) relay: Relay,
     /// The blocking queries of clients.
-    pub(crate) coalescer: Coalescer<SharedResponse>,
+    pub(crate) coalescer: Coalescer<CoalescedResponse>,
     /// The threads that write large responses.
     pub(crate) workers: Workers,
     /// Cancelled when the host stops.
@@ -112,7 +112,7 @@ pub(crate) struct AgentNode {
 
 impl AgentNode {
     pub(crate) fn new(parts: AgentResources, stop: CancellationToken) -> AgentNode {
-        let AgentResources { host, host_checks, catalog, upstream, pending_changes, is_leaving, entry_handle, tasks } =
+        let AgentResources { host, host_checks, catalog, upstream, pending_changes, is_leaving, init_or_join, tasks } =
             parts;
         let relay = Relay::new(upstream.clone(), host.limits.clone(), tasks.clone());
         let cleaning = relay.cache.clone().evict_unused(upstream.clone());
@@ -128,7 +128,7 @@ impl AgentNode {
             upstream,
             pending_changes,
             is_leaving,
-            entry_handle,
+            init_or_join,
             permissions,
             relay,
             coalescer,
@@ -209,7 +209,7 @@ impl MemberContext {
         stop: CancellationToken,
     ) -> MemberContext {
         let cut_off = host.refusal_metrics().slow_reader.clone();
-        let large_reader = LargeReader {
+        let large_reader = LargeQueryReader {
             consensus: cluster.consensus.clone(),
             limits: host.limits.clone(),
             large_responses: LargeResponseSender::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
@@ -217,14 +217,14 @@ impl MemberContext {
         };
         let blocking_queries =
             BlockingQueries::new(large_reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
-        let (logins_by_token_hash, cluster_info) = Default::default();
+        let (login_rate_limiter, cluster_info) = Default::default();
         MemberContext {
             host,
             host_checks,
             cluster,
             large_reader,
             blocking_queries,
-            logins_by_token_hash,
+            login_rate_limiter,
             cluster_info,
             tasks,
             stop,

@@ -3,7 +3,7 @@
 //! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last response while it
 //! is kept current, and if no server answers them.
 
-use crate::http::context::{AgentNode, ApiRequest, SharedResponse};
+use crate::http::context::{AgentNode, ApiRequest, CoalescedResponse};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -12,10 +12,10 @@ use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::proxy::coalesce::ResponseReceiver;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
-use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, NoResponse, Relay};
+use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, Relay, RelayError};
 use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
-use crate::http::route::{ErrorFormat, Method, ReadParams, Route};
-use crate::http::waiter::WaiterGuard;
+use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
+use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
 use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
@@ -48,7 +48,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     let is_of_operator =
         route.method == Method::Get && route.error_format == ErrorFormat::Json && !request.query.has("index");
     if is_of_operator && reach != Connectivity::ServerWithLeader && agent.upstream.servers_if_unreachable().is_some() {
-        return Err(failed(NoResponse::NoServer));
+        return Err(failed(RelayError::NoServer));
     }
     let Some(read) = read else {
         // Another server may have to get the request. A client that sends slowly takes no slot meanwhile.
@@ -61,7 +61,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
         return agent.relay.send(request, BUFFERED_BYTES_MAX, None).await.map_err(failed);
     };
     let answered = match read.wait_mode {
-        WaitMode::BlockingCoalesced | WaitMode::BlockingAlone => blocking_query(agent, &read).await,
+        WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(agent, &read).await,
         WaitMode::NonBlocking => {
             let request = if reach == Connectivity::NoLeader {
                 read.forwarded.request()
@@ -78,7 +78,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     match answered {
         Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(agent).unwrap_or(error)),
         Ok(response) => Ok(response),
-        Err(full @ NoResponse::TooManyInFlight(_)) => Err(failed(full)),
+        Err(full @ RelayError::TooManyInFlight(_)) => Err(failed(full)),
         Err(why) => read.cached_response(agent).ok_or_else(|| failed(why)),
     }
 }
@@ -97,15 +97,15 @@ fn upstream_request(method: Method, request: &ApiRequest<'_>, body: Upload) -> R
     forwarded
 }
 
-fn no_response_error(why: NoResponse, method: Method, waited: Duration) -> ApiError {
+fn no_response_error(why: RelayError, method: Method, waited: Duration) -> ApiError {
     match (why, method) {
-        (NoResponse::TooManyInFlight(max), _) => {
+        (RelayError::TooManyInFlight(max), _) => {
             ApiError::no_cluster(format!("{max} requests of this kind are already waiting for a server; retry later"))
         }
-        (NoResponse::ConnectionLost, Method::Put | Method::Post | Method::Delete) => {
+        (RelayError::ConnectionLost, Method::Put | Method::Post | Method::Delete) => {
             ApiError::Propose(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) })
         }
-        (NoResponse::ConnectionLost, Method::Get) | (NoResponse::NoServer, _) => no_leader_error(waited),
+        (RelayError::ConnectionLost, Method::Get) | (RelayError::NoServer, _) => no_leader_error(waited),
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn no_leader_error(waited: Duration) -> ApiError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WaitMode {
     NonBlocking,
-    BlockingAlone,
+    BlockingUncoalesced,
     /// Equal reads can share the response.
     BlockingCoalesced,
 }
@@ -156,14 +156,14 @@ impl<'r> BlockingOrCachedRead<'r> {
         request: &'r ApiRequest<'r>,
         reach: Connectivity,
     ) -> Option<BlockingOrCachedRead<'r>> {
-        if route.method != Method::Get || route.read_params != ReadParams::Blocking {
+        if route.method != Method::Get || route.read_params != ReadParamSupport::Blocking {
             return None;
         }
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
         let wait_mode = match effective_consistency(agent, request, options, Duration::ZERO) {
             _ if options.seen_index.is_none() => WaitMode::NonBlocking,
-            Consistency::Strong => WaitMode::BlockingAlone,
+            Consistency::Strong => WaitMode::BlockingUncoalesced,
             Consistency::Leader | Consistency::Stale => WaitMode::BlockingCoalesced,
         };
         let is_kept = effective_consistency(agent, request, options, Duration::ZERO) == Consistency::Stale;
@@ -258,15 +258,15 @@ async fn send_coalesced_read(
     read: ForwardedRead,
     cache_key: Option<ReadDigest>,
     limits: LiveLimits,
-) -> SharedResponse {
+) -> CoalescedResponse {
     let response = body::clone_unless_streamed(&relay.read_without_blocking(&read, cache_key).await?);
     // Counted once, regardless of the number of clients.
-    Ok(response.map(|response| response.map(|body| limits.force_reserve(body))))
+    Ok(response.map(|response| response.map(|body| limits.force_reserve_response(body))))
 }
 
 /// Returns the response to a blocking query. When this host stops, that is the current data.
-async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, NoResponse> {
-    let _counted = WaiterGuard::register(&agent.host.metrics.http.blocking_queries);
+async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, RelayError> {
+    let _counted = WaiterGaugeGuard::register(&agent.host.metrics.http.blocking_queries);
     let answered = async {
         let response = if read.wait_mode == WaitMode::BlockingCoalesced {
             coalesced_query(agent, read).await
@@ -286,7 +286,7 @@ async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> R
     tokio::select! {
         biased;
         response = answered => response,
-        () = overdue => Err(NoResponse::NoServer),
+        () = overdue => Err(RelayError::NoServer),
     }
 }
 
@@ -294,7 +294,7 @@ async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> R
 async fn coalesced_query(
     agent: &AgentNode,
     read: &BlockingOrCachedRead<'_>,
-) -> Option<Result<Response<Body>, NoResponse>> {
+) -> Option<Result<Response<Body>, RelayError>> {
     let relay = &agent.relay;
     let place = agent.coalescer.subscribe(
         read.forwarded.digest(),

@@ -6,9 +6,10 @@
 //!
 //! `routes` has the families of routes, and `proxy` the parts that only an agent uses. The other modules are the machinery of both.
 
-mod agent_contacts;
+mod agent_api;
 mod audited;
 mod change;
+mod cluster_info;
 mod config;
 mod context;
 mod filter;
@@ -25,7 +26,6 @@ mod route;
 mod router;
 mod routes;
 mod server;
-mod servers;
 mod validity;
 mod waiter;
 
@@ -37,7 +37,7 @@ pub use limits::{HttpLimits, LiveLimits};
 pub use protocol::client::PortKind;
 pub use proxy::pending::PendingChanges;
 pub use route::{
-    ErrorFormat, Method, Param, PathPattern, ReadParams, RequestBody, RequiredPermission, Route, WritesState,
+    ErrorFormat, Method, Param, PathPattern, ReadParamSupport, RequestBody, RequiredPermission, Route, WritesState,
 };
 pub use router::ROUTES;
-pub use server::{AdminSocketError, BecomeMember, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};
+pub use server::{AdminSocketError, BecomeMemberRequest, Listeners, TlsPort, bind_admin_socket, serve, serve_agent};

@@ -4,7 +4,7 @@
 //! that state. If permissions were revoked since then, the state machine refuses the change, and it is checked again. This also applies
 //! while access control is off, because this node may not know yet that it was switched on.
 
-use crate::acl::{AclResolver, Caller, Guard, Principal};
+use crate::acl::{AclGuard, AclResolver, Caller, Principal};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
 use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::client::Client;
@@ -118,13 +118,13 @@ pub(crate) fn required_permission(acl: RequiredPermission) -> Option<(Resource, 
 
 impl MemberContext {
     /// Returns the permissions of the client, as far as this node knows them.
-    pub(crate) fn acl_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    pub(crate) fn acl_guard(&self, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
         let view = self.cluster.consensus.state().view()?;
         Ok(self.cluster.acl.guard_for(request.caller, &view)?)
     }
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
-    pub(crate) async fn fresh_acl_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    pub(crate) async fn fresh_acl_guard(&self, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
         // An error may be due to a token that this node does not know yet.
         if let Ok(guard) = self.acl_guard(request)
             && guard.allows_all()
@@ -137,7 +137,7 @@ impl MemberContext {
 
     /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
     /// switched on since.
-    async fn acl_guard_via_leader(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
+    async fn acl_guard_via_leader(&self, route: &Route, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
         // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
         if route.writes_state == WritesState::No && !self.leader_contact().is_leader_known {
             return self.acl_guard(request);
@@ -149,7 +149,7 @@ impl MemberContext {
             Ok(permit) => Ok(self.cluster.acl.guard_for(request.caller, &self.cluster.consensus.view(&permit)?)?),
             // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
             // a leader.
-            Err(error) => Some(self.acl_guard(request)?).filter(Guard::allows_all).ok_or_else(|| error.into()),
+            Err(error) => Some(self.acl_guard(request)?).filter(AclGuard::allows_all).ok_or_else(|| error.into()),
         }
     }
 
@@ -196,7 +196,7 @@ impl MemberContext {
     }
 
     /// Checks the permission for the route as a whole.
-    fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &Guard) -> Result<(), ApiError> {
+    fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &AclGuard) -> Result<(), ApiError> {
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
@@ -204,7 +204,7 @@ impl MemberContext {
         }
         // Join tokens and restores could also be used to gain permissions later.
         if resource == Resource::Acl {
-            guard.require_acl(level)?;
+            guard.require_acl_permission(level)?;
         } else {
             guard.require(resource, name.as_bytes(), level)?;
         }
@@ -216,7 +216,7 @@ impl MemberContext {
     fn restrict_to_admins(
         &self,
         request: &ApiRequest<'_>,
-        guard: &Guard,
+        guard: &AclGuard,
         (resource, name): (Resource, &str),
     ) -> Result<(), ApiError> {
         if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.is_local_admin_only()? {
@@ -225,7 +225,7 @@ impl MemberContext {
         if guard.allows_all() {
             return Err(self.admin_only_error(request, "do this", "; or switch access control on"));
         }
-        Ok(guard.require_in_any_mode(resource, name.as_bytes(), Level::Write)?)
+        Ok(guard.require_even_in_watch_mode(resource, name.as_bytes(), Level::Write)?)
     }
 
     /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.
@@ -274,7 +274,7 @@ impl MemberContext {
             consensus,
             acl,
             caller: request.caller,
-            checks_at_apply: false,
+            must_hold_at_apply: false,
             origin,
             keep_history: KeepHistory::BestEffort,
         }
@@ -299,7 +299,7 @@ pub(crate) struct ClientProposer {
     acl: AclResolver,
     caller: Caller,
     /// Whether the conditions of `allows` must also hold when the change is applied, even for administrators.
-    checks_at_apply: bool,
+    must_hold_at_apply: bool,
     origin: ClientOrigin,
     /// Whether the history keeps the old values of keys.
     keep_history: KeepHistory,
@@ -348,8 +348,8 @@ impl ClientProposer {
     }
 
     /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
-    pub(crate) fn checked_at_apply(self) -> ClientProposer {
-        ClientProposer { checks_at_apply: true, ..self }
+    pub(crate) fn with_check_at_apply(self) -> ClientProposer {
+        ClientProposer { must_hold_at_apply: true, ..self }
     }
 
     /// Allows the change for any client, because the request contains its own proof.
@@ -361,23 +361,23 @@ impl ClientProposer {
     pub(crate) async fn propose<P: Proposal>(
         &self,
         proposal: &P,
-        allows: impl Fn(&Guard, &View) -> Result<(), ApiError>,
+        allows: impl Fn(&AclGuard, &View) -> Result<(), ApiError>,
     ) -> Result<Committed<P::Outcome>, ApiError> {
-        self.propose_grouped(proposal, true, allows).await
+        self.propose_with_grouping(proposal, true, allows).await
     }
 
     /// `may_share` allows the command to share its log entry with those of other clients, if it supports that.
-    pub(crate) async fn propose_grouped<P: Proposal, E: From<ApiError> + From<ProposeError>>(
+    pub(crate) async fn propose_with_grouping<P: Proposal, E: From<ApiError> + From<ProposeError>>(
         &self,
         proposal: &P,
         may_share: bool,
-        allows: impl Fn(&Guard, &View) -> Result<(), E>,
+        allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
         let mut judged = match self.consensus.state().acl_enforcement() {
-            AclEnforcement::Unsupported if !self.checks_at_apply && self.keep_history != KeepHistory::Required => {
-                return Ok(self.write(proposal, may_share).await?);
+            AclEnforcement::Unsupported if !self.must_hold_at_apply && self.keep_history != KeepHistory::Required => {
+                return Ok(self.submit_to_consensus(proposal, may_share).await?);
             }
-            AclEnforcement::Off { revocation_index } if !self.checks_at_apply => {
+            AclEnforcement::Off { revocation_index } if !self.must_hold_at_apply => {
                 Ok(Authorization { revocation_index, accessor: None })
             }
             _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
@@ -394,7 +394,7 @@ impl ClientProposer {
                 attribution: self.history_attribution(accessor),
                 proposal,
             };
-            let Committed { index, outcome } = self.write(&checked, may_share).await?;
+            let Committed { index, outcome } = self.submit_to_consensus(&checked, may_share).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
@@ -410,17 +410,21 @@ impl ClientProposer {
     fn authorize<E: From<ApiError>>(
         &self,
         view: &View,
-        allows: &impl Fn(&Guard, &View) -> Result<(), E>,
+        allows: &impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Authorization, E> {
         let guard = self.acl.guard_for(self.caller, view).map_err(ApiError::from)?;
-        if self.checks_at_apply || !guard.allows_all() {
+        if self.must_hold_at_apply || !guard.allows_all() {
             allows(&guard, view)?;
         }
         let revocation_index = view.revocation_index().map_err(ApiError::from)?;
         Ok(Authorization { revocation_index, accessor: guard.accessor() })
     }
 
-    async fn write<P: Proposal>(&self, proposal: &P, may_share: bool) -> Result<Committed<P::Outcome>, ProposeError> {
+    async fn submit_to_consensus<P: Proposal>(
+        &self,
+        proposal: &P,
+        may_share: bool,
+    ) -> Result<Committed<P::Outcome>, ProposeError> {
         if may_share {
             self.consensus.propose(proposal).await
         } else {

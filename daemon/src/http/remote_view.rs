@@ -1,10 +1,11 @@
 //! An agent answers requests about itself from its own rows, and asks a server for everything else.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::go_format::object;
+use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::http::context::{AgentNode, ApiRequest};
 use crate::http::forward::no_leader_error;
-use crate::http::local_view::members::{agent_member, agent_self, require_failed};
+use crate::http::local_view::members::{agent_member, assemble_agent_self, require_failed_host};
 use crate::http::local_view::permissions::PermissionChecker;
 use crate::http::permissions::{self, admin_only_error, required_permission};
 use crate::http::protocol::client::Client;
@@ -12,7 +13,6 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::route::Route;
 use crate::http::routes::cluster::membership::{NODE_BODY_LIMIT, removed_agent_response};
-use crate::http::servers::{AgentContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
@@ -39,9 +39,9 @@ const RELOAD_PATH: &str = "/v1/agent/reload";
 
 impl AgentNode {
     /// Returns the parts for handlers of requests about this host.
-    pub(crate) fn agent_context(&self) -> AgentContext<'_> {
+    pub(crate) fn agent_api_context(&self) -> AgentApiContext<'_> {
         let AgentNode { host, host_checks, workers, stop, .. } = self;
-        AgentContext { host, host_checks, servers: self, workers, stop }
+        AgentApiContext { host, host_checks, servers: self, workers, stop }
     }
 
     /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
@@ -59,7 +59,7 @@ impl AgentNode {
                 }
                 return Err(admin_only_error(&self.host, "do this", "; or switch access control on"));
             }
-            return Ok(guard.require_in_any_mode(resource, name.as_bytes(), level)?);
+            return Ok(guard.require_even_in_watch_mode(resource, name.as_bytes(), level)?);
         }
         Ok(guard.require(resource, name.as_bytes(), level)?)
     }
@@ -70,12 +70,12 @@ impl AgentNode {
     }
 
     /// Returns what the client may do. `age_max`: how old the response of a server may be.
-    async fn acl_guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Guard, ApiError> {
+    async fn acl_guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<AclGuard, ApiError> {
         if matches!(request.client, Client::AdminSocket(_)) {
-            return Ok(Guard::ALLOW_ALL);
+            return Ok(AclGuard::ALLOW_ALL);
         }
         let permissions = self.permissions_of(request, age_max).await?;
-        Ok(Guard::for_agent_client(&permissions, &self.permissions.unreported_refusals, self.host.clock))
+        Ok(AclGuard::for_agent_client(&permissions, &self.permissions.unreported_refusals, self.host.clock))
     }
 
     /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the permissions of the client
@@ -118,7 +118,7 @@ impl AgentNode {
         let revoked = self.upstream.revocation_index();
         let known = self.permissions.get(who, revoked, self.host.clock.wall().as_millis());
         if let Some((permissions, age)) = &known
-            && (*age <= age_max || self.upstream.is_cut_off())
+            && (*age <= age_max || self.upstream.is_leader_unreachable())
         {
             return Ok(Arc::clone(permissions));
         }
@@ -135,7 +135,7 @@ impl AgentNode {
                 Err(ApiError::UnknownToken)
             }
             // A busy server has not judged the token, which may have been deleted since.
-            Ok(_) if !self.upstream.is_cut_off() => Err(no_leader_error(began.elapsed())),
+            Ok(_) if !self.upstream.is_leader_unreachable() => Err(no_leader_error(began.elapsed())),
             Ok(_) | Err(_) => known.map(|(permissions, _)| permissions).ok_or_else(|| no_leader_error(began.elapsed())),
         }
     }
@@ -155,7 +155,7 @@ impl AgentNode {
             question.headers_mut().insert(TOKEN, token);
         }
         let began = Instant::now();
-        let response = self.upstream.with_wait(Duration::ZERO).send_internal(question).await;
+        let response = self.upstream.with_server_wait_timeout(Duration::ZERO).send_own_request(question).await;
         response.map_err(|_no_response| no_leader_error(began.elapsed()))
     }
 
@@ -170,7 +170,7 @@ impl AgentNode {
         let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
         let server = BTreeMap::from([("server".to_owned(), "false".to_owned())]);
         let stats = BTreeMap::from([("consul".to_owned(), server)]);
-        Ok(agent_self(&self.host, false, member, stats, &node))
+        Ok(assemble_agent_self(&self.host, false, member, stats, &node))
     }
 
     /// Removes this host from the cluster. Its process stops when it learns of that.
@@ -189,11 +189,11 @@ impl AgentNode {
 }
 
 impl ServerApi for AgentNode {
-    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard> {
         Box::pin(self.acl_guard(request, PERMISSIONS_AGE_MAX))
     }
 
-    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard> {
         Box::pin(self.acl_guard(request, Duration::ZERO))
     }
 
@@ -243,7 +243,7 @@ impl ServerApi for AgentNode {
             let (path, body) = match member {
                 Some(name) => {
                     // The route for operators also removes a host that is alive.
-                    require_failed(&self.members(request).await?, name)?;
+                    require_failed_host(&self.members(request).await?, name)?;
                     let removal = MembershipRequest { node: Some(name.to_owned()), ..MembershipRequest::default() };
                     ("/v1/cluster/remove", serde_json::to_vec(&removal).expect("a request is JSON"))
                 }
@@ -279,7 +279,7 @@ fn error_for_status(response: Response<Bytes>) -> Result<Response<Bytes>, ApiErr
             ApiError::DeniedByServer { text, missing_permission }
         }
         StatusCode::CONFLICT => ApiError::conflict(text),
-        _other => ApiError::refused_500(text),
+        _other => ApiError::refused_with_500(text),
     })
 }
 

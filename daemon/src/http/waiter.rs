@@ -3,16 +3,16 @@
 use crate::metrics::Gauge;
 
 /// A waiting task, which is counted until this value is dropped.
-pub(crate) struct WaiterGuard<'g>(&'g Gauge);
+pub(crate) struct WaiterGaugeGuard<'g>(&'g Gauge);
 
-impl<'g> WaiterGuard<'g> {
-    pub(crate) fn register(waiting: &'g Gauge) -> WaiterGuard<'g> {
+impl<'g> WaiterGaugeGuard<'g> {
+    pub(crate) fn register(waiting: &'g Gauge) -> WaiterGaugeGuard<'g> {
         waiting.inc();
-        WaiterGuard(waiting)
+        WaiterGaugeGuard(waiting)
     }
 }
 
-impl Drop for WaiterGuard<'_> {
+impl Drop for WaiterGaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }

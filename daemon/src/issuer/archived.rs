@@ -3,7 +3,7 @@
 //! Nodes that have the sealing key of that time keep the old signing keys. Otherwise new keys are made, and tokens that the old keys signed
 //! are still accepted.
 
-use super::keys::{Key, KeySet, NewKey, Stage};
+use super::keys::{KeySet, NewKey, SigningKeyStage, StoredSigningKey};
 use super::records::{TENANTS_KEY, client_record_key, clients_in, damaged_record_error, key_set_record_key};
 use super::signer::sealing_purpose;
 use super::tenants::{Tenant, Tenants};
@@ -20,7 +20,7 @@ impl Issuer {
     /// Returns the tenants of an archive that this cluster does not know. A tenant that was deleted here stays deleted.
     pub fn missing_tenants(&self, archive: &Store) -> Result<Vec<Tenant>, StateError> {
         let archived = read_archived_tenants(&archive.view()?)?;
-        let known = self.inner.records.tenants()?;
+        let known = self.inner.tenant_store.tenants()?;
         Ok(archived.list.into_iter().filter(|tenant| known.with_tenant(tenant.clone()).is_ok()).collect())
     }
 
@@ -41,15 +41,15 @@ impl Issuer {
             let name = &tenant.name;
             let (old, clients) = {
                 let view = archive.view()?;
-                (self.inner.records.keys_in(&view, name)?, clients_in(&view, name)?)
+                (self.inner.tenant_store.keys_in(&view, name)?, clients_in(&view, name)?)
             };
             let keys = self.reseal_keys(name, &old, (archive, cluster_id)).await?;
-            self.inner.records.update_record(&key_set_record_key(name), |_, _| Ok(keys.encode())).await?;
+            self.inner.tenant_store.update_record(&key_set_record_key(name), |_, _| Ok(keys.encode())).await?;
             for (id, client) in &clients {
-                self.inner.records.update_record(&client_record_key(name, id), |_, _| Ok(client.encode())).await?;
+                self.inner.tenant_store.update_record(&client_record_key(name, id), |_, _| Ok(client.encode())).await?;
             }
             self.inner
-                .records
+                .tenant_store
                 .change_tenants(|tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict))
                 .await?;
             tracing::info!(
@@ -74,9 +74,9 @@ impl Issuer {
         for key in old.keys() {
             let purpose = sealing_purpose(tenant, &key.modulus);
             let opened = match key.stage {
-                Stage::Retired => None,
-                Stage::Active | Stage::Next => {
-                    Some(vault.open_archived((&archive.view()?, cluster_id), &key.sealed_private_key, &purpose))
+                SigningKeyStage::Retired => None,
+                SigningKeyStage::Active | SigningKeyStage::Next => {
+                    Some(vault.unseal_archived((&archive.view()?, cluster_id), &key.sealed_private_key, &purpose))
                 }
             };
             let sealed_private_key = match opened {
@@ -96,7 +96,7 @@ impl Issuer {
                     return Ok(old.with_lost_keys_replaced(fresh, self.now_ms()));
                 }
             };
-            keys.push(Key { sealed_private_key, ..key.clone() });
+            keys.push(StoredSigningKey { sealed_private_key, ..key.clone() });
         }
         Ok(KeySet::from_sorted(keys))
     }

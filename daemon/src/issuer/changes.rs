@@ -48,12 +48,12 @@ impl Issuer {
             .map_err(IssuerError::InvalidRequest)?;
         let with = |tenants: &Tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict);
         {
-            let view = self.inner.records.consistent_view().await?;
-            with(&*self.inner.records.tenants_in(&view)?)?;
+            let view = self.inner.tenant_store.consistent_view().await?;
+            with(&*self.inner.tenant_store.tenants_in(&view)?)?;
         }
         // The keys are written before the tenant, so that no reader finds a tenant without keys.
         self.rotate(new.name, RotationReason::NewTenant).await?;
-        self.inner.records.change_tenants(with).await
+        self.inner.tenant_store.change_tenants(with).await
     }
 
     /// Sets how long tokens of this tenant are valid. It applies to new tokens.
@@ -62,7 +62,7 @@ impl Issuer {
             tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;
             tenants.with_lifetime(name, lifetime).map_err(IssuerError::InvalidRequest)
         };
-        self.inner.records.change_tenants(with_life).await
+        self.inner.tenant_store.change_tenants(with_life).await
     }
 
     /// Deletes a tenant with its keys and clients. Its name cannot be used again.
@@ -72,16 +72,16 @@ impl Issuer {
             tenants.without_tenant(name).map_err(IssuerError::Conflict)
         };
         let clients = {
-            let view = self.inner.records.consistent_view().await?;
-            drop(without(&*self.inner.records.tenants_in(&view)?)?);
+            let view = self.inner.tenant_store.consistent_view().await?;
+            drop(without(&*self.inner.tenant_store.tenants_in(&view)?)?);
             clients_in(&view, name)?
         };
         // The tenant itself is deleted last, so that an interrupted deletion can be repeated.
-        self.inner.records.update_record(&key_set_record_key(name), |_, _| Ok(Vec::new())).await?;
+        self.inner.tenant_store.update_record(&key_set_record_key(name), |_, _| Ok(Vec::new())).await?;
         for (id, _) in clients {
-            self.inner.records.update_record(&client_record_key(name, &id), |_, _| Ok(Vec::new())).await?;
+            self.inner.tenant_store.update_record(&client_record_key(name, &id), |_, _| Ok(Vec::new())).await?;
         }
-        self.inner.records.change_tenants(without).await
+        self.inner.tenant_store.change_tenants(without).await
     }
 
     /// Adds a client; `secret` is the hash of its first secret.
@@ -98,7 +98,7 @@ impl Issuer {
         let client =
             client.and_then(|client| client.validate(id).map(|()| client)).map_err(IssuerError::InvalidRequest)?;
         let create = |view: &View, before: &[u8]| {
-            self.inner.records.tenant_in(view, tenant)?;
+            self.inner.tenant_store.tenant_in(view, tenant)?;
             let is_gone = before.is_empty() && view.cluster_record(client_record_key(tenant, id).as_bytes())?.is_some();
             if is_gone || !before.is_empty() {
                 let was = if is_gone {
@@ -114,7 +114,7 @@ impl Issuer {
             }
             Ok(client.encode())
         };
-        self.inner.records.update_record(&client_record_key(tenant, id), create).await
+        self.inner.tenant_store.update_record(&client_record_key(tenant, id), create).await
     }
 
     async fn change_client(
@@ -124,13 +124,13 @@ impl Issuer {
         change: impl Fn(Client) -> Result<Client, IssuerError>,
     ) -> Result<(), IssuerError> {
         let changed = |view: &View, before: &[u8]| {
-            self.inner.records.tenant_in(view, tenant)?;
+            self.inner.tenant_store.tenant_in(view, tenant)?;
             let client = Client::decode(before)
                 .map_err(damaged_record_error)?
                 .ok_or_else(|| unknown_client_error(tenant, id))?;
             Ok(change(client)?.encode())
         };
-        self.inner.records.update_record(&client_record_key(tenant, id), changed).await
+        self.inner.tenant_store.update_record(&client_record_key(tenant, id), changed).await
     }
 
     /// Changes a client's audiences, its scopes, or whether it is enabled.
@@ -157,7 +157,7 @@ impl Issuer {
 
     /// Deletes a client. Its name cannot be used again.
     pub async fn delete_client(&self, tenant: &str, id: &str) -> Result<(), IssuerError> {
-        drop(self.inner.records.client(tenant, id).await?);
-        self.inner.records.update_record(&client_record_key(tenant, id), |_, _| Ok(Vec::new())).await
+        drop(self.inner.tenant_store.client(tenant, id).await?);
+        self.inner.tenant_store.update_record(&client_record_key(tenant, id), |_, _| Ok(Vec::new())).await
     }
 }

@@ -11,7 +11,7 @@ const AUDIENCES_MAX: usize = 32;
 const AUDIENCE_BYTES_MAX: usize = 255;
 const SCOPES_MAX: usize = 100;
 /// Length of all scopes together: every token contains them, and servers limit the length of headers.
-const SCOPES_BYTES_MAX: usize = 2_048;
+const ALL_SCOPES_BYTES_MAX: usize = 2_048;
 
 /// A secret of a client, stored as its SHA-256 hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,9 +58,9 @@ impl Client {
             return Err(format!("{wrong:?} is not a scope: a word without spaces, quotes and backslashes"));
         }
         let bytes: usize = self.scopes.iter().map(|scope| scope.len() + 1).sum();
-        if self.scopes.len() > SCOPES_MAX || bytes > SCOPES_BYTES_MAX {
+        if self.scopes.len() > SCOPES_MAX || bytes > ALL_SCOPES_BYTES_MAX {
             return Err(format!(
-                "a client has at most {SCOPES_MAX} scopes with {SCOPES_BYTES_MAX} characters together"
+                "a client has at most {SCOPES_MAX} scopes with {ALL_SCOPES_BYTES_MAX} characters together"
             ));
         }
         Ok(())
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_an_audience_and_scopes_that_fit_into_a_header() {
+    fn a_client_needs_an_audience_and_well_formed_scopes_within_the_size_limit() {
         let with = |audiences: &[&str], scopes: &[&str]| {
             let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
             Client { audiences: texts(audiences), scopes: texts(scopes), ..client() }.validate("web")
@@ -119,13 +119,13 @@ mod tests {
         {
             assert!(with(audiences, scopes).is_err(), "{audiences:?} {scopes:?}");
         }
-        let long = "s".repeat(SCOPES_BYTES_MAX);
+        let long = "s".repeat(ALL_SCOPES_BYTES_MAX);
         assert!(with(&["a"], &[&long]).is_err() && with(&["a"], &[&long[1..]]).is_ok());
         assert!(client().validate("Web").is_err());
     }
 
     #[test]
-    fn one_secret_stays_valid_during_a_rotation() {
+    fn a_client_has_at_most_two_secrets_and_keeps_the_newest_after_a_rotation() {
         let secret = |byte| HashedSecret { hash: [byte; 32], created_ms: 7 };
         let one = client().with_secret(secret(1)).unwrap();
         let two = one.with_secret(secret(2)).unwrap();

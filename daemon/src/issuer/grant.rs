@@ -4,7 +4,7 @@
 //! leader's lease is over.
 
 use super::clients::Client;
-use super::keys::Key;
+use super::keys::StoredSigningKey;
 use super::message::{GrantError, IssuedToken, MemberRequest, MemberResponse, TokenRequest, call_leader};
 use super::signer::SigningError;
 use super::tenants::Tenant;
@@ -22,7 +22,7 @@ use uuid::Uuid;
 const BACKDATE_MARGIN: Duration = Duration::from_secs(30);
 
 /// Delay before a wrong secret is answered, after many others. Each connection waits for its response, and their number is bounded.
-const THROTTLE_DELAY: Duration = Duration::from_secs(1);
+const WRONG_SECRET_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 struct Claims<'c> {
@@ -51,7 +51,7 @@ enum Audience<'c> {
 #[derive(Debug)]
 struct CheckedTokenRequest {
     tenant: Tenant,
-    key: Key,
+    key: StoredSigningKey,
     scopes: Vec<String>,
     audiences: Vec<String>,
 }
@@ -87,14 +87,14 @@ impl Issuer {
             let may_try = attempts().may_try(&origin, now);
             if may_try {
                 let what = origin.1.clone();
-                let is_slowed = attempts().failed(origin, now);
+                let is_slowed = attempts().record_failure(origin, now);
                 self.record_refusal(from, what, is_slowed);
             } else {
-                tokio::time::sleep(THROTTLE_DELAY).await;
+                tokio::time::sleep(WRONG_SECRET_DELAY).await;
                 issued = Err(GrantError::TooManyWrongSecrets);
             }
         }
-        self.inner.metrics.token_requests(match &issued {
+        self.inner.metrics.count_token_request(match &issued {
             Ok(_) => IssuerMetric::Issued,
             Err(GrantError::InvalidClient) => IssuerMetric::Client,
             Err(GrantError::ScopeNotAllowed(_)) => IssuerMetric::Scope,
@@ -146,17 +146,17 @@ impl Issuer {
         grant: &TokenRequest,
     ) -> Result<Result<IssuedToken, GrantError>, IssuerError> {
         let CheckedTokenRequest { tenant, key, scopes, audiences } = {
-            let view = self.inner.records.consistent_view().await?;
-            let tenant = match self.inner.records.tenant_in(&view, &grant.tenant) {
+            let view = self.inner.tenant_store.consistent_view().await?;
+            let tenant = match self.inner.tenant_store.tenant_in(&view, &grant.tenant) {
                 Err(IssuerError::NotFound(_)) => return Ok(Err(GrantError::InvalidClient)),
                 found => found?,
             };
-            let client = self.inner.records.client_in(&view, &tenant.name, &grant.client)?;
+            let client = self.inner.tenant_store.client_in(&view, &tenant.name, &grant.client)?;
             let (scopes, audiences) = match authorize_request(client, grant) {
                 Ok(allowed) => allowed,
                 Err(why) => return Ok(Err(why)),
             };
-            let keys = self.inner.records.keys_in(&view, &tenant.name)?;
+            let keys = self.inner.tenant_store.keys_in(&view, &tenant.name)?;
             let Some(key) = keys.active().cloned() else {
                 return Ok(Err(unavailable_error(&SigningError::NoKey)));
             };
@@ -190,15 +190,15 @@ impl Issuer {
 #[cfg(test)]
 mod tests {
     use super::super::clients::HashedSecret;
+    use super::super::key_pair;
     use super::super::keys::{KeySet, NewKey};
-    use super::super::pair;
     use super::*;
 
     fn texts(all: &[&str]) -> Vec<String> {
         all.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    fn grant(secret: u8, scopes: Option<&[&str]>, audiences: &[&str]) -> TokenRequest {
+    fn token_request(secret: u8, scopes: Option<&[&str]>, audiences: &[&str]) -> TokenRequest {
         let (tenant, client) = ("acme".to_owned(), "web".to_owned());
         TokenRequest {
             tenant,
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_gets_only_the_claims_that_it_may_have() {
+    fn a_client_is_granted_only_its_allowed_scopes_and_audiences() {
         let client = Client {
             audiences: texts(&["orders", "stock"]),
             scopes: texts(&["read", "write"]),
@@ -219,27 +219,27 @@ mod tests {
             created_ms: 0,
         };
         let ask = |grant: &TokenRequest| authorize_request(Some(client.clone()), grant);
-        assert_eq!(ask(&grant(1, None, &[])), Ok((texts(&["read", "write"]), texts(&["orders"]))));
-        assert_eq!(ask(&grant(2, Some(&["read"]), &["stock"])), Ok((texts(&["read"]), texts(&["stock"]))));
-        assert_eq!(ask(&grant(2, Some(&["admin"]), &[])), Err(GrantError::ScopeNotAllowed("admin".to_owned())));
-        assert_eq!(ask(&grant(2, None, &["other"])), Err(GrantError::AudienceNotAllowed("other".to_owned())));
-        assert_eq!(ask(&grant(3, None, &[])), Err(GrantError::InvalidClient));
+        assert_eq!(ask(&token_request(1, None, &[])), Ok((texts(&["read", "write"]), texts(&["orders"]))));
+        assert_eq!(ask(&token_request(2, Some(&["read"]), &["stock"])), Ok((texts(&["read"]), texts(&["stock"]))));
+        assert_eq!(ask(&token_request(2, Some(&["admin"]), &[])), Err(GrantError::ScopeNotAllowed("admin".to_owned())));
+        assert_eq!(ask(&token_request(2, None, &["other"])), Err(GrantError::AudienceNotAllowed("other".to_owned())));
+        assert_eq!(ask(&token_request(3, None, &[])), Err(GrantError::InvalidClient));
         let disabled = Client { is_enabled: false, ..client.clone() };
-        assert_eq!(authorize_request(Some(disabled), &grant(1, None, &[])), Err(GrantError::InvalidClient));
-        assert_eq!(authorize_request(None, &grant(1, None, &[])), Err(GrantError::InvalidClient));
+        assert_eq!(authorize_request(Some(disabled), &token_request(1, None, &[])), Err(GrantError::InvalidClient));
+        assert_eq!(authorize_request(None, &token_request(1, None, &[])), Err(GrantError::InvalidClient));
     }
 
     #[test]
     fn signatures_of_a_generated_key_are_verified_by_its_public_key() {
-        use crate::jwt::{self, PublicKeys, Requirements};
-        let pair = pair::generate().unwrap();
+        use crate::jwt::{self, JwtRequirements, PublicKeys};
+        let pair = key_pair::generate().unwrap();
         let fresh = NewKey { modulus_and_exponent: pair.modulus_and_exponent, sealed_private_key: Vec::new() };
         let keys = KeySet::new(1, [fresh.clone(), fresh], 0);
-        let signing = pair::parse_private_key(&pair.private_key).unwrap();
+        let signing = key_pair::parse_private_key(&pair.private_key).unwrap();
         let claims = serde_json::json!({ "iss": "https://i", "aud": "orders", "exp": 4_000_000_000_u64 });
         let token = signing.sign(&keys.active().unwrap().id(), &claims).unwrap();
         let public = PublicKeys::from_jwks(keys.to_jwks().as_bytes()).unwrap();
-        let expected = Requirements { audiences: texts(&["orders"]), ..Requirements::default() };
+        let expected = JwtRequirements { audiences: texts(&["orders"]), ..JwtRequirements::default() };
         assert_eq!(jwt::verify(&token, &public, &expected).unwrap()["iss"], "https://i");
     }
 }

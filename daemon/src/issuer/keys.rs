@@ -14,13 +14,13 @@ const RECORD_VERSION: u8 = 1;
 /// How long one key signs. The next key is published for as long before it signs.
 pub(super) const ROTATION_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a retired key stays published: longer than any token is valid.
-const RETIRED_RETENTION: Duration = Duration::from_secs(25 * 3600);
+const RETIRED_KEY_RETENTION: Duration = Duration::from_secs(25 * 3600);
 /// How long a new key is published before it may sign. Verifiers fetch the keys at least this often.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3600);
 
 /// The stage in the life of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum SigningKeyStage {
     /// The key is published, so that verifiers learn it, but signs nothing yet.
     Next,
     /// The key signs new tokens.
@@ -31,10 +31,10 @@ pub enum Stage {
 
 /// A signing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Key {
+pub struct StoredSigningKey {
     /// Sequence number, from 1.
     pub sequence_number: u64,
-    pub stage: Stage,
+    pub stage: SigningKeyStage,
     /// When the key entered its stage.
     pub stage_since_ms: u64,
     /// Modulus, big-endian.
@@ -44,8 +44,8 @@ pub struct Key {
     pub(super) sealed_private_key: Vec<u8>,
 }
 
-variants!(Stage { 1 => Active, 2 => Next, 3 => Retired });
-fields!(Key { sequence_number, stage, stage_since_ms, modulus, exponent, sealed_private_key });
+variants!(SigningKeyStage { 1 => Active, 2 => Next, 3 => Retired });
+fields!(StoredSigningKey { sequence_number, stage, stage_since_ms, modulus, exponent, sealed_private_key });
 
 /// A new key that is not part of a set yet: its public numbers and its sealed private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(super) struct NewKey {
 
 /// The keys of a tenant, in the order of their numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct KeySet(Vec<Key>);
+pub struct KeySet(Vec<StoredSigningKey>);
 
 /// A key in the format that verifiers read (RFC 7517).
 #[derive(Serialize)]
@@ -70,7 +70,7 @@ struct Jwk {
     e: String,
 }
 
-impl Key {
+impl StoredSigningKey {
     /// Returns the key id that tokens name: the thumbprint of RFC 7638.
     pub fn id(&self) -> String {
         let (e, n) = (URL_SAFE_NO_PAD.encode(&self.exponent), URL_SAFE_NO_PAD.encode(&self.modulus));
@@ -82,49 +82,51 @@ impl KeySet {
     /// Creates the keys of a new tenant, or of one whose keys were stolen: the first key signs at once.
     pub(super) fn new(first: u64, [active, next]: [NewKey; 2], now_ms: u64) -> KeySet {
         KeySet(vec![
-            key_in_stage(first, Stage::Active, active, now_ms),
-            key_in_stage(first + 1, Stage::Next, next, now_ms),
+            key_in_stage(first, SigningKeyStage::Active, active, now_ms),
+            key_in_stage(first + 1, SigningKeyStage::Next, next, now_ms),
         ])
     }
 
     /// Creates a set from keys that are in the order of their numbers.
-    pub(super) fn from_sorted(keys: Vec<Key>) -> KeySet {
+    pub(super) fn from_sorted(keys: Vec<StoredSigningKey>) -> KeySet {
         KeySet(keys)
     }
 
-    pub fn keys(&self) -> &[Key] {
+    pub fn keys(&self) -> &[StoredSigningKey] {
         &self.0
     }
 
     /// Returns the key that signs.
-    pub fn active(&self) -> Option<&Key> {
-        self.0.iter().find(|key| key.stage == Stage::Active)
+    pub fn active(&self) -> Option<&StoredSigningKey> {
+        self.0.iter().find(|key| key.stage == SigningKeyStage::Active)
     }
 
     /// Returns the number for a new key.
-    pub(super) fn next_number(&self) -> u64 {
+    pub(super) fn next_sequence_number(&self) -> u64 {
         self.0.iter().map(|key| key.sequence_number).max().unwrap_or(0) + 1
     }
 
     /// Returns the keys after a rotation: the next key signs from now on, and `fresh` becomes the next key.
     pub(super) fn rotated(&self, fresh: NewKey, now_ms: u64) -> KeySet {
-        let number = self.next_number();
-        let mut keys: Vec<Key> = self.0.iter().map(|key| key.to_next_stage(now_ms)).collect();
-        keys.push(key_in_stage(number, Stage::Next, fresh, now_ms));
+        let number = self.next_sequence_number();
+        let mut keys: Vec<StoredSigningKey> = self.0.iter().map(|key| key.to_next_stage(now_ms)).collect();
+        keys.push(key_in_stage(number, SigningKeyStage::Next, fresh, now_ms));
         KeySet(keys)
     }
 
     /// Returns the keys after both were replaced because no node can open the old ones. Tokens that the old keys signed are still accepted.
     pub(super) fn with_lost_keys_replaced(&self, fresh: [NewKey; 2], now_ms: u64) -> KeySet {
-        let mut keys: Vec<Key> = self.0.iter().map(|key| key.to_retired(now_ms)).collect();
-        keys.extend(KeySet::new(self.next_number(), fresh, now_ms).0);
+        let mut keys: Vec<StoredSigningKey> = self.0.iter().map(|key| key.to_retired(now_ms)).collect();
+        keys.extend(KeySet::new(self.next_sequence_number(), fresh, now_ms).0);
         KeySet(keys)
     }
 
     /// Returns the keys without those whose tokens have all expired; `None`: no key is that old.
     pub(super) fn without_expired(&self, now_ms: u64) -> Option<KeySet> {
-        let is_kept = |key: &&Key| key.stage != Stage::Retired || key.time_in_stage(now_ms) < RETIRED_RETENTION;
-        let kept: Vec<Key> = self.0.iter().filter(is_kept).cloned().collect();
+        let is_kept = |key: &&StoredSigningKey| {
+            key.stage != SigningKeyStage::Retired || key.time_in_stage(now_ms) < RETIRED_KEY_RETENTION
+        };
+        let kept: Vec<StoredSigningKey> = self.0.iter().filter(is_kept).cloned().collect();
         (kept.len() < self.0.len()).then_some(KeySet(kept))
     }
 
@@ -134,16 +136,16 @@ impl KeySet {
     }
 
     /// Returns how long the next key must still wait, because verifiers may have fetched the keys before it was published.
-    pub(super) fn propagation_left(&self, now_ms: u64) -> Option<Duration> {
+    pub(super) fn propagation_time_left(&self, now_ms: u64) -> Option<Duration> {
         // Before the first rotation, verifiers have no older set of keys.
-        let is_first = self.0.iter().all(|key| key.stage != Stage::Retired);
-        let next = self.0.iter().find(|key| key.stage == Stage::Next).filter(|_| !is_first)?;
+        let is_first = self.0.iter().all(|key| key.stage != SigningKeyStage::Retired);
+        let next = self.0.iter().find(|key| key.stage == SigningKeyStage::Next).filter(|_| !is_first)?;
         PROPAGATION_DELAY.checked_sub(next.time_in_stage(now_ms)).filter(|left| !left.is_zero())
     }
 
     /// Returns the key set that verifiers fetch (JWKS).
     pub fn to_jwks(&self) -> String {
-        let jwk = |key: &Key| Jwk {
+        let jwk = |key: &StoredSigningKey| Jwk {
             kty: "RSA",
             purpose: "sig",
             alg: "RS256",
@@ -168,31 +170,36 @@ impl KeySet {
     }
 }
 
-impl Key {
+impl StoredSigningKey {
     fn time_in_stage(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.stage_since_ms))
     }
 
-    fn to_retired(&self, now_ms: u64) -> Key {
+    fn to_retired(&self, now_ms: u64) -> StoredSigningKey {
         match self.stage {
-            Stage::Retired => self.clone(),
-            Stage::Active | Stage::Next => {
-                Key { stage: Stage::Retired, stage_since_ms: now_ms, sealed_private_key: Vec::new(), ..self.clone() }
-            }
+            SigningKeyStage::Retired => self.clone(),
+            SigningKeyStage::Active | SigningKeyStage::Next => StoredSigningKey {
+                stage: SigningKeyStage::Retired,
+                stage_since_ms: now_ms,
+                sealed_private_key: Vec::new(),
+                ..self.clone()
+            },
         }
     }
 
-    fn to_next_stage(&self, now_ms: u64) -> Key {
+    fn to_next_stage(&self, now_ms: u64) -> StoredSigningKey {
         match self.stage {
-            Stage::Next => Key { stage: Stage::Active, stage_since_ms: now_ms, ..self.clone() },
-            Stage::Active | Stage::Retired => self.to_retired(now_ms),
+            SigningKeyStage::Next => {
+                StoredSigningKey { stage: SigningKeyStage::Active, stage_since_ms: now_ms, ..self.clone() }
+            }
+            SigningKeyStage::Active | SigningKeyStage::Retired => self.to_retired(now_ms),
         }
     }
 }
 
-fn key_in_stage(sequence_number: u64, stage: Stage, fresh: NewKey, now_ms: u64) -> Key {
+fn key_in_stage(sequence_number: u64, stage: SigningKeyStage, fresh: NewKey, now_ms: u64) -> StoredSigningKey {
     let NewKey { modulus_and_exponent: (modulus, exponent), sealed_private_key } = fresh;
-    Key { sequence_number, stage, stage_since_ms: now_ms, modulus, exponent, sealed_private_key }
+    StoredSigningKey { sequence_number, stage, stage_since_ms: now_ms, modulus, exponent, sealed_private_key }
 }
 
 #[cfg(test)]
@@ -206,36 +213,44 @@ mod tests {
         NewKey { modulus_and_exponent: (vec![byte; 4], vec![1, 0, 1]), sealed_private_key: vec![byte, 9] }
     }
 
-    fn stages(keys: &KeySet) -> Vec<(u64, Stage)> {
+    fn stages(keys: &KeySet) -> Vec<(u64, SigningKeyStage)> {
         keys.keys().iter().map(|key| (key.sequence_number, key.stage)).collect()
     }
 
     #[test]
-    fn a_key_is_published_one_rotation_before_it_signs_and_a_day_after() {
+    fn a_key_is_published_from_one_rotation_before_it_signs_until_a_day_after_it_retires() {
         let first = KeySet::new(1, [new_key(1), new_key(2)], DAY_MS);
-        assert_eq!(stages(&first), [(1, Stage::Active), (2, Stage::Next)]);
+        assert_eq!(stages(&first), [(1, SigningKeyStage::Active), (2, SigningKeyStage::Next)]);
         assert_eq!(
             (first.rotation_overdue_by(30 * DAY_MS), first.rotation_overdue_by(31 * DAY_MS)),
             (None, Some(Duration::ZERO))
         );
         let second = first.rotated(new_key(3), 31 * DAY_MS);
-        assert_eq!(stages(&second), [(1, Stage::Retired), (2, Stage::Active), (3, Stage::Next)]);
+        assert_eq!(
+            stages(&second),
+            [(1, SigningKeyStage::Retired), (2, SigningKeyStage::Active), (3, SigningKeyStage::Next)]
+        );
         assert_eq!(second.keys()[0].sealed_private_key, b"", "what signs no more is not kept");
         assert_eq!(second.rotation_overdue_by(60 * DAY_MS), None);
-        assert_eq!((first.propagation_left(DAY_MS), second.propagation_left(32 * DAY_MS)), (None, None));
-        assert_eq!(second.propagation_left(31 * DAY_MS + 600_000), Some(Duration::from_secs(3000)));
+        assert_eq!((first.propagation_time_left(DAY_MS), second.propagation_time_left(32 * DAY_MS)), (None, None));
+        assert_eq!(second.propagation_time_left(31 * DAY_MS + 600_000), Some(Duration::from_secs(3000)));
         assert_eq!(second.without_expired(32 * DAY_MS), None);
         let third = second.without_expired(33 * DAY_MS).unwrap();
-        assert_eq!(stages(&third), [(2, Stage::Active), (3, Stage::Next)]);
+        assert_eq!(stages(&third), [(2, SigningKeyStage::Active), (3, SigningKeyStage::Next)]);
         // A clock that was set back makes no rotation due.
         assert_eq!((second.rotation_overdue_by(0), second.without_expired(0)), (None, None));
     }
 
     #[test]
-    fn lost_keys_are_replaced_and_still_verify() {
+    fn lost_signing_keys_are_replaced_and_their_public_keys_stay_published() {
         let lost = KeySet::new(1, [new_key(1), new_key(2)], DAY_MS)
             .with_lost_keys_replaced([new_key(3), new_key(4)], 2 * DAY_MS);
-        let expected = [(1, Stage::Retired), (2, Stage::Retired), (3, Stage::Active), (4, Stage::Next)];
+        let expected = [
+            (1, SigningKeyStage::Retired),
+            (2, SigningKeyStage::Retired),
+            (3, SigningKeyStage::Active),
+            (4, SigningKeyStage::Next),
+        ];
         assert_eq!(stages(&lost), expected);
         assert_eq!(lost.keys().iter().filter(|key| !key.sealed_private_key.is_empty()).count(), 2);
     }
@@ -252,10 +267,15 @@ mod tests {
 
     /// The example of RFC 7638, section 3.1.
     #[test]
-    fn the_name_of_a_key_is_its_thumbprint() {
+    fn a_key_id_is_the_thumbprint_of_the_key() {
         let n = "0vx7agoebGcQSuuPiLJXZptN9nndrQmbXEps2aiAFbWhM78LhWx4cbbfAAtVT86zwu1RK7aPFFxuhDR1L6tSoc_BJECPebWKRXjBZCiFV4n3oknjhMstn64tZ_2W-5JsGY4Hc5n9yBXArwl93lqt7_RN5w6Cf0h4QyQ5v-65YGjQR0_FDW2QvzqY368QQMicAtaSqzs8KJZgnYb9c7d0zgdAZHzu6qMQvRL5hajrn1n91CbOpbISD08qNLyrdkt-bFTWhAI4vMQFh6WeZu0fM4lFd2NcRwr3XPksINHaQ-G_xBniIqbw0Ls1jF44-csFCur-kEgU8awapJzKnqDKgw";
         let modulus_and_exponent = (URL_SAFE_NO_PAD.decode(n).unwrap(), vec![1, 0, 1]);
-        let key = key_in_stage(1, Stage::Active, NewKey { modulus_and_exponent, sealed_private_key: Vec::new() }, 0);
+        let key = key_in_stage(
+            1,
+            SigningKeyStage::Active,
+            NewKey { modulus_and_exponent, sealed_private_key: Vec::new() },
+            0,
+        );
         assert_eq!(key.id(), "NzbLsXh8uDCcd-6MNwXF4W_7noWXFZAfHkxZsRGC9Xs");
     }
 
@@ -265,7 +285,7 @@ mod tests {
         assert_eq!(KeySet::decode(&set.encode()), Ok(set.clone()));
         assert_eq!(KeySet::decode(&[]), Ok(KeySet::default()));
         let first: &[u8] = &[1, 1, 1, 1, 7, 4, 1, 1, 1, 1, 3, 1, 0, 1, 2, 1, 9];
-        assert_eq!(KeySet::decode(first), Ok(KeySet(vec![key_in_stage(1, Stage::Active, new_key(1), 7)])));
+        assert_eq!(KeySet::decode(first), Ok(KeySet(vec![key_in_stage(1, SigningKeyStage::Active, new_key(1), 7)])));
         fuzz(&[set.encode()], |bytes| drop(KeySet::decode(bytes)));
     }
 }

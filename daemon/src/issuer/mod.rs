@@ -10,9 +10,9 @@ mod archived;
 mod changes;
 mod clients;
 mod grant;
+mod key_pair;
 mod keys;
 mod message;
-mod pair;
 mod records;
 mod rotation;
 mod service;
@@ -22,15 +22,15 @@ mod threads;
 
 pub use changes::{ClientChange, NewTenant};
 pub use clients::{Client, HashedSecret};
-pub use keys::{Key, KeySet, Stage};
+pub use key_pair::KeyPairError;
+pub use keys::{KeySet, SigningKeyStage, StoredSigningKey};
 pub use message::{GrantError, IssuedToken, MESSAGE_TAG, RotationReason, TokenRequest};
-pub use pair::KeyPairError;
 pub use records::TenantStore;
 pub use tenants::{Tenant, Tenants};
 
 use crate::clock::Clock;
-use crate::cluster::attempts::FailureRateLimiter;
 use crate::cluster::audit::Audit;
+use crate::cluster::failure_rate_limit::FailureRateLimiter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
 use crate::metrics::IssuerMetrics;
 use crate::raft::{Consensus, MemberCallError, ProposeError, ReadError};
@@ -82,7 +82,7 @@ pub struct Issuer {
 
 struct Inner {
     consensus: Consensus,
-    records: TenantStore,
+    tenant_store: TenantStore,
     signer: Signer,
     audit: Audit,
     clock: Clock,
@@ -100,14 +100,14 @@ impl Issuer {
         clock: Clock,
         metrics: IssuerMetrics,
     ) -> Issuer {
-        let (records, signer) = (TenantStore::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
+        let (tenant_store, signer) = (TenantStore::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
         let failed_attempts = Mutex::default();
-        Issuer { inner: Arc::new(Inner { consensus, records, signer, audit, clock, metrics, failed_attempts }) }
+        Issuer { inner: Arc::new(Inner { consensus, tenant_store, signer, audit, clock, metrics, failed_attempts }) }
     }
 
     /// Returns the records of tenants and clients.
-    pub fn records(&self) -> &TenantStore {
-        &self.inner.records
+    pub fn tenant_store(&self) -> &TenantStore {
+        &self.inner.tenant_store
     }
 
     fn now_ms(&self) -> u64 {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 pub(super) const TENANTS_KEY: &str = "tenants";
 /// How often a change is tried, because other nodes may change the same record.
-const TRIES_MAX: usize = 8;
+const UPDATE_ATTEMPTS_MAX: usize = 8;
 
 pub(super) fn key_set_record_key(tenant: &str) -> String {
     format!("tenant-keys/{tenant}")
@@ -27,7 +27,7 @@ pub(super) fn damaged_record_error(source: DecodeError) -> StateError {
 }
 
 /// Returns a record and the index of its last change; index 0 means that there is no such record.
-fn read(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
+fn read_record_and_index(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
     Ok(view.cluster_record(key.as_bytes())?.map_or((Vec::new(), 0), |(value, index)| (value.to_vec(), index.get())))
 }
 
@@ -81,11 +81,11 @@ impl TenantStore {
     }
 
     pub(super) fn keys_in(&self, view: &View, tenant: &str) -> Result<KeySet, StateError> {
-        KeySet::decode(&read(view, &key_set_record_key(tenant))?.0).map_err(damaged_record_error)
+        KeySet::decode(&read_record_and_index(view, &key_set_record_key(tenant))?.0).map_err(damaged_record_error)
     }
 
     pub(super) fn client_in(&self, view: &View, tenant: &str, id: &str) -> Result<Option<Client>, StateError> {
-        Client::decode(&read(view, &client_record_key(tenant, id))?.0).map_err(damaged_record_error)
+        Client::decode(&read_record_and_index(view, &client_record_key(tenant, id))?.0).map_err(damaged_record_error)
     }
 
     /// Returns the name and keys of the tenant whose description or key set is at this address, if this cluster has one.
@@ -160,14 +160,14 @@ impl TenantStore {
         key: &str,
         change: impl Fn(&View, &[u8]) -> Result<Vec<u8>, IssuerError>,
     ) -> Result<(), IssuerError> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..UPDATE_ATTEMPTS_MAX {
             let (value, index) = {
                 let view = self.consistent_view().await?;
                 if view.cluster_version()? < VERSION_OF_SESSIONS {
                     let text = "tenants are available after the upgrade is finalized; see `konsulctl upgrade status`";
                     return Err(IssuerError::Conflict(text.to_owned()));
                 }
-                let (before, index) = read(&view, key)?;
+                let (before, index) = read_record_and_index(&view, key)?;
                 (change(&view, &before)?, index)
             };
             let written = WriteClusterRecord { key: key.as_bytes(), value: &value, index };

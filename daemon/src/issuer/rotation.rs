@@ -44,12 +44,12 @@ impl Issuer {
         let now_ms = self.now_ms();
         let changed = |view: &View, before: &[u8]| {
             let keys = KeySet::decode(before).map_err(damaged_record_error)?;
-            let is_there = self.inner.records.tenants_in(view)?.find_by_name(tenant).is_some();
+            let is_there = self.inner.tenant_store.tenants_in(view)?.find_by_name(tenant).is_some();
             if is_there == (how == RotationReason::NewTenant) {
                 // Another request created or deleted the tenant a moment ago.
                 return Err(if is_there { IssuerError::ConcurrentChange } else { unknown_tenant_error(tenant) });
             }
-            if let Some(left) = keys.propagation_left(now_ms).filter(|_| how == RotationReason::Regular) {
+            if let Some(left) = keys.propagation_time_left(now_ms).filter(|_| how == RotationReason::Regular) {
                 return Err(IssuerError::Conflict(format!(
                     "verifiers may not know the next key yet; rotate in {} min, or, if the keys were stolen, with --compromised",
                     left.as_secs().div_ceil(60)
@@ -59,20 +59,20 @@ impl Issuer {
             let after = match how {
                 RotationReason::NewTenant => KeySet::new(1, both(), now_ms),
                 RotationReason::Regular => keys.rotated(fresh[0].clone(), now_ms),
-                RotationReason::Compromised => KeySet::new(keys.next_number(), both(), now_ms),
+                RotationReason::Compromised => KeySet::new(keys.next_sequence_number(), both(), now_ms),
                 RotationReason::Lost => keys.with_lost_keys_replaced(both(), now_ms),
             };
             Ok(after.encode())
         };
-        self.inner.records.update_record(&key_set_record_key(tenant), changed).await
+        self.inner.tenant_store.update_record(&key_set_record_key(tenant), changed).await
     }
 
     /// Rotates and removes keys of all tenants where that is due. Runs on the leader.
     pub async fn maintain_keys(&self) -> Result<(), IssuerError> {
-        let tenants = self.inner.records.tenants_with_keys().await?;
+        let tenants = self.inner.tenant_store.tenants_with_keys().await?;
         let now_ms = self.now_ms();
         let overdue = tenants.iter().filter_map(|(_, keys)| keys.rotation_overdue_by(now_ms)).max();
-        self.inner.metrics.overdue(overdue.unwrap_or_default());
+        self.inner.metrics.set_rotation_overdue(overdue.unwrap_or_default());
         for (tenant, keys) in tenants {
             let name = &tenant.name;
             let is_lost = |key| {
@@ -86,7 +86,7 @@ impl Issuer {
                 );
                 self.rotate_locally(name, RotationReason::Lost).await?;
             } else if keys.rotation_overdue_by(now_ms).is_some() {
-                if let Some(node) = self.skewed_voter().await {
+                if let Some(node) = self.voter_with_clock_skew().await {
                     tracing::warn!(
                         node,
                         "the clocks of the voters differ, so signing keys are not rotated; correct the clocks"
@@ -104,7 +104,7 @@ impl Issuer {
 
     /// Resets the metric of overdue rotations when this node stops leading: the new leader reports it.
     pub fn reset_overdue_metric(&self) {
-        self.inner.metrics.overdue(Duration::ZERO);
+        self.inner.metrics.set_rotation_overdue(Duration::ZERO);
     }
 
     async fn remove_expired_keys(&self, tenant: &str, now_ms: u64) -> Result<(), IssuerError> {
@@ -112,11 +112,11 @@ impl Issuer {
             let keys = KeySet::decode(before).map_err(damaged_record_error)?;
             Ok(keys.without_expired(now_ms).unwrap_or(keys).encode())
         };
-        self.inner.records.update_record(&key_set_record_key(tenant), without).await
+        self.inner.tenant_store.update_record(&key_set_record_key(tenant), without).await
     }
 
     /// Returns the name of a voter whose clock differs from this node's. Voters that do not answer are ignored.
-    async fn skewed_voter(&self) -> Option<String> {
+    async fn voter_with_clock_skew(&self) -> Option<String> {
         let own = self.inner.consensus.identity().node_id;
         let members = self.inner.consensus.status().members;
         for voter in members.into_iter().filter(|member| member.is_voter && member.peer.id != own) {

@@ -7,7 +7,7 @@ use crate::telemetry::chain;
 use bytes::Bytes;
 
 impl Issuer {
-    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
+    async fn handle_member_request(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
         let failed = |why: &str| MemberResponse::Failed { reason: why.to_owned() };
         if !from.is_id_certified {
             return failed(
@@ -17,7 +17,7 @@ impl Issuer {
         }
         match request {
             MemberRequest::ReadClock => MemberResponse::Time { now_ms: self.now_ms() },
-            _ if !self.confirms_leadership().await => failed("this node is no longer the leader; try again"),
+            _ if !self.is_confirmed_leader().await => failed("this node is no longer the leader; try again"),
             MemberRequest::Issue(grant) => match self.issue_locally(&grant).await {
                 Ok(Ok(issued)) => MemberResponse::Issued(issued),
                 Ok(Err(why)) => MemberResponse::NotIssued(why),
@@ -30,7 +30,7 @@ impl Issuer {
         }
     }
 
-    async fn confirms_leadership(&self) -> bool {
+    async fn is_confirmed_leader(&self) -> bool {
         let consensus = &self.inner.consensus;
         consensus.leader_contact().is_leader && consensus.permit(Consistency::Leader).await.is_ok()
     }
@@ -39,7 +39,7 @@ impl Issuer {
 impl MemberRequestHandler for Issuer {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let response = match MemberRequest::decode(&request) {
-            Ok(request) => self.serve(&from, request).await,
+            Ok(request) => self.handle_member_request(&from, request).await,
             Err(error) => MemberResponse::Failed { reason: error.to_string() },
         };
         Bytes::from(response.encode())

@@ -1,8 +1,8 @@
 //! Private signing keys: members generate and seal them, and open them to sign.
 
-use super::keys::{Key, NewKey};
+use super::keys::{NewKey, StoredSigningKey};
 use super::threads::SigningThreads;
-use super::{IssuerError, pair};
+use super::{IssuerError, key_pair};
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::jwt::{JwtError, SigningKey};
 use konsul_api::sync::lock;
@@ -51,7 +51,8 @@ impl Signer {
 
     pub(super) async fn generate_sealed_key(&self, tenant: &str) -> Result<NewKey, IssuerError> {
         let sealer = self.sealer()?;
-        let pair = tokio::task::spawn_blocking(pair::generate).await.expect("it neither panics nor is it cancelled")?;
+        let pair =
+            tokio::task::spawn_blocking(key_pair::generate).await.expect("it neither panics nor is it cancelled")?;
         let sealed_private_key = sealer
             .seal(&pair.private_key, &sealing_purpose(tenant, &pair.modulus_and_exponent.0))
             .await
@@ -60,15 +61,15 @@ impl Signer {
     }
 
     /// Returns the private key if this node can open it.
-    pub(super) fn unseal_key(&self, tenant: &str, key: &Key) -> Result<Arc<SigningKey>, SigningError> {
+    pub(super) fn unseal_key(&self, tenant: &str, key: &StoredSigningKey) -> Result<Arc<SigningKey>, SigningError> {
         let id = key.id();
         let opened = || lock(&self.unsealed_keys_by_id);
         if let Some(known) = opened().get(&id) {
             return Ok(Arc::clone(known));
         }
         let sealer = self.sealer.as_ref().ok_or(ClusterCaError::NoCa)?;
-        let secret = sealer.open(&key.sealed_private_key, &sealing_purpose(tenant, &key.modulus))?;
-        let fresh = Arc::new(pair::parse_private_key(&secret)?);
+        let secret = sealer.unseal(&key.sealed_private_key, &sealing_purpose(tenant, &key.modulus))?;
+        let fresh = Arc::new(key_pair::parse_private_key(&secret)?);
         let mut opened = opened();
         if opened.len() >= UNSEALED_KEYS_MAX {
             opened.clear();

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_issuer_is_an_address_that_verifiers_accept() {
+    fn an_issuer_url_that_verifiers_would_reject_is_refused() {
         for issuer in
             ["https://id.example.net/t/acme", "https://id.example.net:8443/t/acme/", "http://127.0.0.1:85/t/acme"]
         {

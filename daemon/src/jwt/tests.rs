@@ -30,8 +30,12 @@ const PEM: &str = "-----BEGIN PUBLIC KEY-----\n\
     -----END PUBLIC KEY-----";
 const ISSUER: &str = "https://id.example.net";
 
-fn expected() -> Requirements {
-    Requirements { issuers: vec![ISSUER.to_owned()], audiences: vec!["konsul".to_owned()], ..Requirements::default() }
+fn expected() -> JwtRequirements {
+    JwtRequirements {
+        issuers: vec![ISSUER.to_owned()],
+        audiences: vec!["konsul".to_owned()],
+        ..JwtRequirements::default()
+    }
 }
 
 fn jwks(keys: &Value) -> PublicKeys {
@@ -88,7 +92,7 @@ fn tokens_signed_with_rsa_keys_are_accepted() {
             let changed = token.replacen("eyJpc3Mi", "eyJpc3Nj", 1);
             assert!(verify(&changed, &keys, &expected()).is_err());
         }
-        let only_one = Requirements { algorithms: vec![Algorithm::RS256], ..expected() };
+        let only_one = JwtRequirements { algorithms: vec![Algorithm::RS256], ..expected() };
         assert_eq!(verify(PS256, &keys, &only_one), Err(JwtError::AlgorithmNotAllowed("PS256".to_owned())));
     }
     assert_eq!(PublicKeys::from_pem(&["x".to_owned()]).unwrap_err(), JwtError::InvalidPem);
@@ -97,7 +101,7 @@ fn tokens_signed_with_rsa_keys_are_accepted() {
 }
 
 #[test]
-fn the_error_names_the_mistake_in_a_token() {
+fn the_error_explains_why_a_token_is_invalid() {
     let (issuer, other) = (Issuer::new(), Issuer::new());
     let now = jsonwebtoken::get_current_timestamp();
     let keys = jwks(&json!([issuer.jwk("e1"), other.jwk("e2")]));
@@ -124,9 +128,9 @@ fn the_error_names_the_mistake_in_a_token() {
     }
     assert_eq!(refused(&issuer.sign(&json!({ "alg": "none" }), &good)), JwtError::Malformed);
     assert_eq!(refused("abc"), JwtError::Malformed);
-    let without_audience = Requirements { audiences: Vec::new(), ..expected() };
+    let without_audience = JwtRequirements { audiences: Vec::new(), ..expected() };
     assert_eq!(verify(&issuer.token(&good), &keys, &without_audience), Err(JwtError::WrongAudience));
-    let patient = Requirements { leeway: Duration::from_secs(30), ..expected() };
+    let patient = JwtRequirements { leeway: Duration::from_secs(30), ..expected() };
     let late = issuer.token(&json!({ "iss": ISSUER, "aud": "konsul", "exp": now - 5 }));
     assert!(verify(&late, &keys, &patient).is_ok(), "clocks differ");
 }

@@ -23,19 +23,19 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// If a round begins later than this, the process was paused or had no majority, and could not hear the hosts.
-const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+const LEADER_PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of changes that are proposed at the same time.
 const CONCURRENT_WRITES: usize = 256;
 
 /// A host that is silent for this long counts as one of many.
-pub(super) const SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
+pub(super) const OUTAGE_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 /// Fewer silent hosts are not many, whatever their share.
 const OUTAGE_HOSTS_MIN: usize = 3;
 /// How long no further host turns critical after many fell silent.
 const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A host of an autoscaling group that is silent for this long is removed.
-const REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
+const AUTOSCALED_REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
 
 /// Stands between the text about a silent host and the time at which it was heard last.
 const LAST_HEARD_SEPARATOR: &str = " since ";
@@ -79,7 +79,7 @@ struct AgentMonitor {
 
 /// The times that a plan depends on.
 #[derive(Debug, Clone, Copy)]
-struct PlanTimes {
+struct HealthTiming {
     now: Timestamp,
     observed_since: Timestamp,
     outage_since: Option<Timestamp>,
@@ -97,7 +97,7 @@ struct ObservedHost {
     is_autoscaled: bool,
 }
 
-impl PlanTimes {
+impl HealthTiming {
     /// Returns how long a host has been silent, as far as this leader knows.
     fn silence(&self, host: &ObservedHost) -> Duration {
         host.silence.unwrap_or(Duration::MAX).min(self.now.since(self.observed_since))
@@ -110,7 +110,7 @@ struct HealthPlan {
     /// For each host; `None`: unchanged.
     new_statuses: Vec<Option<CheckStatus>>,
     /// For each host: whether it is removed.
-    removal_flags: Vec<bool>,
+    is_removed_per_host: Vec<bool>,
     /// The number of hosts that are silent and not critical yet.
     silent_count: usize,
     /// The number of hosts that are critical.
@@ -124,7 +124,7 @@ impl HealthPlan {
         let is_other = |(status, host): (&Option<CheckStatus>, &ObservedHost)| {
             status.is_some_and(|status| (status == CheckStatus::Critical) != host.is_critical)
         };
-        self.removal_flags.contains(&true) || self.new_statuses.iter().zip(hosts).any(is_other)
+        self.is_removed_per_host.contains(&true) || self.new_statuses.iter().zip(hosts).any(is_other)
     }
 }
 
@@ -150,7 +150,7 @@ enum HostChange {
 impl AgentMonitor {
     async fn run_round(&mut self) {
         let now = self.deps.clock.now();
-        if now.since(self.last_round) > STALL_THRESHOLD {
+        if now.since(self.last_round) > LEADER_PAUSE_THRESHOLD {
             self.observed_since = now;
         }
         self.last_round = now;
@@ -165,7 +165,7 @@ impl AgentMonitor {
         let consensus = self.deps.consensus.clone();
         let permit = consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
         let AgentMonitor { deps, observed_since, outage_since, .. } = self;
-        let times = PlanTimes {
+        let times = HealthTiming {
             now,
             observed_since: *observed_since,
             outage_since: *outage_since,
@@ -206,7 +206,7 @@ impl AgentMonitor {
         metrics.agents.set(to_u64(plan.new_statuses.len()));
         metrics.agents_silent.set(to_u64(plan.silent_count + plan.critical_count));
         if self.outage_since.is_none() && plan.outage_since.is_some() {
-            metrics.agents_outages.inc();
+            metrics.mass_agent_outages.inc();
             tracing::warn!(
                 message_id = events::AGENTS_SILENT,
                 count = plan.silent_count,
@@ -218,7 +218,7 @@ impl AgentMonitor {
 }
 
 /// Reads all hosts, and returns their health and the changes that are due. `wall_ms`: the time, in milliseconds since 1970.
-fn scan_hosts(view: &View, agents: &AgentLiveness, times: PlanTimes, wall_ms: u64) -> Result<HostScan, StateError> {
+fn scan_hosts(view: &View, agents: &AgentLiveness, times: HealthTiming, wall_ms: u64) -> Result<HostScan, StateError> {
     let rows = view.agent_hosts()?;
     let (mut known, mut seen) = (Vec::new(), Vec::new());
     for row in &rows {
@@ -226,7 +226,7 @@ fn scan_hosts(view: &View, agents: &AgentLiveness, times: PlanTimes, wall_ms: u6
         let host = CatalogRows::read(view, name)?;
         if host.check.is_none() {
             // The host has just joined, so the leader has heard it.
-            agents.heard(name);
+            agents.record_request(name);
         }
         let is_critical = host.check.as_ref().is_some_and(|check| check.status == CheckStatus::Critical);
         seen.push(ObservedHost {
@@ -239,7 +239,7 @@ fn scan_hosts(view: &View, agents: &AgentLiveness, times: PlanTimes, wall_ms: u6
     let plan = plan_health(&seen, times);
     let mut due_changes = Vec::new();
     for (at, (row, known)) in rows.iter().zip(&known).enumerate() {
-        if plan.removal_flags[at] {
+        if plan.is_removed_per_host[at] {
             due_changes.push(HostChange::Removal(row.value.name.to_owned()));
             continue;
         }
@@ -293,10 +293,11 @@ fn desired_host(
 }
 
 /// Decides the health of the hosts. A host is passing as soon as it is heard.
-fn plan_health(hosts: &[ObservedHost], times: PlanTimes) -> HealthPlan {
+fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
     let passing = hosts.iter().filter(|host| !host.is_critical).count();
-    let silent_count = hosts.iter().filter(|host| !host.is_critical && is_silent(host, SILENCE_THRESHOLD)).count();
+    let silent_count =
+        hosts.iter().filter(|host| !host.is_critical && is_silent(host, OUTAGE_SILENCE_THRESHOLD)).count();
     let are_many = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > passing;
     // The brake stays on while the last of many hosts return. Otherwise these few would turn critical.
     let is_recent =
@@ -304,14 +305,17 @@ fn plan_health(hosts: &[ObservedHost], times: PlanTimes) -> HealthPlan {
     let outage_since = (are_many || is_recent).then(|| times.outage_since.unwrap_or(times.now));
     let is_braked = outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
     // Hosts show only every 2.5 seconds that they are alive.
-    let critical_after = times.critical_after.max(SILENCE_THRESHOLD);
+    let critical_after = times.critical_after.max(OUTAGE_SILENCE_THRESHOLD);
     let status = |host: &ObservedHost| match host.silence {
         Some(silence) if silence < critical_after => Some(CheckStatus::Passing),
         Some(_) | None => (!is_braked && is_silent(host, critical_after)).then_some(CheckStatus::Critical),
     };
     HealthPlan {
         new_statuses: hosts.iter().map(status).collect(),
-        removal_flags: hosts.iter().map(|host| host.is_autoscaled && is_silent(host, REMOVAL_DELAY)).collect(),
+        is_removed_per_host: hosts
+            .iter()
+            .map(|host| host.is_autoscaled && is_silent(host, AUTOSCALED_REMOVAL_DELAY))
+            .collect(),
         silent_count,
         critical_count: hosts.len() - passing,
         outage_since,
@@ -323,7 +327,7 @@ async fn remove_autoscaled_host(deps: &LeaderDeps, name: &str) -> Result<(), Str
     let (requested_by, client_address) = ("autoscaling", deps.consensus.identity().name.as_str());
     let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), requested_by, client_address };
     deps.consensus.propose(&remove).await.map_err(|error| chain(&error))?;
-    let target = format!("agent {name}: silent for {} s", REMOVAL_DELAY.as_secs());
+    let target = format!("agent {name}: silent for {} s", AUTOSCALED_REMOVAL_DELAY.as_secs());
     let (actor, client_address) = (requested_by.to_owned(), client_address.to_owned());
     deps.audit.log_only(&Event { kind: event::AGENT_REMOVE, actor, client_address, target, outcome: Outcome::Done });
     Ok(())
@@ -364,8 +368,8 @@ mod tests {
     }
 
     /// Returns the plan of a leader whose term began at 0.
-    fn planned(now: u64, outage_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> HealthPlan {
-        let times = PlanTimes {
+    fn health_plan_at(now: u64, outage_since: Option<u64>, hosts: &[(Option<u64>, CheckStatus)]) -> HealthPlan {
+        let times = HealthTiming {
             now: at(now),
             observed_since: at(0),
             outage_since: outage_since.map(at),
@@ -380,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_critical_after_a_long_silence_and_passing_as_soon_as_it_is_heard() {
+    fn an_agent_is_critical_after_a_long_silence_and_passing_at_its_next_contact() {
         let table = [
             // Columns: time since the beginning of the term, silence, status before, and status afterwards.
             (100, Some(1), Passing, Some(Passing)),
@@ -396,16 +400,16 @@ mod tests {
             (3, Some(20), Passing, None),
         ];
         for (now, silence, before, expected) in table {
-            let plan = planned(now, None, &[(silence, before)]);
+            let plan = health_plan_at(now, None, &[(silence, before)]);
             assert_eq!(plan.new_statuses, [expected], "{now} s, silent for {silence:?} s, {before:?} before");
         }
     }
 
     #[test]
-    fn a_shorter_limit_does_not_make_a_host_critical_between_two_heartbeats() {
+    fn a_short_silence_limit_does_not_make_an_agent_critical_between_two_heartbeats() {
         for (silence, expected) in [(4, Passing), (5, Critical)] {
             let critical_after = Duration::from_secs(1);
-            let times = PlanTimes { now: at(100), observed_since: at(0), outage_since: None, critical_after };
+            let times = HealthTiming { now: at(100), observed_since: at(0), outage_since: None, critical_after };
             let host =
                 ObservedHost { silence: Some(Duration::from_secs(silence)), is_critical: false, is_autoscaled: false };
             assert_eq!(plan_health(&[host], times).new_statuses, [Some(expected)], "silent for {silence} s");
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn while_many_hosts_are_silent_none_turns_critical_for_a_minute() {
+    fn a_mass_outage_delays_marking_hosts_critical_by_a_minute() {
         let (heard, gone, dead) = ((Some(1), Passing), (Some(9), Passing), (None, Critical));
         let table = [
             // Columns: hosts, the time since which many are silent, that time afterwards, and whether a host turns critical.
@@ -431,7 +435,7 @@ mod tests {
             (vec![gone, heard, heard, heard], Some(40), None, true),
         ];
         for (hosts, before, since, turns) in table {
-            let plan = planned(100, before, &hosts);
+            let plan = health_plan_at(100, before, &hosts);
             let turned = hosts.iter().zip(&plan.new_statuses);
             let turned = turned.filter(|((_, before), status)| *before == Passing && **status == Some(Critical));
             assert_eq!((plan.outage_since, turned.count() > 0), (since.map(at), turns), "{hosts:?} {before:?}");
@@ -439,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_of_an_autoscaling_group_is_removed_after_an_hour_that_this_leader_has_seen() {
+    fn an_autoscaled_host_is_removed_after_an_hour_of_silence_under_the_current_leader() {
         let table = [
             // Columns: the beginning of the term, the time, seconds of silence, whether the host is autoscaled, and whether it is removed.
             (0, 9_000, Some(3_600), true, true),
@@ -451,14 +455,15 @@ mod tests {
         ];
         for (counts_from, now, silence, is_autoscaled, expected) in table {
             let critical_after = Duration::from_secs(8);
-            let times = PlanTimes { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
+            let times =
+                HealthTiming { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
             let host = ObservedHost { silence: silence.map(Duration::from_secs), is_critical: true, is_autoscaled };
-            assert_eq!(plan_health(&[host], times).removal_flags, [expected], "{host:?} {times:?}");
+            assert_eq!(plan_health(&[host], times).is_removed_per_host, [expected], "{host:?} {times:?}");
         }
     }
 
     #[test]
-    fn a_critical_host_keeps_the_time_at_which_it_was_heard_last() {
+    fn a_critical_host_keeps_its_last_contact_time() {
         let problem_at = |known: &CatalogRows<'_>, heard_ms| critical_output(known, Some(Critical), heard_ms);
         let output = problem_at(&CatalogRows::default(), 1_000);
         assert_eq!(last_heard_in_output(&output), Some("1970-01-01T00:00:01.000Z"));
@@ -482,7 +487,7 @@ mod tests {
                 is_critical: status == Critical,
                 is_autoscaled: false,
             };
-            assert_eq!(planned(100, None, &[(silence, status)]).changes_any_host(&[seen]), expected, "{seen:?}");
+            assert_eq!(health_plan_at(100, None, &[(silence, status)]).changes_any_host(&[seen]), expected, "{seen:?}");
         }
     }
 

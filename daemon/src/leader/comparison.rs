@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty = ComparisonTask {
+    let mut duty = StateComparisonTask {
         latest_comparison: deps.consensus.state_comparer().watch_comparisons(),
         deps,
         last_error: None,
@@ -26,14 +26,14 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     stop.run_until_cancelled(duty.run_loop()).await;
 }
 
-struct ComparisonTask {
+struct StateComparisonTask {
     deps: LeaderDeps,
     latest_comparison: tokio::sync::watch::Receiver<Option<ComparisonResult>>,
     /// The error of the last comparison. A repeated error is not logged again.
     last_error: Option<String>,
 }
 
-impl ComparisonTask {
+impl StateComparisonTask {
     async fn run_loop(&mut self) {
         let every = self.deps.comparison_interval;
         let began = Instant::now();
@@ -49,7 +49,7 @@ impl ComparisonTask {
             }
             tokio::select! {
                 // The sender lives as long as this node's consensus.
-                _ = self.latest_comparison.changed() => self.audit_result(),
+                _ = self.latest_comparison.changed() => self.record_mismatch_in_audit(),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
@@ -67,7 +67,7 @@ impl ComparisonTask {
         self.last_error = failed;
     }
 
-    fn audit_result(&mut self) {
+    fn record_mismatch_in_audit(&mut self) {
         let Some(comparison) = self.latest_comparison.borrow_and_update().clone() else { return };
         if !comparison.states_differ() {
             return;

@@ -6,7 +6,7 @@
 
 use super::member_addresses::MemberAddressPoller;
 use super::{LeaderDeps, Report, ServerReport};
-use crate::cluster::catalog_address::WantedAddress;
+use crate::cluster::catalog_address::DesiredCatalogAddress;
 use crate::raft::{Consensus, Consistency, node_uuid};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
@@ -55,14 +55,14 @@ struct MemberRegistrar {
 pub(super) struct HostUpdate {
     pub(super) status: CheckStatus,
     /// Whether the catalog has the host under the id of an earlier one with this name.
-    replaces_earlier_id: bool,
+    replaces_node_id: bool,
     /// The data of the host that clients registered; `None`: the host is unchanged, and only its service or its check is written.
-    client_fields: Option<ClientSetFields>,
+    client_fields: Option<ClientOwnedFields>,
 }
 
 /// Data of a member that clients registered. The id and the addresses come from the cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct ClientSetFields {
+struct ClientOwnedFields {
     tagged_addresses: Vec<(String, String)>,
     meta: Vec<(String, String)>,
 }
@@ -212,15 +212,15 @@ const SERVICE_META: [(&str, &str); 5] = [
     ("version", CONSUL_VERSION),
 ];
 
-impl ClientSetFields {
-    fn from_node(node: &Node<'_>) -> ClientSetFields {
+impl ClientOwnedFields {
+    fn from_node(node: &Node<'_>) -> ClientOwnedFields {
         let of_clients = |pairs: &Option<StringPairs<'_>>, is_ours: fn(&str) -> bool| {
             let pairs = pairs.iter().flatten().filter(|(name, _)| !is_ours(name));
             pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
         let is_own_address =
             |name: &str| ["lan", "lan_ipv4", "lan_ipv6", "wan", "wan_ipv4", "wan_ipv6"].contains(&name);
-        ClientSetFields {
+        ClientOwnedFields {
             tagged_addresses: of_clients(&node.tagged_addresses, is_own_address),
             // An import changes and removes the hosts with its mark. This one belongs to the cluster now.
             meta: of_clients(&node.meta, |name| name == NETWORK_SEGMENT_META.0 || name == IMPORTED_FROM_META_KEY),
@@ -250,16 +250,16 @@ impl DesiredHost {
     }
 
     /// Replaces the address for other nodes by the one for the catalog.
-    fn set_address(&mut self, wanted: WantedAddress, known: &CatalogRows<'_>) {
+    fn set_address(&mut self, wanted: DesiredCatalogAddress, known: &CatalogRows<'_>) {
         let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&self.uuid));
         match (wanted, registered) {
-            (WantedAddress::Specific(ip), _) => self.address = ip.to_string(),
-            (WantedAddress::Unknown, Some(node)) => node.address.clone_into(&mut self.address),
-            (WantedAddress::Unknown, None) | (WantedAddress::SameAsPeerAddress, _) => {}
+            (DesiredCatalogAddress::Specific(ip), _) => self.address = ip.to_string(),
+            (DesiredCatalogAddress::Unknown, Some(node)) => node.address.clone_into(&mut self.address),
+            (DesiredCatalogAddress::Unknown, None) | (DesiredCatalogAddress::SameAsPeerAddress, _) => {}
         }
     }
 
-    fn node_row<'k>(&'k self, kept: &'k ClientSetFields) -> Node<'k> {
+    fn node_row<'k>(&'k self, kept: &'k ClientOwnedFields) -> Node<'k> {
         let address = self.address.as_str();
         let mut tagged: StringPairs<'_> = match address.parse() {
             Ok(IpAddr::V4(_)) => ["lan", "lan_ipv4", "wan", "wan_ipv4"].map(|network| (network, address)).into(),
@@ -300,27 +300,27 @@ impl DesiredHost {
         let before = known.check.as_ref().map(|check| check.status);
         // A host without a check has just joined, so it must be alive.
         let status = self.status.or(before).unwrap_or(CheckStatus::Passing);
-        let client_fields = known.node.as_ref().map(ClientSetFields::from_node).unwrap_or_default();
+        let client_fields = known.node.as_ref().map(ClientOwnedFields::from_node).unwrap_or_default();
         let is_same_host = known.node.as_ref() == Some(&self.node_row(&client_fields));
         let is_same = is_same_host
             && self.service_row().is_none_or(|service| known.service == Some(service))
             && known.check.as_ref() == Some(&self.check_row(status));
         let has_other_id =
             known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
-        let replaces_earlier_id = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
+        let replaces_node_id = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
         let client_fields = (!is_same_host).then_some(client_fields);
-        Ok((!is_same).then_some(HostUpdate { status, replaces_earlier_id, client_fields }))
+        Ok((!is_same).then_some(HostUpdate { status, replaces_node_id, client_fields }))
     }
 
     pub(super) async fn propose_update(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {
-        if update.replaces_earlier_id {
+        if update.replaces_node_id {
             // This ends the sessions of the earlier member and keeps its services: it is the same host with another node id. No
             // other member can take the name of a host that is alive.
             let output = "another host took its place";
             let report = CheckReport { node: &self.name, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
             propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
         }
-        let nothing = ClientSetFields::default();
+        let nothing = ClientOwnedFields::default();
         let registration = Registration {
             node: self.node_row(update.client_fields.as_ref().unwrap_or(&nothing)),
             skip_node_update: update.client_fields.is_none(),
@@ -368,7 +368,8 @@ mod tests {
     }
 
     fn catalog_rows(host: &DesiredHost, status: CheckStatus) -> CatalogRows<'_> {
-        static NO_CLIENT_FIELDS: ClientSetFields = ClientSetFields { tagged_addresses: Vec::new(), meta: Vec::new() };
+        static NO_CLIENT_FIELDS: ClientOwnedFields =
+            ClientOwnedFields { tagged_addresses: Vec::new(), meta: Vec::new() };
         CatalogRows {
             node: Some(host.node_row(&NO_CLIENT_FIELDS)),
             service: host.service_row(),
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_critical_after_a_long_silence_and_passing_as_soon_as_it_answers() {
+    fn a_member_is_critical_after_a_long_silence_and_passing_as_soon_as_it_responds() {
         use CheckStatus::{Critical, Passing};
         let table = [
             (true, 0, Passing, None),
@@ -391,8 +392,7 @@ mod tests {
         for (alive, silent_s, before, expected) in table {
             let host = host(alive, silent_s);
             let update = host.needed_update(&catalog_rows(&host, before)).unwrap();
-            let expected =
-                expected.map(|status| HostUpdate { status, replaces_earlier_id: false, client_fields: None });
+            let expected = expected.map(|status| HostUpdate { status, replaces_node_id: false, client_fields: None });
             assert_eq!(update, expected, "alive {alive}, silent for {silent_s} s, {before:?} before");
         }
     }
@@ -400,15 +400,15 @@ mod tests {
     #[test]
     fn a_new_member_is_registered_and_one_that_moved_is_registered_again() {
         let host = host(false, 0);
-        let client_fields = Some(ClientSetFields::default());
-        let new = Some(HostUpdate { status: CheckStatus::Passing, replaces_earlier_id: false, client_fields });
+        let client_fields = Some(ClientOwnedFields::default());
+        let new = Some(HostUpdate { status: CheckStatus::Passing, replaces_node_id: false, client_fields });
         assert_eq!(host.needed_update(&CatalogRows::default()).unwrap(), new);
         let mut moved = catalog_rows(&host, CheckStatus::Passing);
         moved.node.as_mut().unwrap().address = "10.0.0.9";
         assert_eq!(host.needed_update(&moved).unwrap(), new);
         let mut other = catalog_rows(&host, CheckStatus::Passing);
         other.node.as_mut().unwrap().id = "40e4a748-2192-161a-0510-9bf59fe950b5";
-        assert!(host.needed_update(&other).unwrap().unwrap().replaces_earlier_id);
+        assert!(host.needed_update(&other).unwrap().unwrap().replaces_node_id);
     }
 
     #[test]
@@ -427,9 +427,9 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_joins_stops_being_an_imported_one() {
+    fn an_imported_host_loses_its_import_marker_when_it_joins() {
         let meta = Some(vec![(IMPORTED_FROM_META_KEY, "http://consul:8500"), ("rack", "r1")]);
-        let imported = ClientSetFields::from_node(&Node { name: "n2", meta, ..Node::default() });
+        let imported = ClientOwnedFields::from_node(&Node { name: "n2", meta, ..Node::default() });
         assert_eq!(imported.meta, [("rack".to_owned(), "r1".to_owned())]);
     }
 
@@ -437,7 +437,7 @@ mod tests {
     fn addresses_are_tagged_as_consul_tags_them() {
         let with = |address: &str| DesiredHost { address: address.to_owned(), ..host(true, 0) };
         let tags = |host: &DesiredHost| {
-            let nothing = ClientSetFields::default();
+            let nothing = ClientOwnedFields::default();
             let addresses = host.node_row(&nothing).tagged_addresses.unwrap();
             addresses.iter().map(|(tag, _)| (*tag).to_owned()).collect::<Vec<_>>()
         };
@@ -447,12 +447,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_keeps_the_address_of_a_member_until_it_names_one() {
+    fn a_new_leader_keeps_the_catalog_address_of_a_member_until_the_member_reports_one() {
         let before = DesiredHost { address: "10.9.0.2".to_owned(), ..host(true, 0) };
-        let own = WantedAddress::Specific([10, 8, 0, 2].into());
-        for (wanted, expected) in
-            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::SameAsPeerAddress, "10.0.0.2"), (own, "10.8.0.2")]
-        {
+        let own = DesiredCatalogAddress::Specific([10, 8, 0, 2].into());
+        for (wanted, expected) in [
+            (DesiredCatalogAddress::Unknown, "10.9.0.2"),
+            (DesiredCatalogAddress::SameAsPeerAddress, "10.0.0.2"),
+            (own, "10.8.0.2"),
+        ] {
             let mut host = host(true, 0);
             host.set_address(wanted, &catalog_rows(&before, CheckStatus::Passing));
             assert_eq!(host.address, expected);

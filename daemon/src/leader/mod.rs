@@ -24,7 +24,7 @@ pub use members::CONSUL_VERSION;
 
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
-use crate::cluster::catalog_address::OwnAddressResolver;
+use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
@@ -55,7 +55,7 @@ pub struct LeaderDeps {
     pub issuer: Issuer,
     /// When each agent was heard last.
     pub agent_liveness: AgentLiveness,
-    pub address_resolver: OwnAddressResolver,
+    pub address_resolver: CatalogAddressResolver,
 }
 
 /// A term in which this node leads.
@@ -72,7 +72,7 @@ pub(crate) struct LeaderTerm {
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LeaderTerm {
-    fn begin(deps: LeaderDeps, term: u64, seen: autopilot::SavedTracker) -> LeaderTerm {
+    fn begin(deps: LeaderDeps, term: u64, seen: autopilot::SavedHealthTracker) -> LeaderTerm {
         let term = LeaderTerm { deps, term, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         tracing::info!(term = term.term, "this node is the leader and starts its duties");
         term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.stop.clone(), seen));
@@ -104,7 +104,7 @@ impl LeaderTerm {
 /// Starts and ends terms until `stop`.
 pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut leading: Option<LeaderTerm> = None;
-    let seen = autopilot::SavedTracker::default();
+    let seen = autopilot::SavedHealthTracker::default();
     let mut changes = deps.consensus.leadership_changes();
     loop {
         let term = deps.consensus.leading_term();

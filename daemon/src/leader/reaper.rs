@@ -2,7 +2,7 @@
 //! Only the time counts in which the host can report: the check of a silent host may have passed meanwhile.
 
 use super::LeaderDeps;
-use super::agents::SILENCE_THRESHOLD;
+use super::agents::OUTAGE_SILENCE_THRESHOLD;
 use crate::checks::{Job, OUTPUT_AFTER_REBOOT};
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
@@ -92,7 +92,8 @@ async fn reap_services(deps: &LeaderDeps, critical: &mut CriticalChecks) -> Resu
     let now = deps.clock.now();
     let mut known = std::mem::take(critical);
     let agents = deps.agent_liveness.clone();
-    let is_heard = move |host: &str| agents.time_since_heard(host).is_some_and(|silence| silence < SILENCE_THRESHOLD);
+    let is_heard =
+        move |host: &str| agents.time_since_heard(host).is_some_and(|silence| silence < OUTAGE_SILENCE_THRESHOLD);
     // Searching may block for long, because there may be very many checks.
     let looked =
         tokio::task::spawn_blocking(move || known.services_to_reap(&view, now, is_heard).map(|due| (known, due)));
@@ -180,7 +181,7 @@ mod tests {
         prepend_times,
     };
 
-    fn job(after_s: u64) -> String {
+    fn spec_deregistering_after(after_s: u64) -> String {
         let job = Job {
             probe: Probe::Ttl(Duration::from_secs(10)),
             interval: Duration::ZERO,
@@ -246,15 +247,16 @@ mod tests {
 
     #[test]
     fn a_check_that_waits_for_its_first_result_after_a_reboot_deregisters_nothing() {
-        let job = job(1);
+        let job = spec_deregistering_after(1);
         let limits = [OUTPUT_AFTER_REBOOT, "TTL expired"]
             .map(|output| deregister_delay(&Check { output, ..check("a", "web", Down, &job) }));
         assert_eq!(limits, [None, Some(DEREGISTER_DELAY_MIN)]);
     }
 
     #[test]
-    fn a_service_is_due_when_one_check_stayed_critical_for_long_enough() {
-        let (never, short, long) = (job(0), job(1), job(90));
+    fn a_service_is_deregistered_when_one_check_stays_critical_for_its_timeout() {
+        let (never, short, long) =
+            (spec_deregistering_after(0), spec_deregistering_after(1), spec_deregistering_after(90));
         let mut cluster = TestCluster::new(VERSION_OF_AGENTS);
         for check in [
             check("a", "web1", Down, &long),
@@ -275,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn the_time_starts_again_if_the_check_passed_between_two_searches() {
-        let job = job(60);
+    fn the_deregistration_timer_restarts_if_the_check_passed_between_two_scans() {
+        let job = spec_deregistering_after(60);
         for version in [VERSION_OF_SESSIONS, VERSION_OF_AGENTS] {
             let mut cluster = TestCluster::new(version);
             for second in [0, 30, 60, 90] {
@@ -289,8 +291,8 @@ mod tests {
     }
 
     #[test]
-    fn the_time_in_which_a_host_is_silent_does_not_count() {
-        let job = job(60);
+    fn the_deregistration_timer_excludes_time_in_which_the_host_is_silent() {
+        let job = spec_deregistering_after(60);
         let mut cluster = TestCluster::new(VERSION_OF_AGENTS);
         let host = |status| check(SERF_HEALTH, "", status, "");
         cluster.register(host(Passing));

@@ -13,7 +13,7 @@ pub struct AgentMetrics {
     /// Checks that began too late, because too many others were under way.
     pub late_check_runs: Counter,
     /// Files with definitions that cannot be used.
-    pub invalid_files: Gauge,
+    pub invalid_definition_files: Gauge,
 }
 
 impl AgentMetrics {
@@ -23,7 +23,7 @@ impl AgentMetrics {
             checks: register_default(registry, "agent_checks", "Health checks that this host runs"),
             check_runs: register_family(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
             late_check_runs: register_default(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
-            invalid_files: register_default(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
+            invalid_definition_files: register_default(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),
         }
     }
 

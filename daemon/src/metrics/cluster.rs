@@ -10,15 +10,15 @@ use prometheus_client::registry::Registry;
 /// Metrics of joins, refused connections and the audit.
 #[derive(Debug, Clone)]
 pub struct ClusterMetrics {
-    pub audit_suppressed: Counter,
-    pub audit_lost: Counter,
+    pub suppressed_audit_events: Counter,
+    pub lost_audit_events: Counter,
     pub recovery_epoch: Gauge,
     pub membership: MembershipMetrics,
     /// Hosts that use the cluster without being members. Counted by the leader.
     pub agents: Gauge,
     pub agents_silent: Gauge,
     /// How often many of them fell silent at the same time.
-    pub agents_outages: Counter,
+    pub mass_agent_outages: Counter,
     /// Processes that were turned away because another one has their identity.
     pub duplicate_processes: Counter,
     pub sessions: SessionMetrics,
@@ -46,13 +46,13 @@ impl ClusterMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> ClusterMetrics {
         ClusterMetrics {
-            audit_suppressed: register_default(registry, "audit_suppressed", "Refused attempts to join that the audit only counts; a rise means many attempts in a short time"),
-            audit_lost: register_default(registry, "audit_lost", "Events that are only in this node's log, because the audit could not be written for a long time"),
+            suppressed_audit_events: register_default(registry, "audit_suppressed", "Refused attempts to join that the audit only counts; a rise means many attempts in a short time"),
+            lost_audit_events: register_default(registry, "audit_lost", "Events that are only in this node's log, because the audit could not be written for a long time"),
             recovery_epoch: register_default(registry, "recovery_epoch", "How often the cluster was recovered without a majority; a rise means that an operator continued with one node"),
             membership: MembershipMetrics::new(registry),
             agents: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
             agents_silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
-            agents_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
+            mass_agent_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
             duplicate_processes: duplicate_process_counter(registry),
             sessions: SessionMetrics::new(registry),
             problems: ProblemMetrics::new(registry),

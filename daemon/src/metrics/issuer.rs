@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Default)]
 pub struct IssuerMetrics {
     token_requests: Family<OneLabel, Counter>,
-    overdue: SecondsGauge,
+    rotation_overdue: SecondsGauge,
 }
 
 label! {
@@ -34,17 +34,17 @@ impl IssuerMetrics {
     pub(super) fn new(registry: &mut Registry) -> IssuerMetrics {
         IssuerMetrics {
             token_requests: register_family(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
-            overdue: register_default(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
+            rotation_overdue: register_default(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
         }
     }
 
     /// A program asked for a token.
-    pub fn token_requests(&self, result: IssuerMetric) {
+    pub fn count_token_request(&self, result: IssuerMetric) {
         self.token_requests.get_or_create(&[("result", result.word())]).inc();
     }
 
     /// For how long the oldest rotation has been due.
-    pub fn overdue(&self, late: Duration) {
-        self.overdue.set(late.as_secs_f64());
+    pub fn set_rotation_overdue(&self, late: Duration) {
+        self.rotation_overdue.set(late.as_secs_f64());
     }
 }

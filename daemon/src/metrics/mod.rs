@@ -145,7 +145,7 @@ impl Metrics {
 
     /// The exposition text (OpenMetrics 1.0).
     pub fn encode(&self) -> String {
-        self.cluster.problems.scrapes.notify_one();
+        self.cluster.problems.scrape_signal.notify_one();
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
         // The registry takes labels when it is made, and a new node learns its cluster later.

@@ -14,20 +14,21 @@ use tokio::sync::Notify;
 #[derive(Debug, Clone)]
 pub struct ProblemMetrics {
     counts: Family<[(&'static str, String); 2], Gauge>,
-    pub(super) scrapes: Arc<Notify>,
+    pub(super) scrape_signal: Arc<Notify>,
 }
 
 impl ProblemMetrics {
     pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
         let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
-        let metrics = ProblemMetrics { counts: register_default(registry, "problems", help), scrapes: Arc::default() };
+        let metrics =
+            ProblemMetrics { counts: register_default(registry, "problems", help), scrape_signal: Arc::default() };
         metrics.publish(&[]);
         metrics
     }
 
     /// Waits until the metrics were read since the last call.
     pub async fn wait_for_scrape(&self) {
-        self.scrapes.notified().await;
+        self.scrape_signal.notified().await;
     }
 
     /// Publishes a count. `found`: the reason of each problem.
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_begins_with_its_first_problem_and_returns_to_zero() {
+    fn a_problem_gauge_appears_with_its_first_problem_and_returns_to_zero_when_resolved() {
         let metrics = ProblemMetrics::new(&mut Registry::default());
         let value = |reason: ProblemReason| {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];

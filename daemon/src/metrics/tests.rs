@@ -189,7 +189,7 @@ fn labels(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_names_and_types_are_those_of_the_catalogue() {
+fn metric_names_and_types_match_the_metrics_catalogue() {
     let found: BTreeSet<String> =
         families(&busy(), "# TYPE").into_iter().map(|(name, kind)| format!("{name} {kind}")).collect();
     let expected: BTreeSet<String> = NAMES.iter().map(|name| (*name).into()).collect();
@@ -276,7 +276,7 @@ fn exactly_one_role_is_set_at_a_time() {
 }
 
 #[test]
-fn counters_of_failures_start_at_zero_and_end_in_total() {
+fn failure_counters_start_at_zero_and_have_the_suffix_total() {
     let metrics = Metrics::new("n1", "c1");
     metrics.raft.count_failed_proposal(ProposalFailure::Busy);
     let text = metrics.encode();

@@ -17,7 +17,7 @@ use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry_requests::{self, InitOrJoinReceiver};
+use crate::cluster::init_or_join_requests::{self, InitOrJoinReceiver};
 use crate::cluster::token::Purpose;
 use crate::config::{Config, LoadedConfig};
 use crate::dns::forwarder::{self, ForwarderResources};
@@ -49,7 +49,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent, which has joined its cluster.
-pub struct AgentHost {
+pub struct AdmittedAgent {
     identity: AgentIdentity,
     /// Held while the process lives, because each data directory belongs to one process.
     data_dir_lock: File,
@@ -76,7 +76,7 @@ pub struct RunningAgent {
 type DepartureHandler = fn(&RunningAgent) -> ExitReason;
 
 /// A host that has joined its cluster.
-struct JoinedAgent {
+struct StartingAgent {
     config: Config,
     loaded_config: LoadedConfig,
     clock: Clock,
@@ -88,10 +88,10 @@ struct JoinedAgent {
     data_dir_lock: File,
 }
 
-impl AgentHost {
+impl AdmittedAgent {
     /// Returns `None` if this host is a member of a cluster, or in none yet. A new host joins here, if its file has a token for agents and the
     /// cluster admits it at once.
-    pub async fn load_or_join(config: &Config) -> Result<Option<AgentHost>, NodeError> {
+    pub async fn load_or_join(config: &Config) -> Result<Option<AdmittedAgent>, NodeError> {
         let data_dir = &config.storage.data_dir;
         let data_dir_lock = || {
             let data_dir_lock = storage::discard_unused_storage(&config.storage());
@@ -101,7 +101,7 @@ impl AgentHost {
         if let Some(identity) = identity.map_err(|error| NodeError::AgentIdentity { source: error.into() })? {
             let data_dir_lock = data_dir_lock()?;
             rejoin::remove_token(data_dir);
-            return Ok(Some(AgentHost { identity, data_dir_lock }));
+            return Ok(Some(AdmittedAgent { identity, data_dir_lock }));
         }
         let path = config.cluster.join_token_file.as_deref();
         let token = path.and_then(read_token_file).filter(|token| matches!(token.purpose(), Purpose::Agent { .. }));
@@ -114,7 +114,7 @@ impl AgentHost {
         let Ok(Ok(identity)) = joined else { return Ok(None) };
         let stored = identity.store(data_dir);
         stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
-        Ok(Some(AgentHost { identity, data_dir_lock }))
+        Ok(Some(AdmittedAgent { identity, data_dir_lock }))
     }
 
     /// Connects to a server, and serves. HTTP and the checks run on `http_runtime`, so that a flood of requests cannot delay the request that
@@ -125,7 +125,7 @@ impl AgentHost {
         http_runtime: &Handle,
         hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
-        let AgentHost { mut identity, data_dir_lock } = self;
+        let AdmittedAgent { mut identity, data_dir_lock } = self;
         let mut config = loaded_config.config().clone();
         config.node.name.clone_from(&identity.name);
         config.learn_datacenter(identity.datacenter.clone());
@@ -147,18 +147,26 @@ impl AgentHost {
             stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
         }
         metrics.set_cluster_id(identity.cluster_id);
-        let host =
-            JoinedAgent { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock };
+        let host = StartingAgent {
+            config,
+            loaded_config,
+            clock,
+            metrics,
+            supervisor,
+            identity,
+            is_new_identity,
+            data_dir_lock,
+        };
         host.serve(ports, connected, http_runtime, hangups)
     }
 }
 
 /// Describes a start that waits for servers.
-fn waiting_description(text: String) -> UnitStatus {
+fn waiting_unit_status(text: String) -> UnitStatus {
     UnitStatus { text, startup_progress: 0, waits_for_other_nodes: true }
 }
 
-impl JoinedAgent {
+impl StartingAgent {
     /// Connects to a server, and starts to answer requests.
     fn serve(
         self,
@@ -167,14 +175,13 @@ impl JoinedAgent {
         http_runtime: &Handle,
         hangups: ReloadSignals,
     ) -> Result<RunningAgent, NodeError> {
-        let JoinedAgent { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock } =
-            self;
+        let Self { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock } = self;
         let configured = Box::new(loaded_config.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
         let probe_interval = supervise::AGENT_LAG_PROBE_INTERVAL;
         supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, probe_interval, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
-        let host = build::api_host(&config, &limits, &metrics, clock, ports.listen_addresses)?;
+        let host = build::http_host_context(&config, &limits, &metrics, clock, ports.listen_addresses)?;
         let reloads = metrics.supervision.reload.clone();
         let reloader = Reloader::new(loaded_config, &host, None, reloads, supervisor.clone());
         let reload = reloader.create_handle(&hangups);
@@ -184,21 +191,21 @@ impl JoinedAgent {
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
-        let [https, issuers] = [ports.https, ports.issuer_https].map(|port| listeners_if_certificate(&config, port));
+        let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let datacenter = host.datacenter.clone();
         let pending_changes = build::load_pending_changes(&config, &host_checks);
         let is_leaving = Arc::<AtomicBool>::default();
-        let (entry_handle, join_requests) = entry_requests::init_or_join_channel();
-        entry_handle.set_activity("using a cluster through its agent", true);
+        let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
+        init_or_join.set_activity("using a cluster through its agent", true);
         let parts = AgentResources {
             host,
             host_checks,
             catalog: catalog.clone(),
-            upstream: upstream.with_wait(config.raft.hold),
+            upstream: upstream.with_server_wait_timeout(config.raft.hold),
             pending_changes: pending_changes.clone(),
             is_leaving: is_leaving.clone(),
-            entry_handle,
+            init_or_join,
             tasks: tasks.clone(),
         };
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
@@ -212,11 +219,11 @@ impl JoinedAgent {
         tasks.spawn(dns.map_err(|source| NodeError::StartDnsThread { source })?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
         let (seen, waiting) = (upstream.clone(), pending_changes.clone());
-        supervisor.set_status_provider(move || waiting_description(status_line(&seen, &waiting)));
-        spawn_upkeep(&config, &catalog, &upstream, connected, &tasks, &stop);
+        supervisor.set_status_provider(move || waiting_unit_status(status_line(&seen, &waiting)));
+        spawn_background_tasks(&config, &catalog, &upstream, connected, &tasks, &stop);
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let membership = MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter };
+        let membership = DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter };
         Ok(RunningAgent {
             upstream,
             pending_changes,
@@ -233,7 +240,7 @@ impl JoinedAgent {
 }
 
 /// Starts the tasks that report readiness, keep the address of the host current, and choose its server.
-fn spawn_upkeep(
+fn spawn_background_tasks(
     config: &Config,
     catalog: &Arc<RemoteCatalog>,
     upstream: &Upstream,
@@ -248,7 +255,7 @@ fn spawn_upkeep(
 }
 
 /// The parts that keep a host in its cluster.
-struct MembershipWatcher {
+struct DepartureWatcher {
     catalog: Arc<RemoteCatalog>,
     server_search: ServerSearch,
     join_requests: InitOrJoinReceiver,
@@ -256,10 +263,10 @@ struct MembershipWatcher {
     datacenter: Datacenter,
 }
 
-impl MembershipWatcher {
+impl DepartureWatcher {
     /// Keeps the host in its cluster until it has to stop.
     fn spawn(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<DepartureHandler>> {
-        let MembershipWatcher { catalog, server_search, join_requests, is_leaving, datacenter } = self;
+        let DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter } = self;
         let (departure, receiver) = watch::channel::<Option<DepartureHandler>>(None);
         let moved = departure.clone();
         let identity = server_search.identity.clone();
@@ -275,19 +282,21 @@ impl MembershipWatcher {
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             let is_copy = catalog.sync_until_refused(identity, &data_dir, &datacenter).await;
-            departure.send_replace(Some(match (is_copy, is_leaving.load(Ordering::Relaxed), upstream.is_cut_off()) {
-                (true, _, _) => RunningAgent::on_copy_detected,
-                (false, true, _) => RunningAgent::on_left_cluster,
-                (false, false, true) => RunningAgent::on_removed_while_silent,
-                (false, false, false) => RunningAgent::on_removed,
-            }));
+            departure.send_replace(Some(
+                match (is_copy, is_leaving.load(Ordering::Relaxed), upstream.is_leader_unreachable()) {
+                    (true, _, _) => RunningAgent::on_clone_detected,
+                    (false, true, _) => RunningAgent::on_left_cluster,
+                    (false, false, true) => RunningAgent::on_removed_while_silent,
+                    (false, false, false) => RunningAgent::on_removed,
+                },
+            ));
         }));
         receiver
     }
 }
 
 /// Returns the listeners of a port for HTTPS, or none if this host has no certificate for it. Only servers have certificates of the cluster.
-fn listeners_if_certificate<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
+fn usable_https_listeners<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
     if config.http.https.tls.files.is_some() || listeners.is_empty() {
         return listeners;
     }
@@ -353,7 +362,7 @@ impl RunningAgent {
     /// An operator let the host join another cluster, after it had lost its servers.
     fn on_joined_other_cluster(&self) -> ExitReason {
         tracing::warn!("this host has joined another cluster, and starts again");
-        self.forget_changes_with(PendingChanges::delete_and_close);
+        self.discard_pending_changes(PendingChanges::delete_and_close);
         ExitReason::RestartToJoin
     }
 
@@ -380,9 +389,9 @@ impl RunningAgent {
 
     /// The host is a copy of another one, whose agent started earlier. With the same name, it would replace that host as soon as that one
     /// restarts.
-    fn on_copy_detected(&self) -> ExitReason {
+    fn on_clone_detected(&self) -> ExitReason {
         let copied = AgentIdentity::load(&self.config.storage.data_dir);
-        self.forget_changes_with(PendingChanges::discard_from_original_host);
+        self.discard_pending_changes(PendingChanges::discard_cloned_changes);
         self.forget_identity();
         let own_name = &self.config.node.name;
         if copied.is_ok_and(|copied| copied.is_none_or(|copied| !copied.name.eq_ignore_ascii_case(own_name))) {
@@ -395,7 +404,7 @@ impl RunningAgent {
         ExitReason::Removed
     }
 
-    fn forget_changes_with(&self, forget: impl FnOnce(&PendingChanges) -> Result<(), DurableError>) {
+    fn discard_pending_changes(&self, forget: impl FnOnce(&PendingChanges) -> Result<(), DurableError>) {
         if let Err(error) = forget(&self.pending_changes) {
             tracing::error!(
                 error = chain(&error),
@@ -406,7 +415,7 @@ impl RunningAgent {
 
     /// Deletes the identity of this host, so that it can join with a new token, and the changes that wait for its former cluster.
     fn forget_cluster(&self) {
-        self.forget_changes_with(PendingChanges::delete_and_close);
+        self.discard_pending_changes(PendingChanges::delete_and_close);
         self.forget_identity();
     }
 

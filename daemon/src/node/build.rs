@@ -3,14 +3,14 @@
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, ChecksTask, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
-use crate::cluster::catalog_address::OwnAddressResolver;
+use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
 use crate::cluster::enrol::EnrollerDeps;
-use crate::cluster::entry::Newcomer;
+use crate::cluster::entry::NewNodeConfig;
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::{FoundingPromise, MayFormCluster, NewNode};
-use crate::config::{Config, Founder, TlsMode};
+use crate::cluster::{FoundingPromise, MayFormCluster, NewStaticPeer};
+use crate::config::{Config, FounderPolicy, TlsMode};
 use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
@@ -70,8 +70,8 @@ fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, T
     }))
 }
 
-pub(super) fn joining_node(config: &Config) -> Newcomer {
-    Newcomer {
+pub(super) fn joining_node(config: &Config) -> NewNodeConfig {
+    NewNodeConfig {
         name: config.node.name.clone(),
         advertised_rpc: config.peer.advertise.clone(),
         http_url: config.http.advertise.clone(),
@@ -79,7 +79,7 @@ pub(super) fn joining_node(config: &Config) -> Newcomer {
         data_dir: config.storage.data_dir.clone(),
         sealing_key_file: config.cluster.sealing_key_file.clone(),
         cert_lifetime: config.cluster.certificate_life,
-        may_form_cluster: config.cluster.form != Founder::Never,
+        may_form_cluster: config.cluster.form != FounderPolicy::Never,
         datacenter: ReportedDatacenter(config.cluster.datacenter.clone()),
     }
 }
@@ -104,12 +104,12 @@ pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transpo
 pub(super) fn node_info(config: &Config) -> NodeInfo {
     NodeInfo {
         name: config.node.name.clone(),
-        peer_address: config.peer.advertise.clone().or_else(|| detected_address(config)).unwrap_or_default(),
+        peer_address: config.peer.advertise.clone().or_else(|| load_detected_address(config)).unwrap_or_default(),
         http_url: config.http.advertise.clone(),
     }
 }
 
-pub(super) fn detected_address(config: &Config) -> Option<String> {
+pub(super) fn load_detected_address(config: &Config) -> Option<String> {
     if !config.cluster.uses_init_or_join() {
         return None;
     }
@@ -125,21 +125,21 @@ pub(super) fn local_identity(config: &Config, identity: Option<&Identity>) -> Lo
     }
 }
 
-pub(super) fn static_peer_node(config: &Config) -> NewNode {
+pub(super) fn static_peer_node(config: &Config) -> NewStaticPeer {
     let peers = &config.cluster.peers;
     let lowest = peers.iter().map(|p| p.id).min();
     let myself = peers.iter().find(|p| p.name == config.node.name).map(|p| p.id);
     let may_form_cluster = match config.cluster.form {
-        Founder::Never | Founder::Init => MayFormCluster::No,
+        FounderPolicy::Never | FounderPolicy::Init => MayFormCluster::No,
         _ if peers.iter().all(|p| p.name == config.node.name) => MayFormCluster::AsOnlyNode,
-        Founder::Preferred => MayFormCluster::Yes,
-        Founder::Auto if myself.is_some() && myself == lowest => MayFormCluster::Yes,
-        Founder::Auto => MayFormCluster::No,
+        FounderPolicy::Preferred => MayFormCluster::Yes,
+        FounderPolicy::Auto if myself.is_some() && myself == lowest => MayFormCluster::Yes,
+        FounderPolicy::Auto => MayFormCluster::No,
     };
     let NodeInfo { name, peer_address, http_url } = node_info(config);
     let peer_addresses = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
     let datacenter = ReportedDatacenter(config.cluster.datacenter.clone());
-    NewNode {
+    NewStaticPeer {
         preferred_id: myself.or(config.node.id).unwrap_or(0),
         name,
         rpc_address: peer_address,
@@ -172,7 +172,7 @@ pub(super) fn leader_deps(
         ca: parts.ca.clone(),
         issuer: issuer.clone(),
         agent_liveness: agents.clone(),
-        address_resolver: OwnAddressResolver::new(
+        address_resolver: CatalogAddressResolver::new(
             parts.consensus.clone(),
             config.node.address.clone(),
             config.peer.address,
@@ -181,7 +181,7 @@ pub(super) fn leader_deps(
 }
 
 /// Returns this host, as the HTTP API uses it.
-pub(super) fn api_host(
+pub(super) fn http_host_context(
     config: &Config,
     limits: &LiveLimits,
     metrics: &Metrics,
@@ -212,13 +212,13 @@ pub(super) fn host_checks(
     let host = HostChecksSetup {
         catalog,
         node: config.node.name.clone(),
-        registration_wait: config.raft.hold,
-        reload: reload.requests(),
+        host_registration_timeout: config.raft.hold,
+        reload: reload.requester(),
         deadlines_path: config.storage.data_dir.join("ttl-checks.json"),
         boot_id_path: config.storage.data_dir.join("boot-id"),
     };
     let (agent, task) = HostChecks::new(host, config.agent.clone(), metrics.agent.clone());
-    reload.set_agent(&agent);
+    reload.set_host_checks(&agent);
     (agent, task)
 }
 

@@ -4,7 +4,7 @@ use super::build::TransportError;
 use super::{NodeError, build};
 use crate::clock::Clock;
 use crate::cluster::entry;
-use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinSetup, JoinSetupDeps, PeerPort};
+use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinPrerequisites, JoinPrerequisitesDeps, PeerPort};
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::peer::Transport;
@@ -75,20 +75,20 @@ pub(super) async fn deferred_join_setup(
     port: PeerPort,
     tasks: &TaskTracker,
     stop: &CancellationToken,
-) -> Result<Option<JoinSetup>, NodeError> {
+) -> Result<Option<JoinPrerequisites>, NodeError> {
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
     let lacks = |ca: &&ClusterCa| ca.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
     let Some(ca) = ca.filter(lacks) else { return Ok(None) };
-    let parts = JoinSetupDeps {
+    let parts = JoinPrerequisitesDeps {
         ca: ca.clone(),
         files: IdentityFiles::in_data_dir(&config.storage.data_dir),
         port,
         advertise: config.peer.advertise.clone(),
         address_file: build::detected_address_path(config),
     };
-    let setup = JoinSetup::new(parts, tasks.clone());
+    let setup = JoinPrerequisites::new(parts, tasks.clone());
     if config.cluster.uses_init_or_join() {
-        ensure_only_member(config, ca.consensus(), stop).await?;
+        ensure_no_other_members(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
         tasks.spawn(async move {
             if let Err(error) = setup.ensure_joinable().await {
@@ -103,7 +103,11 @@ pub(super) async fn deferred_join_setup(
 }
 
 /// Returns an error if the cluster has other members: this one has lost its certificate then, and cannot create another one.
-async fn ensure_only_member(config: &Config, consensus: &Consensus, stop: &CancellationToken) -> Result<(), NodeError> {
+async fn ensure_no_other_members(
+    config: &Config,
+    consensus: &Consensus,
+    stop: &CancellationToken,
+) -> Result<(), NodeError> {
     while !stop.is_cancelled() {
         match consensus.status().members.len() {
             0 => stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await,

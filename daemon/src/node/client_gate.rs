@@ -6,8 +6,8 @@
 
 use super::{enter, supervise};
 use crate::checks::{ChecksTask, HostChecks};
-use crate::cluster::entry_requests::{InitOrJoinHandle, InitOrJoinRequest};
-use crate::http::{BecomeMember, ClusterHandles};
+use crate::cluster::init_or_join_requests::{InitOrJoinHandle, InitOrJoinRequest};
+use crate::http::{BecomeMemberRequest, ClusterHandles};
 use crate::raft::Consensus;
 use crate::systemd::ReadyCondition;
 use std::pin::pin;
@@ -36,7 +36,7 @@ pub(super) struct ClientGate {
     /// `None`: DNS already has access to the state.
     pub(super) dns_state_sender: Option<oneshot::Sender<Consensus>>,
     pub(super) checks: ChecksTask,
-    pub(super) entry_handle: InitOrJoinHandle,
+    pub(super) init_or_join_handle: InitOrJoinHandle,
     /// The request of the client that made this node join.
     pub(super) join_request: Option<InitOrJoinRequest>,
     /// The latch that opens when the node has caught up with its leader.
@@ -45,8 +45,8 @@ pub(super) struct ClientGate {
 
 /// The HTTP runtime.
 pub(super) struct HttpStartup {
-    pub(super) joined_sender: oneshot::Sender<BecomeMember>,
-    pub(super) agent: HostChecks,
+    pub(super) joined_sender: oneshot::Sender<BecomeMemberRequest>,
+    pub(super) host_checks: HostChecks,
     pub(super) cluster: ClusterHandles,
     pub(super) runtime: Handle,
     pub(super) stop: CancellationToken,
@@ -59,7 +59,7 @@ impl ClientGate {
         if self.dns_state_sender.is_none() {
             return self.open(tasks, stop).await;
         }
-        self.entry_handle.set_joined();
+        self.init_or_join_handle.set_joined();
         // Runs in a task, because a node that is removed before it has received the state must be able to stop.
         let (work, stop) = (tasks.clone(), stop.clone());
         tasks.spawn(async move {
@@ -76,7 +76,7 @@ impl ClientGate {
         let is_received = match tokio::time::timeout(JOIN_REPLY_DELAY_MAX, &mut received).await {
             Ok(is_received) => is_received,
             Err(_) => {
-                enter::reply_to_entry_request(self.join_request.take(), consensus.identity());
+                enter::reply_to_init_or_join(self.join_request.take(), consensus.identity());
                 received.await
             }
         };
@@ -84,17 +84,22 @@ impl ClientGate {
     }
 
     async fn open(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        let ClientGate { consensus, http, dns_state_sender, checks, entry_handle, join_request, caught_up } = self;
+        let ClientGate { consensus, http, dns_state_sender, checks, init_or_join_handle, join_request, caught_up } =
+            self;
         // The receiver is closed if DNS is off.
         dns_state_sender.into_iter().for_each(|dns_state_sender| drop(dns_state_sender.send(consensus.clone())));
         // Checks run on the HTTP runtime, so that many of them cannot delay a heartbeat.
         tasks.spawn_on(checks.run(http.stop), &http.runtime);
         let (serving_ack, served) = oneshot::channel();
         // Both calls fail only if the node is stopping. No more requests are answered then.
-        drop(http.joined_sender.send(BecomeMember { host_checks: http.agent, cluster: http.cluster, serving_ack }));
+        drop(http.joined_sender.send(BecomeMemberRequest {
+            host_checks: http.host_checks,
+            cluster: http.cluster,
+            serving_ack,
+        }));
         drop(served.await);
-        entry_handle.set_activity("serving as a member", true);
-        enter::reply_to_entry_request(join_request, consensus.identity());
+        init_or_join_handle.set_activity("serving as a member", true);
+        enter::reply_to_init_or_join(join_request, consensus.identity());
         let identity = consensus.identity();
         tracing::info!(node = identity.node_id, name = %identity.name, "serving");
         // This task ends with the peer connections, not with HTTP: a node may be removed before it has caught up.

@@ -30,7 +30,7 @@ const REJOIN_REASON: &str = "its log is damaged";
 
 /// The reason why the damaged data was not set aside.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SetAsideError {
+pub(super) enum QuarantineError {
     #[error("this node knows no other member")]
     NoOtherMember,
     #[error("read member.json")]
@@ -50,13 +50,16 @@ pub(super) enum SetAsideError {
 }
 
 /// Moves the data aside if the cluster can do without it, and leaves a token if the node needs one to join. Returns the new place.
-pub(super) async fn move_damaged_data(config: &Config, wanted: &StorageConfig) -> Result<PathBuf, SetAsideError> {
+pub(super) async fn quarantine_damaged_data(
+    config: &Config,
+    wanted: &StorageConfig,
+) -> Result<PathBuf, QuarantineError> {
     let has_static_peers = config.cluster.peers.len() > 1;
     let token = match MemberFile::load(&wanted.data_dir)? {
         Some(member) if has_static_peers || member.pin.is_some() => confirm_majority(config, &member).await?,
         // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
         None if has_static_peers => None,
-        Some(_) | None => return Err(SetAsideError::NoOtherMember),
+        Some(_) | None => return Err(QuarantineError::NoOtherMember),
     };
     let name = format!("damaged-{}", Clock::start().wall().as_millis());
     let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
@@ -68,11 +71,11 @@ pub(super) async fn move_damaged_data(config: &Config, wanted: &StorageConfig) -
 }
 
 /// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
-async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option<Token>, SetAsideError> {
+async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option<Token>, QuarantineError> {
     let configured = build::static_peer_node(config).peer_addresses;
     let addresses: BTreeSet<String> = member.others.iter().cloned().chain(configured).collect();
     if addresses.is_empty() {
-        return Err(SetAsideError::NoOtherMember);
+        return Err(QuarantineError::NoOtherMember);
     }
     let config = if member.pin.is_some() { config.clone().for_joined_node() } else { config.clone() };
     let MemberFile { cluster_id, node_id, epoch, .. } = *member;
@@ -95,7 +98,7 @@ async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option
     let create = rejoin::create_token_command(&token, &member.name, member.stays_learner, now_ms);
     propose_at_address(&pool, &leader, &create, RESPONSE_TIMEOUT)
         .await
-        .map_err(|why| SetAsideError::CreateJoinToken { why })?;
+        .map_err(|why| QuarantineError::CreateJoinToken { why })?;
     Ok(Some(token))
 }
 
@@ -104,7 +107,7 @@ async fn commit_audit_event(
     pool: &Pool,
     addresses: &BTreeSet<String>,
     row: AuditEvent<'_>,
-) -> Result<String, SetAsideError> {
+) -> Result<String, QuarantineError> {
     let rows = vec![row];
     let started = Instant::now();
     loop {
@@ -116,7 +119,7 @@ async fn commit_audit_event(
             }
         }
         if started.elapsed() >= LEADER_TIMEOUT {
-            return Err(SetAsideError::NoMajority { replies: replies.join("; ") });
+            return Err(QuarantineError::NoMajority { replies: replies.join("; ") });
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_cannot_be_used_comes_with_advice() {
+    fn the_error_for_an_unusable_data_directory_includes_advice() {
         let dir = tempfile::tempdir().unwrap();
         let advice = |kind: io::ErrorKind, dir: &Path| open_error_advice(dir, &io::Error::from(kind));
         let table = [
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn for_damaged_data_the_newest_backup_is_named() {
+    fn the_error_for_damaged_data_names_the_newest_backup() {
         let dir = tempfile::tempdir().unwrap();
         let (data, backups) = (dir.path().join("konsul"), dir.path().join("konsul-backup"));
         let damage = OpenError::DamagedLog { path: data.join("raft/log"), why: "a bit is wrong".to_owned() };

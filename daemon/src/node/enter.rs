@@ -4,12 +4,12 @@ use super::handler::PeerRequestHandler;
 use super::{Node, NodeError, build, datacenter, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, JoinParameters, NewMembership, Newcomer};
-use crate::cluster::entry_requests::{
-    InitOrJoin, InitOrJoinError, InitOrJoinHandle, InitOrJoinOutcome, InitOrJoinReceiver, InitOrJoinRequest,
-};
+use crate::cluster::entry::{self, JoinParameters, NewMembership, NewNodeConfig};
 use crate::cluster::existing_cluster::describe_existing_member;
 use crate::cluster::identity::IdentityFiles;
+use crate::cluster::init_or_join_requests::{
+    InitOrJoin, InitOrJoinError, InitOrJoinHandle, InitOrJoinOutcome, InitOrJoinReceiver, InitOrJoinRequest,
+};
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
 use crate::storage::Identity;
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The role of this host in the cluster that it has entered.
-enum Role {
+enum JoinedAs {
     Member(NewMembership),
     /// The host uses the cluster without being a member.
     Agent(AgentIdentity),
@@ -51,8 +51,8 @@ impl Node {
             };
             let (entered, requested) = got;
             let kept = match entered {
-                Ok(Role::Member(entry)) => self.store_cluster_entry(entry).await,
-                Ok(Role::Agent(identity)) => match identity.store(&self.config.storage.data_dir) {
+                Ok(JoinedAs::Member(entry)) => self.store_new_membership(entry).await,
+                Ok(JoinedAs::Agent(identity)) => match identity.store(&self.config.storage.data_dir) {
                     Ok(()) => {
                         rejoin::remove_token(&self.config.storage.data_dir);
                         if let Some(requested) = requested {
@@ -83,23 +83,23 @@ impl Node {
 
     async fn join_or_form(
         &self,
-        me: &Newcomer,
+        me: &NewNodeConfig,
         discovery: &Discovery,
         handler: &PeerRequestHandler,
-        (entry_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
+        (init_or_join_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
         token: Option<&Arc<Token>>,
-    ) -> (Result<Role, InitOrJoinError>, Option<InitOrJoinRequest>) {
+    ) -> (Result<JoinedAs, InitOrJoinError>, Option<InitOrJoinRequest>) {
         let parameters = |token, preferred_contacts, is_interactive| JoinParameters {
             token,
             preferred_contacts,
             discovery,
-            entry_handle,
+            init_or_join_handle,
             founding_promise: handler.founding_promise(),
             is_interactive,
         };
         let requested = match token {
             Some(token) => {
-                entry_handle.set_activity("joining with a token", true);
+                init_or_join_handle.set_activity("joining with a token", true);
                 // A host that becomes an agent starts again, which must not look like a start that has failed.
                 let is_agent = matches!(token.purpose(), Purpose::Agent { .. });
                 let limit = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
@@ -111,7 +111,8 @@ impl Node {
                 }
             }
             None => {
-                entry_handle.set_activity("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
+                init_or_join_handle
+                    .set_activity("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
                 let init = if me.may_form_cluster {
                     "run `konsulctl cluster init` on this host to form one, or "
                 } else {
@@ -123,7 +124,7 @@ impl Node {
                 requests.next().await
             }
         };
-        entry_handle.set_activity("joining or forming a cluster", false);
+        init_or_join_handle.set_activity("joining or forming a cluster", false);
         let entered = match &requested.kind {
             InitOrJoin::Init if token.is_some() => {
                 Err(InitOrJoinError::Busy { activity: "joining with a token".to_owned() })
@@ -136,7 +137,7 @@ impl Node {
                 Some(why) => Err(InitOrJoinError::Refused { why }),
                 None => {
                     let founded = me.form_cluster(self.clock.wall().as_millis());
-                    founded.map(Role::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
+                    founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
                 }
             },
             InitOrJoin::Join { token, preferred_contacts } => {
@@ -160,16 +161,16 @@ impl Node {
     }
 
     /// Joins with a token, which determines the role of this host.
-    async fn join(&self, me: &Newcomer, parameters: JoinParameters<'_>) -> Result<Role, InitOrJoinError> {
+    async fn join(&self, me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<JoinedAs, InitOrJoinError> {
         parameters.check_contacts()?;
         if let Purpose::Agent { .. } = parameters.token.purpose() {
-            return agent_entry::join(&parameters, &me.name, &me.data_dir).await.map(Role::Agent);
+            return agent_entry::join(&parameters, &me.name, &me.data_dir).await.map(JoinedAs::Agent);
         }
-        entry::join_with_token(me, parameters, || self.clock.wall().as_millis()).await.map(Role::Member)
+        entry::join_with_token(me, parameters, || self.clock.wall().as_millis()).await.map(JoinedAs::Member)
     }
 
     /// Stores everything that a member must not forget, before this node acts as one.
-    async fn store_cluster_entry(&mut self, entry: NewMembership) -> Result<Identity, InitOrJoinError> {
+    async fn store_new_membership(&mut self, entry: NewMembership) -> Result<Identity, InitOrJoinError> {
         let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
         let NewMembership { identity, tls_credentials, rpc_address, datacenter: reported, .. } = entry;
         datacenter::store_name(&self.config, &reported).map_err(|error| failed(&error))?;
@@ -188,7 +189,7 @@ impl Node {
 }
 
 /// Answers the client that requested the entry into a cluster.
-pub(super) fn reply_to_entry_request(requested: Option<InitOrJoinRequest>, identity: &Identity) {
+pub(super) fn reply_to_init_or_join(requested: Option<InitOrJoinRequest>, identity: &Identity) {
     if let Some(requested) = requested {
         requested.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
     }

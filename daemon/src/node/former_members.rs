@@ -3,9 +3,9 @@
 //! After two take-overs, neither side has the other one as a member, so they would never connect. The leader therefore asks the former
 //! members, and records its findings in the replicated state, where `problems` reads them.
 
-use super::member_reply::probe;
+use super::member_probe::probe;
 use crate::clock::Clock;
-use crate::cluster::take_over::{ExcludedMember, QuorumLossRecovery};
+use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::metrics::PeerMetrics;
 use crate::peer::{LocalIdentity, Pool, Transport};
 use crate::raft::{Consensus, ProposeError};
@@ -22,7 +22,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A node of an older epoch normally stops within seconds. If it answers in this many rounds in a row, it cannot connect to this side.
 const OLDER_EPOCH_REPLIES_MAX: u32 = 6;
 /// After this time a silent host counts as lost for good, and its address may belong to another one.
-const SEARCH_MS_MAX: u64 = 30 * 24 * 3_600_000;
+const PROBING_DURATION_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
@@ -69,7 +69,7 @@ impl FormerMemberMonitor {
         let record = self.consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
         let Some((before, index)) = record else { return Ok(()) };
         let (members, now_ms) = (self.consensus.status().members, self.clock.wall().as_millis());
-        let is_recent = now_ms.saturating_sub(before.time_ms) < SEARCH_MS_MAX;
+        let is_recent = now_ms.saturating_sub(before.time_ms) < PROBING_DURATION_MS_MAX;
         let is_back =
             |former: &ExcludedMember| members.iter().any(|member| member.peer.info.peer_address == former.peer_address);
         let mut after = before.clone();
@@ -84,7 +84,7 @@ impl FormerMemberMonitor {
         for (former, reply) in requested.into_iter().zip(replies) {
             let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
             *older_rounds = if reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
-            let since_ms = split_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
+            let since_ms = updated_split_brain_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
             if since_ms.is_some() && former.split_brain_since_ms.is_none() {
                 let (name, rpc) = (&former.name, &former.peer_address);
                 tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
@@ -99,7 +99,12 @@ impl FormerMemberMonitor {
 }
 
 /// Returns the time since which a former member continues the cluster separately. `known`: the finding of the round before.
-fn split_since_ms(known: Option<u64>, reply: &SurveyReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
+fn updated_split_brain_since_ms(
+    known: Option<u64>,
+    reply: &SurveyReply,
+    older_rounds: u32,
+    now_ms: u64,
+) -> Option<u64> {
     match reply {
         SurveyReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
         SurveyReply::Expired => known,
@@ -113,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_take_over_is_reported_at_once_and_an_older_epoch_if_it_does_not_stop() {
+    fn a_split_is_reported_at_once_for_a_newer_epoch_and_after_repeated_replies_for_an_older_one() {
         let table = [
             (None, SurveyReply::NewerEpoch, 0, Some(9)),
             (Some(2), SurveyReply::NewerEpoch, 0, Some(2)),
@@ -124,7 +129,11 @@ mod tests {
             (Some(2), SurveyReply::Silent("connection refused".to_owned()), 0, None),
         ];
         for (known, reply, older_rounds, expected) in table {
-            assert_eq!(split_since_ms(known, &reply, older_rounds, 9), expected, "{reply:?} after {known:?}");
+            assert_eq!(
+                updated_split_brain_since_ms(known, &reply, older_rounds, 9),
+                expected,
+                "{reply:?} after {known:?}"
+            );
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::acl::Refusals;
 use crate::clock::Clock;
-use crate::cluster::catalog_address::{self, OwnAddressResolver};
+use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
 use crate::cluster::enrol::{Enroller, respond_as_non_member};
@@ -36,7 +36,7 @@ pub(super) struct PeerServices {
     pub(super) issuer: Issuer,
     pub(super) agent_liveness: AgentLiveness,
     pub(super) acl_refusals: Refusals,
-    pub(super) address_resolver: OwnAddressResolver,
+    pub(super) address_resolver: CatalogAddressResolver,
     pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
@@ -47,7 +47,7 @@ impl MemberRequestHandler for PeerServices {
             Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
             Some(&liveness::MESSAGE_TAG) => self.agent_liveness.handle_report(&request),
             Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
-            Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.wanted_address().await.encode(),
+            Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.desired_address().await.encode(),
             Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond_with_time(self.clock),
             Some(&refusals::MESSAGE_TAG) => {
                 let own = &self.acl_refusals;
@@ -111,7 +111,7 @@ impl PeerRequestHandler {
     }
 
     /// Marks this node as a member.
-    pub(super) fn set_member(&self, local: LocalIdentity, consensus: Consensus) {
+    pub(super) fn mark_as_member(&self, local: LocalIdentity, consensus: Consensus) {
         self.local_identity.store(Arc::new(local));
         assert!(self.consensus.set(consensus).is_ok(), "a node becomes a member once");
     }

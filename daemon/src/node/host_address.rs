@@ -2,8 +2,8 @@
 
 use super::remote_catalog::RemoteCatalog;
 use crate::checks::{Catalog as _, CatalogError, RowSelection};
-use crate::cluster::catalog_address::AddressChoice;
-use crate::cluster::local;
+use crate::cluster::catalog_address::AddressSelector;
+use crate::cluster::local_address;
 use crate::config::NodeSection;
 use crate::telemetry::chain;
 use crate::upstream::Upstream;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 /// Pause between two reads of the addresses of this host.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause until the leader has registered this host, and after a write, which a concurrent one of the same row may undo.
-const SETTLE_DELAY: Duration = Duration::from_millis(250);
+const CATALOG_RECHECK_DELAY: Duration = Duration::from_millis(250);
 /// Pause after a refusal. Behind NAT, servers see another address than this host has.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(600);
 const EARLIER_ADDRESSES_MAX: usize = 8;
@@ -26,7 +26,7 @@ enum AddressError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error("no address of this host matches {0}; check node.address")]
-    NoMatch(AddressChoice),
+    NoMatch(AddressSelector),
     #[error("the server refuses {0}; servers up to 0.4.0 accept only the address from which this host connects")]
     Refused(IpAddr, #[source] CatalogError),
 }
@@ -37,7 +37,7 @@ enum AddressError {
 struct EarlierAddresses(Vec<IpAddr>);
 
 impl EarlierAddresses {
-    fn select(&mut self, known: Option<IpAddr>, own: &[(String, IpAddr)]) -> Option<IpAddr> {
+    fn record_and_find_assigned(&mut self, known: Option<IpAddr>, own: &[(String, IpAddr)]) -> Option<IpAddr> {
         if let Some(known) = known.filter(|known| !self.0.contains(known)) {
             self.0.truncate(EARLIER_ADDRESSES_MAX - 1);
             self.0.push(known);
@@ -83,11 +83,11 @@ async fn write_address_if_changed(
 ) -> Result<Duration, AddressError> {
     let rows = catalog.selected_rows(&host.name, &RowSelection::default()).await?;
     let known = rows.node().map_err(|error| CatalogError::Unavailable(error.into()))?;
-    let Some(known) = known.map(|row| row.value) else { return Ok(SETTLE_DELAY) };
-    let own = local::permanent_addresses();
+    let Some(known) = known.map(|row| row.value) else { return Ok(CATALOG_RECHECK_DELAY) };
+    let own = local_address::permanent_addresses();
     let chosen = match &host.address {
         Some(choice) => Some(choice.select(&own).ok_or_else(|| AddressError::NoMatch(choice.clone()))?),
-        None => earlier.select(known.address.parse().ok(), &own),
+        None => earlier.record_and_find_assigned(known.address.parse().ok(), &own),
     };
     let address =
         chosen.map(|ip| ip.to_string()).or_else(|| replacement_address(known.address, upstream.current_server()));
@@ -102,7 +102,7 @@ async fn write_address_if_changed(
         None => catalog.write(&write).await.map(drop)?,
     }
     tracing::info!(address, before = known.address, "this host has a new address");
-    Ok(SETTLE_DELAY)
+    Ok(CATALOG_RECHECK_DELAY)
 }
 
 /// Returns the address from which this host reaches its server; `None`: it still has the known one.
@@ -111,7 +111,7 @@ fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
     // The port has no meaning here.
     let (before, any) = (SocketAddr::new(ip, 1), SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1));
     let servers: Vec<String> = server.into_iter().collect();
-    let now: SocketAddr = local::current_address(&before.to_string(), any, &servers).parse().ok()?;
+    let now: SocketAddr = local_address::current_address(&before.to_string(), any, &servers).parse().ok()?;
     (now.ip() != ip).then(|| now.ip().to_string())
 }
 
@@ -120,13 +120,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_leaves_a_floating_address_when_its_own_is_back() {
+    fn a_host_switches_from_a_floating_address_back_to_its_usual_one_when_available() {
         let [usual, floating] = [7, 100].map(|last| IpAddr::from([10, 0, 0, last]));
         let both = [floating, usual].map(|ip| ("eth0".to_owned(), ip));
         let mut earlier = EarlierAddresses::default();
-        assert_eq!(earlier.select(Some(usual), &both), Some(usual));
-        assert_eq!(earlier.select(Some(usual), &both[..1]), None);
-        assert_eq!(earlier.select(Some(floating), &both[..1]), Some(floating));
-        assert_eq!(earlier.select(Some(floating), &both), Some(usual));
+        assert_eq!(earlier.record_and_find_assigned(Some(usual), &both), Some(usual));
+        assert_eq!(earlier.record_and_find_assigned(Some(usual), &both[..1]), None);
+        assert_eq!(earlier.record_and_find_assigned(Some(floating), &both[..1]), Some(floating));
+        assert_eq!(earlier.record_and_find_assigned(Some(floating), &both), Some(usual));
     }
 }

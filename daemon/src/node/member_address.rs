@@ -1,6 +1,6 @@
 //! Keeps the address of a member current, if the configuration names none. The host may get its address after the start, or another one.
 
-use crate::cluster::local;
+use crate::cluster::local_address;
 use crate::durable;
 use crate::raft::Consensus;
 use crate::telemetry::chain;
@@ -52,7 +52,7 @@ impl MemberAddressUpdater {
         let listen = self.listen;
         let known = [usual, &[self.current]].concat();
         // A host with many containers has hundreds of interfaces.
-        if let Some(kept) = spawn_blocking(move || local::first_local_address(&known, listen)).await.ok()? {
+        if let Some(kept) = spawn_blocking(move || local_address::first_local_address(&known, listen)).await.ok()? {
             return Some(kept);
         }
         let reached = self.consensus.announcer().reachable_member_addresses().await;
@@ -60,7 +60,7 @@ impl MemberAddressUpdater {
             return None;
         }
         let toward = reached.iter().find_map(|address| address.parse().ok());
-        spawn_blocking(move || local::advertised_address(None, listen, toward)).await.ok()?.ok()?.parse().ok()
+        spawn_blocking(move || local_address::advertised_address(None, listen, toward)).await.ok()?.ok()?.parse().ok()
     }
 
     async fn switch_address(&mut self, now: SocketAddr) {

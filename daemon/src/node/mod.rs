@@ -5,11 +5,9 @@ mod build;
 mod ca_setup;
 mod catalog;
 mod client_gate;
-mod collector;
 mod damaged_log;
 mod data_dir;
 mod datacenter;
-mod duties;
 mod enter;
 mod former_members;
 mod handler;
@@ -17,7 +15,8 @@ mod host_address;
 mod listen;
 mod member_address;
 mod member_file;
-mod member_reply;
+mod member_probe;
+mod member_tasks;
 pub mod offline;
 mod power_off;
 mod recovered;
@@ -27,17 +26,18 @@ mod remote_catalog;
 mod server_search;
 mod start;
 mod supervise;
+mod trace_collector;
 
-pub use agent_host::{AgentHost, RunningAgent};
-pub use collector::{TraceCollector, TraceCollectorError};
+pub use agent_host::{AdmittedAgent, RunningAgent};
 pub use remote_catalog::RemoteCatalog;
+pub use trace_collector::{TraceCollector, TraceCollectorError};
 
 use crate::clock::Clock;
 use crate::cluster::ca::SealingError;
-use crate::cluster::entry_requests::{InitOrJoinError, InitOrJoinHandle};
 use crate::cluster::identity::IdentityFiles;
+use crate::cluster::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use crate::cluster::token::{BadToken, Purpose, Token};
-use crate::cluster::{self, local};
+use crate::cluster::{self, local_address};
 use crate::config::{Config, LoadedConfig};
 use crate::http::{AdminSocketError, PortKind, TlsPort};
 use crate::metrics::Metrics;
@@ -242,7 +242,7 @@ impl Node {
         if let Some(why) = left_behind {
             return Err(NodeError::ExcludedFromCluster { data_dir: wanted.data_dir, why });
         }
-        rejoin::move_data_if_marked(&wanted)?;
+        rejoin::quarantine_data_if_marked(&wanted)?;
         let space_config = SpaceConfig {
             data_dir: wanted.data_dir.clone(),
             state_dir: wanted.state_dir.clone(),
@@ -266,7 +266,7 @@ impl Node {
         config.peer.listen = config
             .peer
             .listen
-            .map(|listen| local::effective_listen_address(listen, &build::node_info(&config).peer_address));
+            .map(|listen| local_address::effective_listen_address(listen, &build::node_info(&config).peer_address));
         let disk_space = SpaceMonitor::open(space_config, metrics.storage.clone());
         let disk_space = Arc::new(disk_space.map_err(|source| NodeError::MonitorFreeSpace { source })?);
         let transport = build::peer_transport(&config, storage.identity.is_some())?;
@@ -302,7 +302,7 @@ impl Node {
         Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into()))
     }
 
-    async fn become_member(
+    async fn join_or_form_static_cluster(
         &mut self,
         pool: &Pool,
         handler: &PeerRequestHandler,
@@ -345,7 +345,7 @@ impl RunningNode {
                     ExitReason::Failed
                 }
             },
-            reason = self.rejoin.wait_for_disk_reset() => rejoins(reason),
+            reason = self.rejoin.wait_for_disk_rollback() => rejoins(reason),
             reason = self.rejoin.wait_for_join_request() => rejoins(reason),
             reason = self.consensus.until_departed() => self.handle_lost_membership(&reason),
         }
@@ -467,7 +467,7 @@ async fn open_storage(
     let failed = |source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source };
     let storage = match open() {
         Err(damage) if damage.is_damage() => {
-            let moved = stop.run_until_cancelled(Box::pin(damaged_log::move_damaged_data(config, wanted))).await;
+            let moved = stop.run_until_cancelled(Box::pin(damaged_log::quarantine_damaged_data(config, wanted))).await;
             let aside = match moved.ok_or(NodeError::StoppedBeforeJoin)? {
                 Ok(aside) => aside,
                 Err(error) => {

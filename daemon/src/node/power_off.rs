@@ -30,7 +30,12 @@ pub(super) fn leave_marker_path(config: &Config) -> Option<PathBuf> {
 pub(super) async fn leave(upstream: &Upstream) -> bool {
     let request =
         upstream::build_request(Method::POST, "/v1/internal/agent/leave", Vec::new()).expect("the path is valid");
-    let error = match timeout(LEAVE_TIMEOUT, Box::pin(upstream.with_wait(LEAVE_TIMEOUT).send_internal(request))).await {
+    let error = match timeout(
+        LEAVE_TIMEOUT,
+        Box::pin(upstream.with_server_wait_timeout(LEAVE_TIMEOUT).send_own_request(request)),
+    )
+    .await
+    {
         Ok(Ok(response)) if response.status().is_success() => return true,
         Ok(Ok(response)) => String::from_utf8_lossy(response.body()).into_owned(),
         Ok(Err(error)) => chain(&error),

@@ -3,9 +3,9 @@
 //! The services of the lost members are kept at the same time, before the leader would remove them with their hosts, and the recovery is
 //! recorded.
 
-use crate::backup::{RestoreError, first_unseen_index, mark_lost_members_absent};
+use crate::backup::{RestoreError, first_index_after_jump, mark_lost_members_absent};
 use crate::cluster::audit::{event, format_origin};
-use crate::cluster::take_over::QuorumLossRecovery;
+use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
 use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
 use crate::telemetry::chain;
 use konsul_state::{AuditEvent, Index, StateError, WriteClusterRecord};
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const INDEX_JUMP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-enum AdvanceLogError {
+enum SkipIndexesError {
     #[error("read the state")]
     State(#[from] StateError),
     #[error(transparent)]
@@ -44,7 +44,7 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
         // The members are known as soon as the log is read. If there are others, the log was moved forward before they joined.
         match consensus.status().members.len() {
             0 => {}
-            1 => match advance_log(consensus, data_dir).await {
+            1 => match try_skip_lost_indexes(consensus, data_dir).await {
                 Ok(()) => return,
                 Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > INDEX_JUMP_TIMEOUT => {
                     let advice = "the log continues with indexes that clients may already have received; solve the \
@@ -59,7 +59,7 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
     }
 }
 
-async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), AdvanceLogError> {
+async fn try_skip_lost_indexes(consensus: &Consensus, data_dir: &Path) -> Result<(), SkipIndexesError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
     let (applied, before) = {
         let permit = consensus.permit(Consistency::Leader).await?;
@@ -70,7 +70,7 @@ async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), Advan
         }
         (view.applied_index()?.get(), record.map_or(0, |(_, index)| index.get()))
     };
-    ensure_log_beyond(consensus, Index::new(applied + 1), first_unseen_index(applied)).await?;
+    ensure_log_beyond(consensus, Index::new(applied + 1), first_index_after_jump(applied)).await?;
     mark_lost_members_absent(consensus).await?;
     match QuorumLossRecovery::load_file(data_dir) {
         Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => {
@@ -87,7 +87,7 @@ async fn advance_log(consensus: &Consensus, data_dir: &Path) -> Result<(), Advan
 }
 
 /// Writes the record of the recovery, and its row in the audit.
-async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) -> Result<(), AdvanceLogError> {
+async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) -> Result<(), SkipIndexesError> {
     let earlier = consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
     take_over.write_if_unchanged(consensus, earlier.map_or(0, |(_, index)| index)).await?;
     let QuorumLossRecovery { epoch, time_ms, last_retained_entry, excluded_members } = take_over;

@@ -8,8 +8,8 @@
 
 use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
-use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::identity::{ClusterCa, ClusterCaError, IdentityFiles};
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact_address};
 use crate::durable::{self, DurableError};
 use crate::peer::DiskStateTracker;
@@ -40,7 +40,7 @@ pub(super) const REJOIN_AUDIT_EVENT: &str = "member.rejoin";
 
 /// The reason why the node cannot leave yet.
 #[derive(Debug, thiserror::Error)]
-enum PrepareError {
+enum PrepareRejoinError {
     #[error("cannot reach a leader with a majority")]
     NoLeader,
     #[error("read the identity of the cluster")]
@@ -69,7 +69,7 @@ pub(super) struct RejoinMonitor {
 impl RejoinMonitor {
     /// Waits until the disk of this node is found to have been reset and the cluster has prepared for its return. Returns the
     /// reason for the restart.
-    pub(super) async fn wait_for_disk_reset(&self) -> String {
+    pub(super) async fn wait_for_disk_rollback(&self) -> String {
         remove_token(&self.data_dir);
         let how = self.consensus.until_disk_rollback().await;
         if let Err(error) = storage::mark_disk_rollback(&self.data_dir, &how) {
@@ -80,7 +80,7 @@ impl RejoinMonitor {
         }
         let mut reported = None;
         loop {
-            let Err(error) = self.prepare(&how).await else { return how };
+            let Err(error) = self.prepare_rejoin(&how).await else { return how };
             let why = chain(&error);
             if reported.as_ref() != Some(&why) {
                 tracing::warn!(%why, "this node cannot join the cluster again yet; it retries");
@@ -115,7 +115,7 @@ impl RejoinMonitor {
         }
     }
 
-    async fn prepare(&self, how: &str) -> Result<(), PrepareError> {
+    async fn prepare_rejoin(&self, how: &str) -> Result<(), PrepareRejoinError> {
         let identity = self.consensus.identity();
         let (name, now_ms) = (identity.name.as_str(), self.clock.wall().as_millis());
         let what = format!("node {}: its disk was reset to an older state", identity.node_id);
@@ -128,7 +128,7 @@ impl RejoinMonitor {
             outcome: "ok",
         };
         let written = self.consensus.propose_via_any_member(&vec![row]).await;
-        let (leader, _) = written.ok_or(PrepareError::NoLeader)?;
+        let (leader, _) = written.ok_or(PrepareRejoinError::NoLeader)?;
         if let Some(ca) = &self.ca {
             let token = self.create_join_token(ca, &leader, now_ms).await?;
             store_token(&self.data_dir, &token)?;
@@ -138,8 +138,8 @@ impl RejoinMonitor {
     }
 
     /// Creates a token that only one node can use: this one.
-    async fn create_join_token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareError> {
-        let ca_pin = ca.active_ca_pin()?.ok_or(PrepareError::NoCa)?;
+    async fn create_join_token(&self, ca: &ClusterCa, leader: &Peer, now_ms: u64) -> Result<Token, PrepareRejoinError> {
+        let ca_pin = ca.active_ca_pin()?.ok_or(PrepareRejoinError::NoCa)?;
         let identity = self.consensus.identity();
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.peer_address);
@@ -149,8 +149,8 @@ impl RejoinMonitor {
             &SystemRandom::new(),
         )?;
         let create = create_token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
-        let (_, created) = self.consensus.propose_via_any_member(&create).await.ok_or(PrepareError::NoLeader)?;
-        created.map(|()| token).map_err(PrepareError::CreateJoinToken)
+        let (_, created) = self.consensus.propose_via_any_member(&create).await.ok_or(PrepareRejoinError::NoLeader)?;
+        created.map(|()| token).map_err(PrepareRejoinError::CreateJoinToken)
     }
 }
 
@@ -180,7 +180,7 @@ pub(super) fn create_token_command<'a>(
 }
 
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
-pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
+pub(super) fn fence_if_rollback_marked(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
         .map_err(|source| NodeError::AccessMarkerFile { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.record_own_rollback(how));
@@ -188,7 +188,7 @@ pub(super) fn restore_fence(data_dir: &Path, disks: &DiskStateTracker) -> Result
 }
 
 /// Moves the data of this node aside, if an earlier process has marked it.
-pub(super) fn move_data_if_marked(wanted: &StorageConfig) -> Result<(), NodeError> {
+pub(super) fn quarantine_data_if_marked(wanted: &StorageConfig) -> Result<(), NodeError> {
     let name = format!("put-back-{}", Clock::start().wall().as_millis());
     let moved = storage::quarantine_if_requested(wanted, &name);
     let moved = moved.map_err(|source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source })?;

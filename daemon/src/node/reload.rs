@@ -42,18 +42,18 @@ pub(super) enum ReloadError {
 
 /// Connects the agent of this host with the reloader in both directions.
 pub(super) struct ReloadHandle {
-    requests: ReloadRequester,
-    agent: Arc<OnceLock<HostChecks>>,
+    requester: ReloadRequester,
+    host_checks: Arc<OnceLock<HostChecks>>,
 }
 
 impl ReloadHandle {
-    pub(super) fn requests(&self) -> ReloadRequester {
-        self.requests.clone()
+    pub(super) fn requester(&self) -> ReloadRequester {
+        self.requester.clone()
     }
 
     /// Includes the definitions of the agent in later reloads.
-    pub(super) fn set_agent(&self, agent: &HostChecks) {
-        self.agent.get_or_init(|| agent.clone());
+    pub(super) fn set_host_checks(&self, agent: &HostChecks) {
+        self.host_checks.get_or_init(|| agent.clone());
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Reloader {
     metrics: ReloadMetrics,
     supervisor: Supervisor,
     /// Set when the node is a member.
-    agent: Arc<OnceLock<HostChecks>>,
+    host_checks: Arc<OnceLock<HostChecks>>,
 }
 
 impl Reloader {
@@ -77,12 +77,12 @@ impl Reloader {
         metrics: ReloadMetrics,
         supervisor: Supervisor,
     ) -> Reloader {
-        Reloader { loaded_config, host: host.clone(), cert_files, metrics, supervisor, agent: Arc::default() }
+        Reloader { loaded_config, host: host.clone(), cert_files, metrics, supervisor, host_checks: Arc::default() }
     }
 
     /// Returns a handle for the agent, which is created later.
     pub(super) fn create_handle(&self, hangups: &ReloadSignals) -> ReloadHandle {
-        ReloadHandle { requests: hangups.requests(), agent: Arc::clone(&self.agent) }
+        ReloadHandle { requester: hangups.requests(), host_checks: Arc::clone(&self.host_checks) }
     }
 
     /// Reloads at each SIGHUP or request until `stop`.
@@ -93,7 +93,7 @@ impl Reloader {
                 self.supervisor.report_reloading();
                 let reloaded = self.reload();
                 self.report(&reloaded);
-                let mistakes = self.agent.get().map(HostChecks::reload_definitions).unwrap_or_default();
+                let mistakes = self.host_checks.get().map(HostChecks::reload_definitions).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
                 self.supervisor.report_reloaded();
                 if let Some(response) = request {

@@ -7,7 +7,7 @@ use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, Wr
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
-use crate::cluster::local;
+use crate::cluster::local_address;
 use crate::raft::NotCommitted;
 use crate::telemetry::chain;
 use crate::upstream::{self, Upstream, UpstreamError, is_no_leader_error};
@@ -51,12 +51,12 @@ pub struct RemoteCatalog {
     /// The name of this host.
     host_name: String,
     /// A random number that distinguishes this process from others with the same identity.
-    process: u64,
+    process_identity: u64,
     /// Started with this process.
     clock: Clock,
     upstream: Upstream,
     /// How long a request waits for a server.
-    server_wait: Duration,
+    server_wait_timeout: Duration,
     rows: watch::Sender<CachedHostRows>,
     /// Identifies what this host knows of the cluster.
     cluster_info_id: AtomicU64,
@@ -106,18 +106,18 @@ enum RowsError {
 /// The catalog of this host has only its own rows.
 #[derive(Debug, thiserror::Error)]
 #[error("this host is not a member of the cluster, so its checks can only follow services of the host itself")]
-struct OtherHostError;
+struct NotOwnHostError;
 
 impl RemoteCatalog {
-    /// Creates the catalog of this host. `server_wait`: how long a request waits for a server.
-    pub fn new(host: &str, clock: Clock, upstream: Upstream, server_wait: Duration) -> RemoteCatalog {
+    /// Creates the catalog of this host. `server_wait_timeout`: how long a request waits for a server.
+    pub fn new(host: &str, clock: Clock, upstream: Upstream, server_wait_timeout: Duration) -> RemoteCatalog {
         let rows = watch::Sender::new(CachedHostRows::default());
         RemoteCatalog {
             host_name: host.to_owned(),
-            process: rand::random(),
+            process_identity: rand::random(),
             clock,
             upstream,
-            server_wait,
+            server_wait_timeout,
             rows,
             cluster_info_id: AtomicU64::default(),
         }
@@ -169,7 +169,7 @@ impl RemoteCatalog {
                 Err(error) => error,
             };
             if let PollError::Rows(_) = error {
-                self.upstream.leave_server();
+                self.upstream.switch_to_next_server();
             }
             let is_outage = self.upstream.leader_contact_age().is_none_or(|silence| silence >= OUTAGE_LOG_THRESHOLD);
             if is_outage && !is_reported {
@@ -205,7 +205,8 @@ impl RemoteCatalog {
     fn rows_request(&self, known: &CachedHostRows) -> Result<hyper::Request<upstream::Body>, PollError> {
         let hash = known.hash.map(|hash| hex(&hash)).unwrap_or_default();
         let (since, contacts) = (known.changed_since_param("&")?, self.cluster_info_id.load(Ordering::Relaxed));
-        let path = format!("/v1/internal/agent/rows?hash={hash}{since}&contacts={contacts}&{}", self.process());
+        let path =
+            format!("/v1/internal/agent/rows?hash={hash}{since}&contacts={contacts}&{}", self.process_query_params());
         Ok(upstream::build_request(Method::GET, &path, Bytes::new())?)
     }
 
@@ -217,7 +218,7 @@ impl RemoteCatalog {
     ) -> Result<CachedHostRows, PollError> {
         match decode_rows(response, &known.rows) {
             Err(RowsError::IncompleteDelta) => {
-                let response = self.upstream.send_internal(self.rows_request(&CachedHostRows::default())?).await?;
+                let response = self.upstream.send_own_request(self.rows_request(&CachedHostRows::default())?).await?;
                 if response.status() != StatusCode::OK {
                     return Err(PollError::Refused { status: response.status(), text: body_text(&response) });
                 }
@@ -266,17 +267,17 @@ impl RemoteCatalog {
         read: impl FnOnce(&HostRows) -> Result<HostRows, DecodeError>,
     ) -> Result<HostRows, CatalogError> {
         if !name.eq_ignore_ascii_case(&self.host_name) {
-            return Err(CatalogError::Unavailable(OtherHostError.into()));
+            return Err(CatalogError::Unavailable(NotOwnHostError.into()));
         }
-        if timeout(self.server_wait, self.wait_for_rows()).await.is_err() {
-            return Err(no_leader_error(self.server_wait));
+        if timeout(self.server_wait_timeout, self.wait_for_rows()).await.is_err() {
+            return Err(no_leader_error(self.server_wait_timeout));
         }
         read(&self.rows.borrow().rows).map_err(|error| CatalogError::Unavailable(error.into()))
     }
 
     /// Describes this process to servers, as parameters of a request.
-    fn process(&self) -> String {
-        format!("process={}&age={}", self.process, self.clock.now().as_millis())
+    fn process_query_params(&self) -> String {
+        format!("process={}&age={}", self.process_identity, self.clock.now().as_millis())
     }
 
     /// Sends a request to a server, and returns its response if that is a success.
@@ -285,18 +286,20 @@ impl RemoteCatalog {
         let request = upstream::build_request(method, path, body)
             .map_err(|too_long| CatalogError::Unavailable(too_long.into()))?;
         let response =
-            self.upstream.with_wait(self.server_wait).send_internal(request).await.map_err(|error| match error {
-                UpstreamError::NoServer { .. } | UpstreamError::TooManyRequests { .. } => {
-                    no_leader_error(began.elapsed())
-                }
-                UpstreamError::LostAfterSend => unknown_outcome_error(began.elapsed()),
-            })?;
+            self.upstream.with_server_wait_timeout(self.server_wait_timeout).send_own_request(request).await.map_err(
+                |error| match error {
+                    UpstreamError::NoServer { .. } | UpstreamError::TooManyRequests { .. } => {
+                        no_leader_error(began.elapsed())
+                    }
+                    UpstreamError::LostAfterSend => unknown_outcome_error(began.elapsed()),
+                },
+            )?;
         if response.status() == StatusCode::OK { Ok(response) } else { Err(refusal_error(&response, began.elapsed())) }
     }
 
     /// Waits until a server confirms that this host is no copy of another one.
     async fn confirm_not_cloned(&self) -> Result<(), CatalogError> {
-        let path = format!("/v1/internal/agent/first?{}", self.process());
+        let path = format!("/v1/internal/agent/first?{}", self.process_query_params());
         self.call(Method::POST, &path, Vec::new()).await.map(drop)
     }
 
@@ -310,16 +313,19 @@ impl RemoteCatalog {
 
     fn has_catalog_address(&self) -> bool {
         let rows = Arc::clone(&self.rows.borrow().rows);
-        rows.node().ok().flatten().is_some_and(|node| is_reached_at(node.value.address, &local::permanent_addresses()))
+        rows.node()
+            .ok()
+            .flatten()
+            .is_some_and(|node| is_own_non_loopback_address(node.value.address, &local_address::permanent_addresses()))
     }
 
     fn subscribe(&self) -> Box<dyn CatalogSubscription> {
-        Box::new(RowChanges(self.rows.subscribe()))
+        Box::new(HostRowsSubscription(self.rows.subscribe()))
     }
 }
 
 /// Returns whether other hosts reach this one at this address. `own`: its interfaces, and their addresses.
-fn is_reached_at(address: &str, own: &[(String, IpAddr)]) -> bool {
+fn is_own_non_loopback_address(address: &str, own: &[(String, IpAddr)]) -> bool {
     own.iter().any(|(_, ip)| !ip.is_loopback() && address.parse() == Ok(*ip))
 }
 
@@ -402,9 +408,9 @@ impl CachedHostRows {
     }
 }
 
-struct RowChanges(watch::Receiver<CachedHostRows>);
+struct HostRowsSubscription(watch::Receiver<CachedHostRows>);
 
-impl CatalogSubscription for RowChanges {
+impl CatalogSubscription for HostRowsSubscription {
     fn next(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.0.changed().await.is_err() {
@@ -491,13 +497,16 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_an_address_of_its_own_is_not_reached_in_place_of_the_original() {
+    fn a_host_counts_as_reachable_only_at_its_own_non_loopback_addresses() {
         let own = [("lo", [127, 0, 0, 1]), ("eth0", [10, 0, 0, 7])].map(|(name, ip)| (name.to_owned(), ip.into()));
-        assert_eq!(["10.0.0.7", "10.0.0.8", "127.0.0.1"].map(|known| is_reached_at(known, &own)), [true, false, false]);
+        assert_eq!(
+            ["10.0.0.7", "10.0.0.8", "127.0.0.1"].map(|known| is_own_non_loopback_address(known, &own)),
+            [true, false, false]
+        );
     }
 
     #[test]
-    fn only_a_refusal_of_the_cluster_is_final() {
+    fn a_refused_catalog_write_is_final_and_a_server_error_is_retryable() {
         let is_final = |status, body| {
             !matches!(refusal_error(&response(status, body), Duration::ZERO), CatalogError::Unavailable(_))
         };
@@ -523,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_never_become_older_than_a_write_of_this_host() {
+    fn a_late_response_does_not_replace_the_cached_rows_of_a_newer_write() {
         let rows = watch::Sender::new(CachedHostRows::default());
         let (none, tenth, twentieth) = (Index::ZERO, Index::new(10), Index::new(20));
         let own = |hash: u8, last_write_index| CachedHostRows {

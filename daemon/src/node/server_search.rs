@@ -4,7 +4,7 @@
 use super::{read_token_file, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::telemetry::chain;

@@ -10,23 +10,23 @@ use super::listen::{BoundSockets, SocketFileGuard};
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation, datacenter, duties,
-    enter, recovered, supervise, tls_ports,
+    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation, datacenter, enter,
+    member_tasks, recovered, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::enrol::{Enroller, EnrollerDeps};
-use crate::cluster::entry_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest, Requester};
 use crate::cluster::identity::{
-    CertificateFiles, CertificateStatus, ClusterCa, IdentityFiles, IdentityRenewer, PeerPort,
+    CertificateFiles, CertificateRenewer, CertificateStatus, ClusterCa, IdentityFiles, PeerPort,
 };
+use crate::cluster::init_or_join_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest, Requester};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::local;
+use crate::cluster::local_address;
 use crate::cluster::token::Token;
 use crate::config::Config;
-use crate::dns::{self, AgentDns};
-use crate::http::{self, BecomeMember, ClusterHandles, HostContext, Listeners, LiveLimits, WaitingNode};
+use crate::dns::{self, DnsForAgents};
+use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, LiveLimits, WaitingNode};
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
@@ -60,13 +60,13 @@ struct ListeningNode {
     peer_pool: Pool,
     peer_handler: Arc<PeerRequestHandler>,
     join_token: Option<Arc<Token>>,
-    entry_handle: InitOrJoinHandle,
-    entry_requests: InitOrJoinReceiver,
+    init_or_join_handle: InitOrJoinHandle,
+    init_or_join_requests: InitOrJoinReceiver,
     peer_port: PeerPort,
     host: HostContext,
     http: HttpServer,
     /// Reports to the HTTP server that the node is a member.
-    joined_sender: oneshot::Sender<BecomeMember>,
+    joined_sender: oneshot::Sender<BecomeMemberRequest>,
     /// Taken when DNS has a state to answer from.
     dns_state_sender: Option<oneshot::Sender<Consensus>>,
     admin_socket: Option<SocketFileGuard>,
@@ -117,7 +117,7 @@ impl Node {
             supervise::SERVER_LAG_PROBE_INTERVAL,
             &work.stop_peers,
         );
-        self.status_sources.entry_handle(&open.entry_handle);
+        self.status_sources.set_init_or_join_handle(&open.init_or_join_handle);
         let files = self.spawn_file_reloaders(&open.host, hangups, &work);
         let identified = self.identity_or_enter_cluster(&mut open, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedOtherDatacenter { .. }) = &identified {
@@ -138,7 +138,7 @@ impl Node {
     async fn open_ports(&mut self, work: &TaskContext) -> Result<ListeningNode, NodeError> {
         let myself = build::local_identity(&self.config, self.storage.identity.as_ref());
         let peer_pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http_runtime);
-        rejoin::restore_fence(&self.config.storage.data_dir, peer_pool.disk_states())?;
+        rejoin::fence_if_rollback_marked(&self.config.storage.data_dir, peer_pool.disk_states())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
@@ -151,13 +151,14 @@ impl Node {
         }
         let ports = BoundSockets::open(&self.config, std::mem::take(&mut self.passed_sockets))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unused_rpc_socket, &peer_handler, work)?;
-        let (entry_handle, entry_requests) = entry_requests::init_or_join_channel();
+        let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
         let (stop, (joined_sender, member)) = (CancellationToken::new(), oneshot::channel());
         let limits = LiveLimits::new(self.config.http.limits.clone());
         let was_member = self.storage.identity.is_some();
-        let host = build::api_host(&self.config, &limits, &self.metrics, self.clock, ports.listen_addresses)?;
+        let host = build::http_host_context(&self.config, &limits, &self.metrics, self.clock, ports.listen_addresses)?;
         let membership_wait_max = was_member.then_some(self.config.raft.hold);
-        let waiting = WaitingNode { host: host.clone(), entry_handle: entry_handle.clone(), membership_wait_max };
+        let waiting =
+            WaitingNode { host: host.clone(), init_or_join: init_or_join_handle.clone(), membership_wait_max };
         let own = self.transport.tls();
         let tls = tls_ports(&self.config, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
@@ -180,8 +181,8 @@ impl Node {
             peer_pool,
             peer_handler,
             join_token,
-            entry_handle,
-            entry_requests,
+            init_or_join_handle,
+            init_or_join_requests,
             peer_port,
             host,
             http,
@@ -215,7 +216,7 @@ impl Node {
         Ok(match self.config.peer.listen {
             Some(bound) => PeerPort::Open(bound),
             None => PeerPort::Closed {
-                listen: local::effective_listen_address(
+                listen: local_address::effective_listen_address(
                     self.config.peer.address,
                     &build::node_info(&self.config).peer_address,
                 ),
@@ -248,10 +249,14 @@ impl Node {
             return Ok((identity, None));
         }
         let (identity, requested) = if self.config.cluster.uses_init_or_join() {
-            let asking = (&open.entry_handle, &mut open.entry_requests);
+            let asking = (&open.init_or_join_handle, &mut open.init_or_join_requests);
             self.enter_cluster(&open.peer_handler, asking, open.join_token.as_ref(), stop).await?
         } else {
-            (self.become_member(&open.peer_pool, &open.peer_handler, &open.entry_handle, stop).await?, None)
+            (
+                self.join_or_form_static_cluster(&open.peer_pool, &open.peer_handler, &open.init_or_join_handle, stop)
+                    .await?,
+                None,
+            )
         };
         let Some(name) =
             datacenter::load_unless_configured(&self.config)?.filter(|name| *name != self.config.http.datacenter)
@@ -260,7 +265,7 @@ impl Node {
         };
         // The next start must not look like a start that has failed.
         self.supervisor.force_ready_for_operator();
-        enter::reply_to_entry_request(requested, &identity);
+        enter::reply_to_init_or_join(requested, &identity);
         Err(NodeError::JoinedOtherDatacenter { name })
     }
 
@@ -290,7 +295,7 @@ impl Node {
         let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::StoppedBeforeJoin)??;
         status_sources.set_consensus(&consensus);
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
-        open.peer_handler.set_member(known, consensus.clone());
+        open.peer_handler.mark_as_member(known, consensus.clone());
         if form || client_gate::has_applied_own_join(&consensus) {
             // Sending fails if DNS is off.
             open.dns_state_sender.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
@@ -299,8 +304,8 @@ impl Node {
         recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());
         if form {
-            let by = open.entry_handle.requester();
-            restrict_admin(&consensus, open.has_local_admin_only(by.as_ref())).await;
+            let by = open.init_or_join_handle.requester();
+            apply_local_admin_only(&consensus, open.wants_local_admin_only(by.as_ref())).await;
             audit.cluster_formed(consensus.identity().cluster_id, by);
         }
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
@@ -313,7 +318,7 @@ impl Node {
 impl ListeningNode {
     /// Returns whether the cluster that this node forms is administered only on its hosts. That needs an admin socket. `by`: the client that
     /// has requested the cluster.
-    fn has_local_admin_only(&self, by: Option<&Requester>) -> bool {
+    fn wants_local_admin_only(&self, by: Option<&Requester>) -> bool {
         match by {
             Some(by) => by.used_admin_socket,
             None => {
@@ -325,7 +330,7 @@ impl ListeningNode {
 }
 
 /// Restricts the administration of a new cluster to its hosts, until access control is enabled.
-async fn restrict_admin(consensus: &Consensus, is_hosts_only: bool) {
+async fn apply_local_admin_only(consensus: &Consensus, is_hosts_only: bool) {
     if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::LocalAdminOnly(true)).await {
         let error = telemetry::chain(&error);
         tracing::error!(error, "every client may administer this cluster; run `konsulctl acl administration hosts`");
@@ -349,7 +354,7 @@ impl StartingMember {
         };
         let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();
-        duties::spawn_all(duties, config, &work.tasks, &work.stop_peers);
+        member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
         if consensus.identity().epoch > 0 {
             let local = build::local_identity(config, Some(consensus.identity()));
             let former = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
@@ -369,7 +374,7 @@ impl StartingMember {
         open.peer_handler.start_admitting_nodes(services, Enroller::new(parts));
         if let Some(ca) = ca {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
-            let keeper = IdentityRenewer::new(ca.clone(), files, metrics.identity.clone());
+            let keeper = CertificateRenewer::new(ca.clone(), files, metrics.identity.clone());
             work.tasks.spawn(keeper.run(work.stop_peers.clone()));
             ca_setup::wait_for_ca(consensus, ca, open.peer_handler.join_token().as_deref(), *clock, stop).await;
         }
@@ -390,8 +395,8 @@ impl StartingMember {
             acl,
             peer_pool,
             peer_port,
-            entry_handle,
-            entry_requests,
+            init_or_join_handle,
+            init_or_join_requests,
             http,
             joined_sender,
             dns_state_sender,
@@ -405,14 +410,15 @@ impl StartingMember {
             ca: ca.clone(),
             data_dir,
             clock,
-            join_requests: Mutex::new(entry_requests),
+            join_requests: Mutex::new(init_or_join_requests),
         };
-        let join_setup = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
+        let join_prerequisites = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
         let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
-        let certificates = CertificateStatus { tls, ca, cert_files, join_setup, pool: peer_pool.clone(), clock };
+        let certificates =
+            CertificateStatus { tls, ca, cert_files, join_prerequisites, pool: peer_pool.clone(), clock };
         let catalog = Arc::new(LocalCatalog(consensus.clone()));
-        let (agent, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
-        let started = AgentDns::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
+        let (host_checks, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
+        let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
         tasks.spawn(answering);
         let cluster = ClusterHandles {
@@ -424,16 +430,17 @@ impl StartingMember {
             liveness,
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
-            pending_changes: build::load_pending_changes(&config, &agent),
-            entry_handle: entry_handle.clone(),
+            pending_changes: build::load_pending_changes(&config, &host_checks),
+            init_or_join: init_or_join_handle.clone(),
         };
-        let requests = client_gate::HttpStartup { joined_sender, agent, cluster, runtime, stop: http.stop.clone() };
+        let requests =
+            client_gate::HttpStartup { joined_sender, host_checks, cluster, runtime, stop: http.stop.clone() };
         let opening = ClientGate {
             consensus: consensus.clone(),
             http: requests,
             dns_state_sender,
             checks,
-            entry_handle,
+            init_or_join_handle,
             join_request,
             caught_up,
         };

@@ -1,7 +1,7 @@
 //! Reports the state of this node to the service manager, and determines when the node is ready.
 
-use crate::cluster::entry_requests::InitOrJoinHandle;
-use crate::cluster::restart_permit;
+use crate::cluster::init_or_join_requests::InitOrJoinHandle;
+use crate::cluster::restart_lock;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
 use crate::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
@@ -39,7 +39,7 @@ pub(super) struct ReadyConditions {
 /// The sources for the description of the node, which are set during the start.
 #[derive(Clone, Default)]
 pub(super) struct StatusSources {
-    entry_handle: Arc<OnceLock<InitOrJoinHandle>>,
+    init_or_join_handle: Arc<OnceLock<InitOrJoinHandle>>,
     consensus: Arc<OnceLock<Consensus>>,
 }
 
@@ -85,8 +85,8 @@ impl StatusSources {
         });
     }
 
-    pub(super) fn entry_handle(&self, lobby: &InitOrJoinHandle) {
-        self.entry_handle.get_or_init(|| lobby.clone());
+    pub(super) fn set_init_or_join_handle(&self, lobby: &InitOrJoinHandle) {
+        self.init_or_join_handle.get_or_init(|| lobby.clone());
     }
 
     pub(super) fn set_consensus(&self, consensus: &Consensus) {
@@ -95,7 +95,7 @@ impl StatusSources {
 
     fn describe(&self, storage: &StorageMetrics) -> UnitStatus {
         let (read, expected) = storage.recovery_progress();
-        let text = match (self.consensus.get(), self.entry_handle.get()) {
+        let text = match (self.consensus.get(), self.init_or_join_handle.get()) {
             _ if read < expected => format!("recovering: {} of {} MB", read >> 20, expected >> 20),
             (Some(consensus), _) => consensus.status().summary(),
             (None, Some(entry_handle)) => format!("not in a cluster yet: {}", entry_handle.activity().description),
@@ -104,7 +104,7 @@ impl StatusSources {
         // A fenced node does not recover by waiting: an operator has to act.
         let waits_for_other_nodes = match self.consensus.get() {
             Some(consensus) => consensus.fence_reason().is_some(),
-            None => self.entry_handle.get().is_some(),
+            None => self.init_or_join_handle.get().is_some(),
         };
         UnitStatus { text, startup_progress: read, waits_for_other_nodes }
     }
@@ -134,7 +134,7 @@ pub(super) async fn report_when_caught_up(consensus: Consensus, latch: ReadyCond
     consensus.set_caught_up();
     latch.mark_met();
     tracing::info!(message_id = events::NODE_READY, "ready: this member has caught up with the leader");
-    if let Some(Err(error)) = stop.run_until_cancelled(restart_permit::release(&consensus)).await {
+    if let Some(Err(error)) = stop.run_until_cancelled(restart_lock::release(&consensus)).await {
         let error = telemetry::chain(&error);
         tracing::warn!(%error, "this node could not release the restart lock; other nodes have to wait until it \
                                 expires");

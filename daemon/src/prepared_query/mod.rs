@@ -52,7 +52,7 @@ pub(crate) fn format_token_hash(hash: [u8; 32]) -> String {
 }
 
 /// Returns the holder of the token with which a query runs, or `None` if the query runs with the permissions of its client.
-pub(crate) fn token_holder(query: &PreparedQuery) -> Option<Caller> {
+pub(crate) fn caller_of_stored_token(query: &PreparedQuery) -> Option<Caller> {
     let hash = STANDARD.decode(query.token.strip_prefix(TOKEN_HASH_PREFIX)?).ok()?;
     Some(Caller::without_address(Principal::Bearer(hash.try_into().ok()?)))
 }
@@ -84,14 +84,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_query_has_the_hash_of_its_token_and_runs_for_its_holder() {
+    fn a_prepared_query_runs_as_the_caller_of_its_stored_token_hash() {
         let query = |token: String| PreparedQuery { token, ..PreparedQuery::default() };
         assert_eq!(
-            token_holder(&query(format_token_hash([0xa5; 32]))),
+            caller_of_stored_token(&query(format_token_hash([0xa5; 32]))),
             Some(Caller::without_address(Principal::Bearer([0xa5; 32])))
         );
         for other in ["", "secret", "sha256:", "sha256:AAAA"] {
-            assert_eq!(token_holder(&query(other.to_owned())), None, "{other}");
+            assert_eq!(caller_of_stored_token(&query(other.to_owned())), None, "{other}");
         }
     }
 }

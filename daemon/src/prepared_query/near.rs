@@ -59,7 +59,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_own_host_comes_first_and_the_others_in_any_order() {
+    fn instances_on_the_near_host_come_first_and_the_others_are_shuffled() {
         let from = ClientLocation { agent_name: "n3".into(), ip: Some([10, 0, 0, 2].into()) };
         let hosts = [("n1", "10.0.0.1"), ("n2", "10.0.0.2"), ("N3", "10.0.0.3"), ("n4", "n4.example")];
         let orders = |near: &str| -> BTreeSet<Vec<&str>> {

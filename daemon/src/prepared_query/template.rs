@@ -13,7 +13,7 @@ const COMPILED_REGEX_BYTES_MAX: usize = 256 << 10;
 const RENDERED_NAME_BYTES_MAX: usize = 1 << 10;
 
 /// Checks that the template can be rendered.
-pub(crate) fn check(query: &PreparedQuery) -> Result<(), String> {
+pub(crate) fn check_renderable(query: &PreparedQuery) -> Result<(), String> {
     rendered(query, &query.name).map(drop)
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_the_name_are_interpolated() {
+    fn parts_of_the_query_name_are_interpolated_into_the_template() {
         let table = [
             ("", "${name.suffix}", "geo-web", "web"),
             ("", "${name.full}/${ name.prefix }", "GEO-web", "GEO-web/GEO-"),
@@ -145,14 +145,14 @@ mod tests {
             ("", "${name.full", "no } behind ${ in '${name.full'"),
             ("", "${upper(name.full)}", "${upper(name.full)} is not supported"),
         ] {
-            let refused = check(&query(regexp, service)).unwrap_err();
+            let refused = check_renderable(&query(regexp, service)).unwrap_err();
             assert!(refused.starts_with(expected), "{refused}");
         }
     }
 
     #[test]
-    fn a_long_name_is_refused_before_it_is_copied() {
+    fn an_overlong_query_name_is_refused_before_interpolation() {
         let long = PreparedQuery { name: "n".repeat(2_000), ..query("", &"${name.full}".repeat(1_000)) };
-        assert_eq!(check(&long).unwrap_err(), "the name has 2000 bytes; at most 1024 are accepted");
+        assert_eq!(check_renderable(&long).unwrap_err(), "the name has 2000 bytes; at most 1024 are accepted");
     }
 }

@@ -1,7 +1,7 @@
 //! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
 use crate::backup::{
-    FORMER_SERVER_LABEL, Failure, cluster_destination, former_member_destination, members_with_settings,
+    BackupJobFailure, FORMER_SERVER_LABEL, cluster_destination, former_member_destination, members_with_settings,
 };
 use konsul_api::archive::{BackupDestination, BackupOperation, MemberBackupSettings};
 use konsul_api::cluster::Member;
@@ -9,19 +9,19 @@ use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for each failure of a member.
-pub(super) fn failed_jobs(failures: Vec<(BackupOperation, Failure)>, members: &[Member]) -> Vec<Problem> {
-    let of_member = |(kind, failure): (BackupOperation, Failure)| {
+pub(super) fn failed_jobs(failures: Vec<(BackupOperation, BackupJobFailure)>, members: &[Member]) -> Vec<Problem> {
+    let of_member = |(kind, failure): (BackupOperation, BackupJobFailure)| {
         if let Some(member) = members.iter().find(|member| member.id == failure.node_id) {
             return Some(failed_job_problem(kind, failure, &member.name));
         }
         let of_former =
-            failure.outlasts_its_server(kind).then(|| failed_job_problem(kind, failure, FORMER_SERVER_LABEL))?;
+            failure.survives_server_removal(kind).then(|| failed_job_problem(kind, failure, FORMER_SERVER_LABEL))?;
         Some(Problem { name: String::new(), hosts: Vec::new(), ..of_former })
     };
     failures.into_iter().filter_map(of_member).collect()
 }
 
-fn failed_job_problem(kind: BackupOperation, failure: Failure, host: &str) -> Problem {
+fn failed_job_problem(kind: BackupOperation, failure: BackupJobFailure, host: &str) -> Problem {
     let text = match kind {
         BackupOperation::Saved => format!("the backup on {host} has failed"),
         BackupOperation::Verified => format!("the test restore of a backup on {host} has failed"),
@@ -140,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_voter_without_the_settings_of_the_others_is_a_problem_but_a_second_site_is_none() {
+    fn differing_backup_settings_are_a_problem_on_a_voter_but_not_at_a_second_site() {
         let bucket = json!({ "location": "s3://b", "encryption": "k" });
         let plain = json!({ "location": "s3://b", "encryption": "" });
         let local = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
@@ -184,9 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_test_of_the_destination_outlasts_the_server_that_ran_it() {
-        let failure =
-            |is_leader_job| Failure { node_id: 9, first_reported_ms: 7, cause: "damaged".to_owned(), is_leader_job };
+    fn a_failed_destination_test_stays_a_problem_after_its_server_is_gone() {
+        let failure = |is_leader_job| BackupJobFailure {
+            node_id: 9,
+            first_reported_ms: 7,
+            cause: "damaged".to_owned(),
+            is_leader_job,
+        };
         let failures = vec![(BackupOperation::Verified, failure(true)), (BackupOperation::Verified, failure(false))];
         let found = failed_jobs(failures, &status(&["alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn a_failed_job_is_a_problem_while_its_host_is_a_member() {
         let failure =
-            |node_id| Failure { node_id, first_reported_ms: 7, cause: "full".to_owned(), is_leader_job: true };
+            |node_id| BackupJobFailure { node_id, first_reported_ms: 7, cause: "full".to_owned(), is_leader_job: true };
         let failures = vec![(BackupOperation::Saved, failure(2)), (BackupOperation::Log, failure(3))];
         let found = failed_jobs(failures, &status(&["alive", "alive"], 0, true).members);
         let [one] = found.as_slice() else { panic!("{found:?}") };

@@ -15,7 +15,7 @@ const OUTPUT_CHARS_MAX: usize = 1_000;
 /// The longest cause.
 const CAUSE_CHARS_MAX: usize = 300;
 /// The end of the text that stands for a missing reason of a maintenance, as in Consul.
-const DEFAULT_REASON_SUFFIX: &str = "no reason was provided. This is a default message.";
+const NO_MAINTENANCE_REASON_SUFFIX: &str = "no reason was provided. This is a default message.";
 
 pub(super) struct CatalogProblems {
     pub(super) problems: Vec<Problem>,
@@ -146,7 +146,7 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
     };
     let reason =
         if check.service_id.is_empty() { ProblemReason::HostMaintenance } else { ProblemReason::ServiceMaintenance };
-    let cause = if check.notes.ends_with(DEFAULT_REASON_SUFFIX) { "" } else { check.notes };
+    let cause = if check.notes.ends_with(NO_MAINTENANCE_REASON_SUFFIX) { "" } else { check.notes };
     Problem {
         name: name.to_owned(),
         hosts: vec![host.to_owned()],
@@ -306,7 +306,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_service_is_critical_without_an_instance_that_works_and_otherwise_a_warning() {
+    fn a_failing_service_is_critical_if_no_instance_is_healthy_and_otherwise_a_warning() {
         let on_two = [("a", "web"), ("b", "web"), ("b", "db")];
         assert_eq!(find_problem_rows(&on_two, &[]), NO_PROBLEMS);
         let one = ("service/web".to_owned(), Severity::Warning, 1, 2);
@@ -339,7 +339,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_cause_is_the_line_that_names_the_reason() {
+    fn the_cause_of_a_failure_is_extracted_from_the_check_output() {
         let url = "HTTP GET http://127.0.0.1/health: 500 Internal Server Error";
         for (output, expected) in [
             (format!("{url} Output: too many connections"), "too many connections".to_owned()),

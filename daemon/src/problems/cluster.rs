@@ -1,6 +1,6 @@
 //! Members, backups and certificates that need an operator. The limits are those of the alerts in `grafana/alerts`.
 
-use crate::backup::{BackupRun, LastReports};
+use crate::backup::{BackupRun, LastBackupRuns};
 use crate::cluster::ca::RotationStage;
 use crate::cluster::identity::CertificateStatus;
 use crate::tls::CertInfo;
@@ -112,7 +112,7 @@ pub(super) struct NowAndClusterAge {
     pub(super) cluster_age_ms: u64,
 }
 
-pub(super) fn overdue_backups(reported: &LastReports, times: NowAndClusterAge) -> Vec<Problem> {
+pub(super) fn overdue_backups(reported: &LastBackupRuns, times: NowAndClusterAge) -> Vec<Problem> {
     let NowAndClusterAge { now_ms, cluster_age_ms } = times;
     let age_ms =
         |done: Option<BackupRun>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.reported_at_ms));
@@ -264,7 +264,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_member_in_maintenance_may_be_away() {
+    fn an_absent_member_in_maintenance_is_not_a_problem() {
         let maintained = BTreeSet::from(["n3".to_owned()]);
         let found =
             member_problems(&status(&["alive", "alive", "down"], 0, true), &maintained, &BTreeSet::new(), NOW_MS);
@@ -272,12 +272,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn backups_are_overdue_after_the_times_of_the_alerts() {
+    fn backups_are_overdue_at_the_same_thresholds_as_in_the_alerts() {
         let done =
             |days: u64| Some(BackupRun { reported_at_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
         let found = |saved, verified, age_days: u64| {
             let times = NowAndClusterAge { now_ms: NOW_MS, cluster_age_ms: age_days * DAY_MS + 1 };
-            overdue_backups(&LastReports { saved, verified, saved_in_destination: None }, times)
+            overdue_backups(&LastBackupRuns { saved, verified, saved_in_destination: None }, times)
         };
         assert_eq!(texts(&found(None, None, 1)), [""; 0]);
         assert_eq!(texts(&found(None, None, 2)), ["the cluster has no backup"]);
@@ -291,7 +291,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn messages_that_wait_for_minutes_are_a_problem() {
+    fn notifications_undelivered_for_over_five_minutes_are_a_problem() {
         let waiting = |minutes: u64| {
             let time = NOW_MS - minutes * 60_000;
             let record =

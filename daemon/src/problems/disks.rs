@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_disk_is_named_whether_or_not_its_member_answers() {
+    fn a_stalled_disk_is_reported_whether_or_not_its_member_responds() {
         let stalled = || MemberFault::DiskStalled("a write waits".to_owned());
         let of_leader = problems_with_fault(&["alive"], 0, "n1", stalled());
         assert_eq!(texts(&of_leader), [("the disk of n1 is stalled, so writes wait", Severity::Critical)]);

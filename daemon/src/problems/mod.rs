@@ -1,7 +1,7 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, and `split` a second cluster after a recovery. `summary` says which one
+//! of space or speed, `settings` hosts with a wrong configuration, and `split_brain` a second cluster after a recovery. `summary` says which one
 //! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions,
 //! except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
 
@@ -10,14 +10,14 @@ mod catalog;
 mod cluster;
 mod disks;
 mod settings;
-mod split;
+mod split_brain;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod two_voters;
 
-use crate::acl::{Guard, Visibility, api_mode};
-use crate::backup::{BackupRun, LastReports, read_failures};
+use crate::acl::{AclGuard, Visibility, api_mode};
+use crate::backup::{BackupRun, LastBackupRuns, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::raft::MemberFault;
 use cluster::NowAndClusterAge;
@@ -47,7 +47,7 @@ pub(crate) struct ProblemInputs {
     pub(crate) permanent_learner_ids: BTreeSet<u64>,
     pub(crate) datacenter: String,
     /// The names of the datacenter that the members use, the oldest member first.
-    pub(crate) datacenters: Vec<MemberDatacenter>,
+    pub(crate) member_datacenters: Vec<MemberDatacenter>,
     pub(crate) now_ms: u64,
     /// The most problems in the response.
     pub(crate) problems_max: usize,
@@ -56,9 +56,9 @@ pub(crate) struct ProblemInputs {
 /// Returns the problems that the client may see. The caller adds the newest changes of keys.
 pub(crate) fn visible_problems(
     view: &View,
-    guard: &Guard,
+    guard: &AclGuard,
     facts: &ProblemInputs,
-    reported: &LastReports,
+    reported: &LastBackupRuns,
 ) -> Result<Problems, StateError> {
     let ProblemInputs { status, datacenter, now_ms, .. } = facts;
     let mut found = all_problems(view, facts, reported)?;
@@ -68,8 +68,8 @@ pub(crate) fn visible_problems(
         guard.mark_filtered();
     }
     let gaps = MissingInformation {
-        hidden: if is_operator { Vec::new() } else { hidden_scopes(guard) },
-        unknown: unavailable_information(status),
+        hidden_by_acl: if is_operator { Vec::new() } else { hidden_scopes(guard) },
+        unavailable: unavailable_information(status),
     };
     let Summary { headline, mut problems, planned_maintenance } = Summary::from_problems(found, &gaps, *now_ms);
     let count = to_u64(problems.len());
@@ -87,14 +87,14 @@ pub(crate) fn visible_problems(
         last_backup_test: time(reported.verified),
         acl: api_mode(view.acl_mode()?),
     };
-    let MissingInformation { hidden, unknown } = gaps;
+    let MissingInformation { hidden_by_acl, unavailable } = gaps;
     Ok(Problems {
         headline,
         count,
         problems,
         planned: planned_maintenance,
-        hidden,
-        unknown,
+        hidden: hidden_by_acl,
+        unknown: unavailable,
         cluster,
         changes: Vec::new(),
     })
@@ -102,12 +102,12 @@ pub(crate) fn visible_problems(
 
 /// Returns the reason of each problem that an operator sees.
 pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<ProblemReason>, StateError> {
-    let found = all_problems(view, facts, &LastReports::read(view)?)?;
+    let found = all_problems(view, facts, &LastBackupRuns::read(view)?)?;
     let Summary { problems, .. } = Summary::from_problems(found, &MissingInformation::default(), facts.now_ms);
     Ok(problems.iter().filter_map(|problem| problem.reason).collect())
 }
 
-fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastReports) -> Result<Vec<Problem>, StateError> {
+fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -> Result<Vec<Problem>, StateError> {
     let ProblemInputs { status, cert_expiries, now_ms, .. } = facts;
     let catalog = catalog::find(view, &status.members)?;
     let times = NowAndClusterAge { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
@@ -123,8 +123,8 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastReports) -> R
     found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
-    found.extend(split::find_problem(view)?);
-    found.extend(settings::datacenter_mismatches(&facts.datacenters));
+    found.extend(split_brain::find_problem(view)?);
+    found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
     found.extend(backups::settings_problems(view, &status.members)?);
@@ -134,7 +134,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastReports) -> R
 }
 
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
-fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
+fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
     match problem.kind {
         ProblemKind::Service if guard.may_see_service(&problem.name) => {
             // The output is that of the first host.
@@ -161,7 +161,7 @@ fn redacted(mut problem: Problem, guard: &Guard) -> Option<Problem> {
 }
 
 /// Lists what a client may not see without the permission to read everything about the cluster.
-fn hidden_scopes(guard: &Guard) -> Vec<HiddenByAcl> {
+fn hidden_scopes(guard: &AclGuard) -> Vec<HiddenByAcl> {
     let of = |resource, all: &str| {
         let what = match guard.visibility(resource) {
             Visibility::Everything => return None,

@@ -20,13 +20,13 @@ pub(super) struct Summary {
 /// What the response cannot contain.
 #[derive(Debug, Default)]
 pub(super) struct MissingInformation {
-    pub(super) hidden: Vec<HiddenByAcl>,
-    pub(super) unknown: Vec<String>,
+    pub(super) hidden_by_acl: Vec<HiddenByAcl>,
+    pub(super) unavailable: Vec<String>,
 }
 
 /// What a problem explains.
 #[derive(Default)]
-struct CausedProblems {
+struct ProblemImpact {
     count: u64,
     worst_severity: Option<Severity>,
     /// The services without an instance that works.
@@ -57,7 +57,7 @@ impl Summary {
 /// Connects each problem with its cause, and completes its words. A cause is as severe as the worst problem that it explains.
 fn link_causes(problems: &mut [Problem]) {
     let ids: BTreeSet<String> = problems.iter().map(|problem| problem.id.clone()).collect();
-    let mut effects: BTreeMap<String, CausedProblems> = BTreeMap::new();
+    let mut effects: BTreeMap<String, ProblemImpact> = BTreeMap::new();
     for problem in problems.iter_mut() {
         // The client may not see the cause, or the cause has ended a moment ago.
         problem.explanation.explained_by = problem.explanation.explained_by.take().filter(|id| ids.contains(id));
@@ -155,8 +155,8 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation
 }
 
 fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String {
-    let sees_no_service = gaps.hidden.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
-    let text = match (sees_no_service, gaps.unknown.is_empty(), gaps.hidden.is_empty()) {
+    let sees_no_service = gaps.hidden_by_acl.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
+    let text = match (sees_no_service, gaps.unavailable.is_empty(), gaps.hidden_by_acl.is_empty()) {
         (Some(_), _, _) => return "You may not see services".to_owned(),
         (None, false, _) => "No failure is known",
         (None, true, false) => "Everything that you may see works",

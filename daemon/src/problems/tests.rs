@@ -71,7 +71,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
         put(&state, NOTIFICATIONS_KEY, record.to_string().as_bytes());
     }
     let view = state.store().view().unwrap();
-    let guard = situation.reads.map_or(Guard::ALLOW_ALL, |reads| {
+    let guard = situation.reads.map_or(AclGuard::ALLOW_ALL, |reads| {
         let rule = |(resource, name): &(&str, &str)| AgentEnforcedRule {
             resource: (*resource).to_owned(),
             name: (*name).to_owned(),
@@ -79,7 +79,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
             level: "read".to_owned(),
         };
         let rules = reads.iter().map(rule).collect();
-        Guard::from_agent_permissions(&AgentEnforcedPermissions { rules, ..AgentEnforcedPermissions::default() })
+        AclGuard::from_agent_permissions(&AgentEnforcedPermissions { rules, ..AgentEnforcedPermissions::default() })
     });
     let facts = ProblemInputs {
         status: status(members, may_fail, has_leader),
@@ -88,17 +88,17 @@ fn response_to(situation: &Situation<'_>) -> Problems {
         cert_expiries: CertificateExpiries { node_cert_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
         permanent_learner_ids: BTreeSet::new(),
         datacenter: "dc1".to_owned(),
-        datacenters: Vec::new(),
+        member_datacenters: Vec::new(),
         now_ms: NOW_MS,
         problems_max: PROBLEMS_MAX,
     };
     let done = Some(BackupRun { reported_at_ms: NOW_MS - situation.backup_age_ms, index: 1, bytes: 1, took_ms: 1 });
-    let reported = LastReports { saved: done, verified: done, saved_in_destination: None };
+    let reported = LastBackupRuns { saved: done, verified: done, saved_in_destination: None };
     visible_problems(&view, &guard, &facts, &reported).unwrap()
 }
 
 #[test]
-fn everyday_situations_have_the_answers_of_the_golden_file() {
+fn the_problems_of_common_situations_match_the_golden_file() {
     let many: Vec<String> = (10..40).map(|number| format!("app{number}")).collect();
     let many: Vec<(&str, &str)> = many.iter().map(|name| ("n3", name.as_str())).collect();
     let only_on_n3 = [("n1", "web"), ("n3", "web"), ("n3", "db")];

@@ -20,7 +20,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-enum RecordError {
+enum UpdateRecordError {
     #[error("read the record")]
     State(#[from] StateError),
     #[error("write the record")]
@@ -60,7 +60,11 @@ pub(crate) async fn record_two_voters(consensus: Consensus, clock: Clock) {
     }
 }
 
-async fn update_record(consensus: &Consensus, observed: Option<Duration>, now_ms: u64) -> Result<(), RecordError> {
+async fn update_record(
+    consensus: &Consensus,
+    observed: Option<Duration>,
+    now_ms: u64,
+) -> Result<(), UpdateRecordError> {
     let (before, index) = consensus.state().view().and_then(|view| read_since_ms_and_index(&view))?;
     let after = since_ms_to_record(before, observed, now_ms);
     if after != before {
@@ -82,7 +86,7 @@ mod tests {
     use crate::problems::cluster::tests::status;
 
     #[test]
-    fn two_voters_are_a_problem_once_they_stay_two() {
+    fn having_exactly_two_voters_is_a_problem_after_five_minutes() {
         let after =
             |recorded, seconds: Option<u64>| since_ms_to_record(recorded, seconds.map(Duration::from_secs), 1_000_000);
         assert_eq!(after(None, Some(299)), None, "a server may be joining");

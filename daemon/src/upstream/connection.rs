@@ -3,7 +3,7 @@
 //! The host sends an empty line, which HTTP allows between two requests, and the server confirms it with status 102. This takes far less
 //! time than another request.
 
-use super::reach::CONTACT_TIMEOUT;
+use super::connectivity::CONTACT_TIMEOUT;
 use super::{Body, time_since_boot};
 use hyper::Request;
 use hyper::client::conn::TrySendError;

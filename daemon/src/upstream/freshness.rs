@@ -26,7 +26,7 @@ impl Freshness {
 
     /// Returns the freshness of a response whose changes a server reports. It was still current when that server last showed that it has a
     /// leader. `silence`: the time since then.
-    pub fn while_watched(self, now: Instant, silence: Option<Duration>) -> Freshness {
+    pub fn renewed_by_leader_contact(self, now: Instant, silence: Option<Duration>) -> Freshness {
         match silence.and_then(|silence| now.checked_sub(silence)) {
             Some(heard) if heard > self.received_at => {
                 Freshness { has_leader: true, leader_contact_age: Duration::ZERO, received_at: heard, ..self }
@@ -51,18 +51,21 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_age_includes_the_lag_behind_the_leader() {
+    fn the_age_of_a_response_includes_the_lag_of_its_server_behind_the_leader() {
         let received_at = Instant::now();
         let response = Freshness { state_index: None, has_leader: false, leader_contact_age: 15 * SECOND, received_at };
         let now = received_at + 4 * SECOND;
         assert_eq!(response.age(now), 19 * SECOND);
         for (silence, expected) in [(None, 19), (Some(12), 19), (Some(3), 3)] {
-            assert_eq!(response.while_watched(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
+            assert_eq!(
+                response.renewed_by_leader_contact(now, silence.map(Duration::from_secs)).age(now),
+                expected * SECOND
+            );
         }
     }
 
     #[test]
-    fn only_a_recovered_cluster_returns_to_an_earlier_state() {
+    fn a_response_with_a_lower_index_is_outdated_unless_it_is_much_later_and_has_a_leader() {
         let known = Freshness {
             state_index: Some(Index::new(7)),
             has_leader: true,

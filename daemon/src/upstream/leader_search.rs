@@ -3,7 +3,7 @@
 //! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
 //! blocking queries, which would delay the election.
 
-use super::{Http1Connection, RECONNECT_TIMEOUT, Upstream, leader_request, read_full_response};
+use super::{Http1Connection, RECONNECT_TIMEOUT, Upstream, leader_address_request, read_full_response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -79,7 +79,7 @@ impl Upstream {
             None => self.dialer(server).connect(RECONNECT_TIMEOUT).await.ok()?,
         };
         connection.requests.ready().await.ok()?;
-        let response = connection.requests.send_request(leader_request()).await;
+        let response = connection.requests.send_request(leader_address_request()).await;
         let response = read_full_response(response.ok()?).await.ok()?;
         *kept = Some(connection);
         Some(has_leader_address(&response))
@@ -88,7 +88,7 @@ impl Upstream {
     /// Returns whether the server in use has a leader.
     async fn current_has_leader(&self) -> bool {
         let reply = timeout(POLL_INTERVAL_MIN, async {
-            let response = self.for_blocking_queries().send(leader_request()).await;
+            let response = self.for_blocking_queries().send(leader_address_request()).await;
             read_full_response(response.ok()?).await.ok()
         });
         reply.await.ok().flatten().is_some_and(|response| has_leader_address(&response))

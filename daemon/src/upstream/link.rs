@@ -3,7 +3,7 @@
 use super::connection::SendFailure;
 use super::dialer::Dialer;
 use super::http1_pool::Http1Pool;
-use super::{Body, UpstreamError, leader_request};
+use super::{Body, UpstreamError, leader_address_request};
 use crate::tls::AgentProtocol;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
@@ -123,7 +123,7 @@ impl Transport {
             .map_err(io::Error::other)?;
         dialer.tasks.execute(connection);
         // A server that starts or stops may close the connection after the handshake, which would leave the outcome of a write unknown.
-        timeout(limit, requests.send_request(leader_request())).await?.map_err(io::Error::other)?;
+        timeout(limit, requests.send_request(leader_address_request())).await?.map_err(io::Error::other)?;
         Ok(Transport::Http2(requests))
     }
 }

@@ -4,6 +4,7 @@
 //! this module does not depend on the meaning of the requests.
 
 mod connection;
+mod connectivity;
 mod dialer;
 mod freshness;
 mod http1_pool;
@@ -11,13 +12,14 @@ mod last_responses;
 mod leader_search;
 mod link;
 mod nearness;
-mod reach;
 mod servers;
 
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
 use connection::{Http1Connection, SendFailure, SilenceCause};
+pub use connectivity::Connectivity;
+use connectivity::LastContact;
 pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
@@ -33,8 +35,6 @@ pub use last_responses::LastResponses;
 pub use leader_search::is_no_leader_error;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
 use link::{ServerLink, Transport};
-pub use reach::Connectivity;
-use reach::LastContact;
 use rustix::time::{ClockId, clock_gettime};
 use servers::RankedServers;
 use std::collections::{BTreeSet, HashMap};
@@ -61,7 +61,7 @@ const RESUME_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How often a request is sent that servers have not processed.
 const SEND_ATTEMPTS_MAX: usize = 4;
 /// Requests of this host itself that are sent at the same time.
-const INTERNAL_REQUESTS_MAX: usize = 64;
+const OWN_REQUESTS_MAX: usize = 64;
 /// The only write that may be processed twice.
 pub const RENEW_SESSION_PATH: &str = "/v1/session/renew/";
 
@@ -84,7 +84,7 @@ pub enum UpstreamError {
 pub struct Upstream {
     shared: Arc<UpstreamInner>,
     /// How long a request waits for a server.
-    server_wait: Duration,
+    server_wait_timeout: Duration,
     /// Whether the requests wait for a change. They have a limit of their own, and their failure does not change the server.
     is_for_blocking_queries: bool,
 }
@@ -97,7 +97,7 @@ struct UpstreamInner {
     /// Owns the tasks of the connections.
     tasks: TaskTracker,
     state: Mutex<ConnectionState>,
-    internal_request_slots: Semaphore,
+    own_request_slots: Semaphore,
     /// Runs the link.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
@@ -197,23 +197,23 @@ impl Upstream {
             dns_acl_version: None,
             all_connects_failed: false,
         };
-        let internal_request_slots = Semaphore::new(INTERNAL_REQUESTS_MAX);
+        let own_request_slots = Semaphore::new(OWN_REQUESTS_MAX);
         let shared = UpstreamInner {
             tls,
             tasks,
             state: Mutex::new(state),
-            internal_request_slots,
+            own_request_slots,
             runtime,
             confirmed_not_cloned: OnceCell::new(),
             leader_lost: Notify::new(),
             leader_found: Notify::new(),
         };
-        Upstream { shared: Arc::new(shared), server_wait: Duration::ZERO, is_for_blocking_queries: false }
+        Upstream { shared: Arc::new(shared), server_wait_timeout: Duration::ZERO, is_for_blocking_queries: false }
     }
 
     /// Returns a handle whose requests wait for a server up to this time.
-    pub fn with_wait(&self, server_wait: Duration) -> Upstream {
-        Upstream { server_wait, ..self.clone() }
+    pub fn with_server_wait_timeout(&self, server_wait_timeout: Duration) -> Upstream {
+        Upstream { server_wait_timeout, ..self.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, ConnectionState> {
@@ -226,20 +226,20 @@ impl Upstream {
     }
 
     /// Uses another server for the next requests. Requests in progress are completed.
-    pub fn leave_server(&self) {
+    pub fn switch_to_next_server(&self) {
         if let Some(server) = self.current_server() {
-            self.skip_server(&server);
+            self.switch_away_from(&server);
         }
     }
 
     /// Uses another server than this one for the next requests.
-    pub fn skip_server(&self, server: &str) {
+    pub fn switch_away_from(&self, server: &str) {
         self.state().switch_away_from(server);
     }
 
     /// Closes the connections to all servers.
     pub fn disconnect(&self) {
-        self.leave_server();
+        self.switch_to_next_server();
         self.state().connect_attempt = None;
         self.state().stop_tokens_by_server.drain().for_each(|(_, connections)| connections.cancel());
     }
@@ -310,7 +310,7 @@ impl Upstream {
     }
 
     /// Returns whether this host reaches no server that has a leader.
-    pub fn is_cut_off(&self) -> bool {
+    pub fn is_leader_unreachable(&self) -> bool {
         self.connectivity() != Connectivity::ServerWithLeader
     }
 
@@ -321,8 +321,8 @@ impl Upstream {
     }
 
     /// Sends a request of this host itself, and reads the whole response. Only a limited number of these requests is sent at the same time.
-    pub async fn send_internal(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
-        let _place = self.shared.internal_request_slots.acquire().await.expect("the semaphore is never closed");
+    pub async fn send_own_request(&self, request: Request<Body>) -> Result<Response<Bytes>, UpstreamError> {
+        let _place = self.shared.own_request_slots.acquire().await.expect("the semaphore is never closed");
         read_full_response(self.send_with_retries(request, false).await?).await
     }
 
@@ -369,7 +369,7 @@ impl Upstream {
                 self.record_leaderless_contact();
                 self.shared.leader_lost.notify_waiters();
             }
-            Some(Ok(_) | Err(_)) => self.skip_server(&server),
+            Some(Ok(_) | Err(_)) => self.switch_away_from(&server),
             None => self.state().abandon_server(&server),
         }
         reply
@@ -377,7 +377,7 @@ impl Upstream {
 
     /// Leaves the server after a pause of this host. The writes that clients sent meanwhile are on their way now, and get a moment to complete.
     fn switch_after_host_pause(&self, server: &str) {
-        self.skip_server(server);
+        self.switch_away_from(server);
         let Some(connections) = self.state().stop_tokens_by_server.remove(server) else { return };
         self.shared.tasks.spawn(sleep(RESUME_GRACE_PERIOD).map(move |()| connections.cancel()));
     }
@@ -415,7 +415,7 @@ impl Upstream {
             request = match link.send(request, self.is_for_blocking_queries).await {
                 Ok(response) => {
                     if closes_connection(&response) {
-                        self.skip_server(&link.server);
+                        self.switch_away_from(&link.server);
                     }
                     return Ok(response);
                 }
@@ -425,7 +425,7 @@ impl Upstream {
                 }
                 Err(SendFailure::LostAfterSend) => {
                     if self.state().discard_link(&link) && !self.is_for_blocking_queries {
-                        self.skip_server(&link.server);
+                        self.switch_away_from(&link.server);
                     }
                     again.take().ok_or(UpstreamError::LostAfterSend)?
                 }
@@ -435,7 +435,7 @@ impl Upstream {
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
     }
 
-    /// Returns the link to the server in use. Waits for `server_wait`, and at least until each server could be tried.
+    /// Returns the link to the server in use. Waits for `server_wait_timeout`, and at least until each server could be tried.
     async fn link(&self) -> Result<Arc<ServerLink>, UpstreamError> {
         let began = Instant::now();
         loop {
@@ -450,12 +450,13 @@ impl Upstream {
                 (attempt, state.servers.all())
             };
             let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
-            let why = match timeout(self.server_wait.saturating_sub(began.elapsed()).max(round), attempt).await {
+            let why = match timeout(self.server_wait_timeout.saturating_sub(began.elapsed()).max(round), attempt).await
+            {
                 Ok(Ok(link)) => return Ok(link),
                 Ok(Err(why)) => why,
                 Err(_elapsed) => format!("no connection within {} s", began.elapsed().as_secs()),
             };
-            if began.elapsed() >= self.server_wait {
+            if began.elapsed() >= self.server_wait_timeout {
                 return Err(UpstreamError::NoServer { why });
             }
             sleep(RETRY_DELAY).await;
@@ -528,7 +529,7 @@ impl Upstream {
                 }
                 Err(error) => why = format!("{server}: {}", chain(&error)),
             }
-            self.skip_server(&server);
+            self.switch_away_from(&server);
         }
         self.state().all_connects_failed = true;
         Err(UpstreamError::NoServer { why })
@@ -566,7 +567,7 @@ pub fn build_request(method: Method, path: &str, body: impl Into<Bytes>) -> Resu
 }
 
 /// Asks for the address of the leader, which may be empty. It needs no token and does not wait.
-fn leader_request() -> Request<Body> {
+fn leader_address_request() -> Request<Body> {
     build_request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
 }
 

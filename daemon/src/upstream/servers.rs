@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn found_servers_are_tried_after_the_known_ones_and_are_bounded() {
+    fn discovered_servers_are_limited_in_number_and_tried_after_the_known_ones() {
         let mut list = RankedServers::new(servers(&["a"]), &mut SmallRng::seed_from_u64(1));
         list.add(servers(&["b", "a"]));
         assert_eq!(list.all(), ["a", "b"]);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn near_servers_come_first_by_their_rank() {
+    fn near_servers_are_tried_first_in_rank_order() {
         let mut list = RankedServers::ranked(servers(&["a", "b", "c"]), 1);
         let [first, second, third] = list.all().try_into().unwrap();
         let near = BTreeSet::from([second.clone(), third.clone()]);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_list_keeps_the_server_in_use() {
+    fn an_updated_server_list_does_not_change_the_current_server() {
         let mut random = SmallRng::seed_from_u64(1);
         let mut list = RankedServers::new(servers(&["a", "b"]), &mut random);
         let current = list.current().unwrap().to_owned();

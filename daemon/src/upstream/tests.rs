@@ -34,7 +34,7 @@ async fn exchange(upstream: &Upstream) -> DuplexStream {
 }
 
 #[tokio::test]
-async fn a_connection_of_a_host_that_stops_ends_after_its_response() {
+async fn during_shutdown_a_server_connection_closes_after_its_response() {
     let tasks = TaskTracker::new();
     tasks.close();
     let upstream = upstream(&tasks);
@@ -56,7 +56,7 @@ async fn a_connection_that_no_request_needs_is_closed() {
 }
 
 #[tokio::test]
-async fn a_blocking_query_beyond_the_limit_waits_for_a_while_and_delays_no_other_request() {
+async fn a_blocking_query_beyond_the_limit_queues_for_a_slot_and_delays_no_other_request() {
     let upstream = upstream(&TaskTracker::new());
     let _server = exchange(&upstream).await;
     let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeat_connection.take().unwrap().requests);
@@ -75,17 +75,17 @@ async fn a_blocking_query_beyond_the_limit_waits_for_a_while_and_delays_no_other
 }
 
 #[tokio::test]
-async fn a_request_that_waits_for_a_change_ends_when_another_server_is_used() {
+async fn a_blocking_query_ends_when_the_agent_switches_servers() {
     let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
     let servers = [SERVER, NEXT].map(str::to_owned).to_vec();
     let upstream = Upstream::new(tls, [0; 32], servers, TaskTracker::new(), Handle::current());
     let former = upstream.server_switch_token();
-    upstream.leave_server();
+    upstream.switch_to_next_server();
     assert!(former.is_cancelled() && !upstream.server_switch_token().is_cancelled());
 }
 
 #[tokio::test]
-async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_next_one() {
+async fn a_late_failure_of_the_previous_server_does_not_affect_the_current_one() {
     let upstream = upstream(&TaskTracker::new());
     let mut heartbeats = exchange(&upstream).await;
     upstream.add_servers(vec![NEXT.to_owned()]);
@@ -93,7 +93,7 @@ async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_nex
         heartbeats.read_u8().await.unwrap();
     };
     let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());
-    let (response, (), ()) = tokio::join!(biased; requested, async { upstream.skip_server(SERVER) }, fails);
+    let (response, (), ()) = tokio::join!(biased; requested, async { upstream.switch_away_from(SERVER) }, fails);
     assert!(matches!(response, Some(Err(UpstreamError::LostAfterSend))), "{response:?}");
     assert_eq!(upstream.current_server().as_deref(), Some(NEXT));
     let mut state = upstream.state();
@@ -120,11 +120,11 @@ async fn a_host_stays_with_a_server_that_only_lacks_a_leader() {
     assert!(is_no_leader_error(&reply.unwrap().unwrap()));
     assert_eq!(upstream.current_server().as_deref(), Some(SERVER));
     assert!(!watches.is_cancelled());
-    assert!(upstream.state().last_contact.without_leader.is_some() && upstream.is_cut_off());
+    assert!(upstream.state().last_contact.without_leader.is_some() && upstream.is_leader_unreachable());
 }
 
 #[tokio::test]
-async fn heartbeats_follow_this_host_to_the_next_server() {
+async fn heartbeats_go_to_the_new_server_after_a_switch() {
     let upstream = upstream(&TaskTracker::new());
     let mut heartbeats = exchange(&upstream).await;
     upstream.add_servers(vec![NEXT.to_owned()]);
@@ -134,7 +134,7 @@ async fn heartbeats_follow_this_host_to_the_next_server() {
             assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
         }
         heartbeats.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
-        upstream.skip_server(SERVER);
+        upstream.switch_away_from(SERVER);
     };
     let connections = upstream.state().stop_tokens_by_server.entry(SERVER.to_owned()).or_default().clone();
     let requested = upstream.long_poll(build_request(Method::GET, "/", Bytes::new()).unwrap());
@@ -144,7 +144,7 @@ async fn heartbeats_follow_this_host_to_the_next_server() {
 }
 
 #[test]
-fn only_a_read_or_the_renewal_of_a_session_is_sent_twice() {
+fn only_reads_and_session_renewals_are_resent() {
     let is_repeatable = |method, body: &'static [u8]| {
         clone_if_idempotent(&build_request(method, "/v1/kv/a?raw", body).unwrap()).is_some()
     };

@@ -91,7 +91,7 @@ fn lists_of_tokens_and_roles_apply_their_filters() {
 }
 
 #[test]
-fn clients_may_reload_an_agent_only_while_everyone_administers() {
+fn http_clients_may_reload_an_agent_only_if_administration_is_open_to_everyone() {
     let cluster = agents::agents(1, 1);
     for (clients, status) in [("hosts", 403), ("everyone", 200)] {
         konsulctl::run_ok(&cluster.nodes[0], &format!("acl administration {clients}"));

@@ -22,7 +22,7 @@ fn wait_cached(host: &Node, server: &Node) {
 }
 
 #[test]
-fn an_agent_answers_repeated_queries_itself_and_follows_each_change() {
+fn an_agent_answers_repeated_dns_queries_from_a_cache_that_tracks_changes() {
     let cluster = agents(1, 2);
     let [server, agent, other] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     for address in ["10.7.7.7", "10.7.7.8"] {

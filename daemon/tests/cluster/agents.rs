@@ -16,7 +16,7 @@ fn expect_ok(reply: &Reply) {
 }
 
 #[test]
-fn a_host_joins_by_a_file_or_a_request_and_serves_its_applications_without_a_copy_of_the_data() {
+fn an_agent_joins_by_token_file_or_request_and_serves_clients_without_a_copy_of_the_data() {
     let cluster = servers(3, 2);
     let [by_file, by_request] = [&cluster.spare[0], &cluster.spare[1]];
     let token = token_of(&cluster.nodes[0]);

@@ -5,7 +5,7 @@ use crate::support::members::wait_audited;
 use crate::support::{Cluster, Node};
 
 #[test]
-fn all_data_is_lost_and_restored_from_an_archive() {
+fn an_archive_restores_all_data_after_a_total_loss() {
     let cluster = Cluster::start(3);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     for n in 0..200 {

@@ -37,7 +37,7 @@ fn wait_passing(node: &Node, names: &[&str]) {
 }
 
 #[test]
-fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
+fn the_catalog_survives_a_leader_failure_and_shows_members_that_are_down() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     for node in &cluster.nodes {
         node.replace_in_config("[cluster]\n", "[cluster]\ncritical_after = \"2s\"\n");
@@ -114,7 +114,7 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
 }
 
 #[test]
-fn a_filter_that_would_take_too_long_is_refused_and_a_usual_one_is_answered() {
+fn a_too_expensive_filter_is_refused_and_a_typical_one_is_evaluated() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let check = json!({ "CheckID": "long", "Name": "long", "Notes": "a".repeat(60_000) });

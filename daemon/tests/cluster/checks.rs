@@ -25,7 +25,7 @@ fn request_ok(node: &Node, token: &str, line: &str, body: &Value) -> Value {
 }
 
 #[test]
-fn a_service_that_a_client_changes_through_the_catalog_stays_with_its_host() {
+fn a_service_changed_through_the_catalog_stays_owned_by_its_host() {
     let cluster = start_node();
     let done = |line: &str, body: Value| request_ok(&cluster.nodes[0], "", line, &body);
     let service = json!({ "Service": "db", "Tags": ["primary"] });
@@ -68,7 +68,7 @@ fn a_check_script_has_no_administrator_permissions() {
 }
 
 #[test]
-fn a_file_that_the_node_ignores_is_a_problem_until_it_is_corrected() {
+fn an_ignored_definition_file_is_reported_as_a_problem_until_it_is_corrected() {
     let cluster = start_node();
     let node = &cluster.nodes[0];
     let file = cluster.dir.join("services.d/shop.json");

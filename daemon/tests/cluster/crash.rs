@@ -11,7 +11,7 @@ fn a_killed_leader_is_replaced_and_nothing_is_lost() {
 }
 
 #[test]
-fn all_three_killed_at_once_lose_nothing() {
+fn killing_all_three_servers_at_once_loses_no_write() {
     let cluster = Cluster::start_lan(3);
     let storm = Writers::start(&cluster.addresses(), WRITERS, "w");
     for _ in 0..3 {

@@ -30,7 +30,7 @@ fn wait_name(node: &Node, name: &str) {
 }
 
 #[test]
-fn a_server_with_another_name_is_refused_and_one_without_learns_it() {
+fn a_joining_server_adopts_the_datacenter_name_or_is_refused_if_it_has_another() {
     let cluster = Cluster::prepare(Options {
         nodes: 2,
         formation: Formation::Custom("form = \"init\"\n".to_owned()),
@@ -62,7 +62,7 @@ fn a_server_with_another_name_is_refused_and_one_without_learns_it() {
 }
 
 #[test]
-fn a_static_peer_learns_the_name() {
+fn a_static_peer_adopts_the_datacenter_name_of_the_cluster() {
     let cluster = Cluster::prepare(Options { nodes: 2, ..Options::default() });
     configure(&cluster.nodes[0], "eu1");
     cluster.nodes.iter().for_each(Node::start);
@@ -70,7 +70,7 @@ fn a_static_peer_learns_the_name() {
 }
 
 #[test]
-fn an_agent_follows_the_name_of_its_servers_or_warns_that_it_has_another() {
+fn an_agent_adopts_the_datacenter_name_of_its_servers_or_warns_of_a_mismatch() {
     let formation = Formation::Custom("form = \"init\"\n".to_owned());
     let cluster = Cluster::prepare(Options { nodes: 1, spare: 1, formation, ..Options::default() });
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];

@@ -50,7 +50,7 @@ fn a_session_with_a_lowered_ttl_is_created_and_expires() {
 }
 
 #[test]
-fn user_signals_are_ignored_and_urls_need_no_escaped_quotes() {
+fn sigusr1_and_sigusr2_are_ignored_and_urls_may_contain_unescaped_quotes() {
     let cluster = agents(1, 1);
     for host in [&cluster.nodes[0], &cluster.spare[0]] {
         host.signal(Signal::USR1);

@@ -75,7 +75,7 @@ fn wait_answers(host: &Node, name: &str, expected: &[&str]) {
 }
 
 #[test]
-fn other_names_come_from_the_first_recursor_that_works_and_only_for_allowed_clients() {
+fn external_names_are_resolved_by_the_first_working_recursor_and_only_for_allowed_clients() {
     // Another cluster with another domain is the recursor.
     let other = servers(1, 0);
     configure(&other, "domain = \"test\"\nreverse = true");
@@ -108,7 +108,7 @@ fn other_names_come_from_the_first_recursor_that_works_and_only_for_allowed_clie
 }
 
 #[test]
-fn a_loop_of_recursors_ends_and_delays_no_own_name() {
+fn a_recursor_loop_ends_with_servfail_and_delays_no_query_for_the_consul_domain() {
     let cluster = servers(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     configure(&cluster, &format!("recursors = [\"{}\"]", dns(agent)));

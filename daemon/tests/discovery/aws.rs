@@ -42,7 +42,7 @@ fn contact_points(addresses: &[String]) -> Vec<String> {
 
 // All cases share one server, because it takes seconds to start.
 #[tokio::test]
-async fn running_instances_with_the_tag_are_found_with_a_good_signature_only() {
+async fn tagged_running_instances_are_discovered_only_with_a_valid_request_signature() {
     let mut moto: Moto<Ec2> = Moto::start(include_str!("ec2.py"));
     let secret = moto.startup_info.secret_access_key.clone();
     assert_eq!((moto.startup_info.production.len(), moto.startup_info.any.len()), (3, 4));

@@ -53,7 +53,7 @@ async fn priorities_are_kept_and_invalid_records_are_skipped_and_logged_once() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_down_at_first_only_delays() {
+async fn discovery_retries_until_an_initially_down_dns_server_answers() {
     let mut server = Dnsmasq::reserve();
     let node = TestNode::new(&config(&server));
     assert_eq!(node.discover().await, [""; 0]);
@@ -110,7 +110,7 @@ async fn records_that_are_added_later_are_found() {
 }
 
 #[tokio::test]
-async fn a_domain_without_records_gives_its_addresses_if_the_port_is_known() {
+async fn a_domain_without_srv_records_yields_its_addresses_if_the_port_is_known() {
     let server = Dnsmasq::start(60, &["host-record=example.test,127.0.0.21"]);
     assert_eq!(TestNode::new(&config(&server)).discover().await, [""; 0]);
     let mut config = config(&server);

@@ -66,7 +66,7 @@ fn an_answer_changes_with_its_service_and_with_nothing_else() {
 }
 
 #[test]
-fn a_network_that_asks_too_often_over_udp_is_sent_to_tcp() {
+fn a_network_over_the_udp_rate_limit_is_directed_to_tcp() {
     let limits = ["dns.rate_per_network=1", "dns.rate_burst=20", "dns.rate_exempt="];
     let server = Server::start(&limits);
     many_instances("m", 2).for_each(|registration| server.register(&registration));
@@ -82,7 +82,7 @@ fn a_network_that_asks_too_often_over_udp_is_sent_to_tcp() {
 }
 
 #[test]
-fn a_connection_answers_several_queries_and_one_too_many_is_closed() {
+fn a_tcp_connection_serves_several_queries_and_a_connection_over_the_limit_is_closed() {
     let server = Server::start(&["dns.tcp_connections_per_client_max=2"]);
     let converse = |stream: &mut TcpStream| {
         let query = query("consul", "SOA", None);

@@ -19,7 +19,7 @@ fn copy_disk(from: &Node, to: &Node) {
 }
 
 #[test]
-fn a_copy_of_a_running_host_joins_under_its_own_name_and_the_first_host_loses_nothing() {
+fn a_clone_of_a_running_host_joins_under_its_own_name_without_affecting_the_original() {
     let cluster = servers(3, 2);
     let [server, first, copy] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     let token = token_of(server);
@@ -71,7 +71,7 @@ fn services_of(server: &Node, host: &Node) -> Vec<String> {
 }
 
 #[test]
-fn a_copy_with_other_files_changes_no_service_of_the_first_host() {
+fn a_clone_with_other_service_files_changes_no_service_of_the_original_host() {
     let cluster = servers(1, 2);
     let [server, first, copy] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     define(first, &cluster.dir, "db");
@@ -92,7 +92,7 @@ fn a_copy_with_other_files_changes_no_service_of_the_first_host() {
 }
 
 #[test]
-fn a_copy_without_a_token_waits_for_one_and_a_copy_with_the_same_name_stops() {
+fn a_clone_without_a_token_waits_for_one_and_a_clone_with_the_same_name_stops() {
     let cluster = agents(1, 2);
     let [server, first, copy] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     konsulctl::run_ok(server, &format!("cluster remove {}", copy.name));
@@ -115,7 +115,7 @@ fn a_copy_without_a_token_waits_for_one_and_a_copy_with_the_same_name_stops() {
 }
 
 #[test]
-fn a_restarted_agent_is_not_mistaken_for_a_copy() {
+fn a_restarted_agent_is_not_mistaken_for_a_clone() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
     register(agent, &json!({ "Name": "web" }));

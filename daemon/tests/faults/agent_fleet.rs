@@ -13,7 +13,7 @@ fn listed_rows(host: &Node, line: &str) -> Vec<Value> {
 }
 
 #[test]
-fn the_list_of_hosts_names_servers_agents_and_others_and_when_a_silent_agent_was_heard() {
+fn the_host_list_shows_the_kind_of_each_host_and_the_last_contact_of_a_silent_agent() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     wait_status(server, agent, "serfHealth", "passing");

@@ -60,7 +60,7 @@ fn changes_during_an_outage_are_queued_and_applied_with_the_permissions_of_their
 }
 
 #[test]
-fn a_server_without_a_leader_does_not_end_an_outage() {
+fn an_agent_stays_in_outage_mode_while_its_server_has_no_leader() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
     register(agent, &json!({ "Name": "web" }));

@@ -42,7 +42,7 @@ fn next_change(node: &Node) -> String {
 }
 
 #[test]
-fn clients_of_an_agent_that_watch_one_service_share_one_query_which_ends_with_them() {
+fn watchers_of_one_service_on_an_agent_share_one_query_that_ends_when_they_disconnect() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     register(agent, &json!({ "Name": "web", "Address": "10.7.7.7" }));
@@ -98,7 +98,7 @@ fn blocking_queries_on_an_agent_starve_no_other_request() {
 }
 
 #[test]
-fn a_stale_read_gets_the_last_response_to_its_token_while_no_server_answers() {
+fn a_stale_read_gets_the_response_cached_for_its_token_while_no_server_responds() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let (read, stale) = ("/v1/kv/a?raw", "/v1/kv/a?raw&stale");
@@ -130,7 +130,7 @@ fn a_stale_read_gets_the_last_response_to_its_token_while_no_server_answers() {
 }
 
 #[test]
-fn a_cached_response_ends_with_the_token_of_its_client() {
+fn a_cached_response_is_not_served_once_its_token_is_invalid() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     wait_status(server, agent, "serfHealth", "passing");
@@ -220,7 +220,7 @@ impl StaleReader<'_> {
 }
 
 #[test]
-fn an_agent_answers_repeated_stale_reads_itself_and_follows_each_change() {
+fn an_agent_serves_repeated_stale_reads_from_a_cache_that_tracks_changes() {
     let cluster = agents(3, 1);
     let agent = &cluster.spare[0];
     let root = konsulctl::run_ok(&cluster.nodes[0], "acl enable --anonymous none");

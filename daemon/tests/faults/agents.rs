@@ -10,7 +10,7 @@ use crate::support::wait::ensure;
 use crate::support::{Reply, konsulctl, wait_until};
 use konsuld::cluster::agent_entry::AgentIdentity;
 use konsuld::cluster::datacenter::ReportedDatacenter;
-use konsuld::cluster::enrol::{self, Applicant, JoinOutcome};
+use konsuld::cluster::enrol::{self, JoinOutcome, JoiningNode};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::raft::SupportedVersions;
@@ -54,7 +54,7 @@ fn a_client_of_an_agent_gets_every_response_while_a_server_is_killed() {
 }
 
 #[test]
-fn a_dead_agent_leaves_dns_and_returns_with_its_services() {
+fn a_dead_agent_is_omitted_from_dns_and_reappears_with_its_services_after_a_restart() {
     let cluster = agents(1, 2);
     let [server, agent, other] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     register(agent, &json!({ "Name": "web", "Address": WEB }));
@@ -71,7 +71,7 @@ fn a_dead_agent_leaves_dns_and_returns_with_its_services() {
 }
 
 #[test]
-fn the_doctor_of_an_agent_names_its_server_and_does_not_judge_the_data_of_that_server() {
+fn the_doctor_on_an_agent_names_its_server_and_skips_the_checks_of_server_data() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let report: Value = serde_json::from_slice(&konsulctl::run(agent, "doctor --json").stdout).unwrap();
@@ -102,7 +102,7 @@ fn a_removed_agent_stops_and_its_key_is_refused_from_then_on() {
 }
 
 #[test]
-fn a_host_that_was_removed_in_its_absence_joins_again_with_the_token_in_its_file() {
+fn an_agent_removed_while_offline_rejoins_with_its_token_file() {
     let cluster = servers(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let token = konsulctl::run_ok(server, "cluster generate-token --role agent --autoscale");
@@ -174,7 +174,7 @@ fn a_host_whose_servers_have_all_moved_finds_them_by_a_new_token_or_discovery_an
 }
 
 #[test]
-fn an_agent_becomes_a_server_although_its_file_has_the_first_token() {
+fn an_agent_becomes_a_server_although_its_token_file_still_has_the_agent_token() {
     let cluster = servers(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     use_token_file(agent, &token_of(server), &cluster.dir.join("token"));
@@ -220,7 +220,7 @@ fn a_client_of_an_agent_has_the_permissions_of_its_token_and_no_others() {
 }
 
 #[test]
-fn the_key_of_an_agent_is_refused_where_members_connect() {
+fn the_key_of_an_agent_is_refused_for_member_connections() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     let key = KeyPair::from_pem(&AgentIdentity::load(&agent.data_dir).unwrap().unwrap().key_pem).unwrap();
@@ -256,7 +256,7 @@ fn a_token_for_agents_admits_no_member() {
     let status = || server.get("/v1/cluster/status").unwrap().json::<Value>();
     assert_eq!(status()["agents"], json!({ "count": 1, "silent": 0 }));
     let token = as_member_token(&Token::parse(&token_of(server)).unwrap());
-    let applicant = Applicant {
+    let applicant = JoiningNode {
         name: "n9".to_owned(),
         rpc_address: "127.0.0.1:9".to_owned(),
         http_url: String::new(),
@@ -292,7 +292,7 @@ fn a_token_without_an_address_is_refused_at_once() {
 }
 
 #[test]
-fn a_cluster_has_no_token_for_agents_before_its_upgrade_is_finalized() {
+fn agent_tokens_cannot_be_created_before_the_upgrade_is_finalized() {
     let cluster = first_release::prepared();
     let server = &cluster.nodes[0];
     server.start();

@@ -28,7 +28,7 @@ fn write(directory: &Path, name: &str, content: impl AsRef<[u8]>) {
 }
 
 #[test]
-fn a_cluster_gets_all_keys_of_another_one_from_a_directory() {
+fn apply_copies_all_keys_of_one_cluster_to_another_through_a_directory() {
     let from = Cluster::start(1);
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("config").display().to_string();
@@ -104,7 +104,7 @@ fn apply_overwrites_nothing_that_its_plan_did_not_show() {
 }
 
 #[test]
-fn a_directory_deletes_only_keys_that_are_named() {
+fn apply_deletes_keys_only_with_prune_and_within_the_prefixes_of_its_directory() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
@@ -195,7 +195,7 @@ fn policies_and_roles_are_written_before_keys() {
 }
 
 #[test]
-fn an_initialized_directory_owns_its_prefix_except_for_secrets_and_locks() {
+fn after_apply_init_prune_covers_the_whole_prefix_except_ignored_keys_and_locks() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
@@ -252,7 +252,7 @@ fn a_symlink_is_reported_as_a_difference_and_its_key_stays() {
 }
 
 #[test]
-fn an_invalid_file_is_named_before_the_first_write() {
+fn apply_reports_an_invalid_file_before_its_first_write() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     konsulctl::run_ok(node, "acl enable");

@@ -10,9 +10,9 @@ use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, net
 use bytes::Bytes;
 use konsul_api::audit::AuditRow;
 use konsuld::clock::Clock;
-use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
+use konsuld::cluster::ca::{Ca, IssueTimeAndLifetime, Subject, new_csr};
 use konsuld::cluster::datacenter::ReportedDatacenter;
-use konsuld::cluster::enrol::{Applicant, EnrolRequest, Envelope, JoinOutcome, RefusalCode, request_join};
+use konsuld::cluster::enrol::{EnrolRequest, JoinOutcome, JoiningNode, RefusalCode, TokenProofEnvelope, request_join};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
 use konsuld::metrics::PeerMetrics;
@@ -50,9 +50,9 @@ impl Attacker {
         Attacker { runtime, dir: tempfile::tempdir().unwrap(), rpc, id, name, cluster_id }
     }
 
-    fn applicant(&self) -> Applicant {
+    fn applicant(&self) -> JoiningNode {
         let key = IdentityFiles::in_data_dir(self.dir.path()).load_or_create_joining_key().unwrap();
-        Applicant {
+        JoiningNode {
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),
             http_url: String::new(),
@@ -87,7 +87,7 @@ impl Attacker {
             versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
         };
-        let request = Envelope { body: &body.encode(), proof: None }.encode();
+        let request = TokenProofEnvelope { body: &body.encode(), proof: None }.encode();
         let trust = JoinTrust::Pinned(pin);
         self.runtime.block_on(enrol(&self.rpc, &trust, move |_| request, LONG_TIMEOUT)).unwrap();
     }
@@ -128,7 +128,8 @@ impl Attacker {
             name: "n2".to_owned(),
             extra_host_names: Vec::new(),
         };
-        let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
+        let certificate =
+            ca.issue(&csr, &subject, IssueTimeAndLifetime { now_ms, lifetime: LONG_TIMEOUT * 100 }).unwrap();
         let material = TlsCredentials { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
         Transport::Tls(PeerTls::from_credentials(&material, TlsVersion::V1_3).unwrap())
     }

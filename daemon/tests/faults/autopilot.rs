@@ -52,7 +52,7 @@ fn watch_voters(node: &Node, last: usize) -> BTreeSet<usize> {
 }
 
 #[test]
-fn two_of_five_that_were_off_lose_their_votes_and_are_the_same_voters_when_they_return() {
+fn two_of_five_voters_are_demoted_while_down_and_promoted_with_the_same_ids_on_return() {
     let cluster = stable_cluster(5, 0);
     let leader = &cluster.nodes[cluster.leader()];
     let after = Duration::from_secs(6);
@@ -99,7 +99,7 @@ fn two_of_five_that_were_off_lose_their_votes_and_are_the_same_voters_when_they_
 }
 
 #[test]
-fn three_voters_stay_three_unless_two_are_configured_to_be_enough() {
+fn a_dead_voter_of_three_is_removed_only_if_min_quorum_is_two() {
     let cluster = Cluster::start(3);
     let leader = &cluster.nodes[cluster.leader()];
     configure(leader, r#"{"DeadServerThreshold":"2s"}"#);
@@ -124,7 +124,7 @@ fn three_voters_stay_three_unless_two_are_configured_to_be_enough() {
 }
 
 #[test]
-fn a_voter_that_restarts_stays_the_voter_it_was() {
+fn a_restarted_voter_keeps_its_id_and_vote() {
     let cluster = stable_cluster(5, 0);
     let leader = &cluster.nodes[cluster.leader()];
     configure(leader, r#"{"DeadServerThreshold":"10s","ServerStabilizationTime":"10s"}"#);

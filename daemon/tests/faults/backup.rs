@@ -71,7 +71,7 @@ const DAMAGED_ARCHIVES: usize = 200;
 const SEED: u64 = 0x6b6f_6e73_756c;
 
 #[test]
-fn konsulctl_calls_every_damaged_archive_damaged_with_code_4() {
+fn snapshot_verify_reports_every_damaged_archive_with_exit_code_4() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     (0..100).for_each(|n| put(node, &format!("k/{n:03}"), "value"));

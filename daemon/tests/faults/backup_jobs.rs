@@ -226,7 +226,7 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
 }
 
 #[test]
-fn a_failed_job_and_an_ignored_line_are_problems_until_they_are_corrected() {
+fn a_failed_backup_job_and_an_ignored_config_line_are_problems_until_corrected() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let [saved, settings, verified] =

@@ -143,7 +143,7 @@ fn all_hosts_are_lost_and_the_cluster_is_restored_from_an_encrypted_archive_in_a
 }
 
 #[test]
-fn the_service_ends_when_the_bucket_rejects_its_keys_so_that_it_starts_with_new_ones() {
+fn the_log_archiver_exits_when_the_bucket_rejects_its_credentials() {
     let bucket = Bucket::start();
     let old = "[default]\naws_access_key_id = OLD\naws_secret_access_key = expired\n";
     std::fs::write(bucket.cluster.dir.join("keys"), old).unwrap();

@@ -84,7 +84,7 @@ fn assert_certified(nodes: &[Node], ca: u64) {
 }
 
 #[test]
-fn renewed_certificates_and_a_new_ca_fail_no_request_in_five_lifetimes() {
+fn certificate_renewals_and_a_ca_rotation_fail_no_request_over_five_certificate_lifetimes() {
     let cluster = Cluster::prepare(Options {
         nodes: 3,
         formation: Formation::Custom(format!("form = \"init\"\ncertificate_life = \"{CERT_LIFETIME}\"")),

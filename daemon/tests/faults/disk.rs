@@ -72,7 +72,7 @@ fn wait_written(cluster: &Cluster, key: &str) {
 }
 
 #[test]
-fn a_full_disk_turns_read_only_and_recovers() {
+fn a_node_with_a_full_disk_turns_read_only_and_recovers() {
     if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
@@ -138,7 +138,7 @@ fn wait_history(node: &Node, key: &str, expected: bool) {
 }
 
 #[test]
-fn the_history_stays_until_no_voter_has_space() {
+fn the_key_history_is_retained_until_no_voter_has_disk_space() {
     if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
@@ -172,7 +172,7 @@ fn the_history_stays_until_no_voter_has_space() {
 }
 
 #[test]
-fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
+fn a_leader_with_a_frozen_disk_transfers_leadership_and_the_disk_is_reported() {
     if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
@@ -381,7 +381,7 @@ fn a_file_system_without_inodes_refuses_writes_and_recovers() {
 static VALUE: [u8; 512 << 10] = [b'v'; 512 << 10];
 
 #[test]
-fn a_disk_that_the_log_filled_takes_writes_again_by_itself() {
+fn a_node_whose_log_filled_the_disk_accepts_writes_again_automatically() {
     if let Some(why) = mount::skip_reason() {
         skip(&why);
         return;
@@ -456,14 +456,14 @@ fn fill_with_values(storage: &'static str, log: &str, disk: fn(&Path)) {
 }
 
 #[test]
-fn a_disk_that_values_filled_takes_writes_again_after_they_were_deleted() {
+fn a_node_whose_values_filled_the_disk_accepts_writes_again_after_their_deletion() {
     let storage = "free_reserve = \"16MiB\"\nballast = \"4MiB\"\nlog_keep = \"8MiB\"";
     fill_with_values(storage, "log_prealloc = \"1MiB\"", mount::small_tmpfs);
 }
 
 #[test]
 #[ignore = "writes 1 GB; scripts/test upgrade runs it"]
-fn a_disk_of_one_gibibyte_takes_writes_again_with_the_default_settings() {
+fn a_node_with_a_full_disk_of_one_gibibyte_accepts_writes_again_with_default_settings() {
     fill_with_values("", "", mount::ext4_gibibyte);
 }
 

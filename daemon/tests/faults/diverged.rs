@@ -68,7 +68,7 @@ fn member<'a>(response: &'a StateComparisonResponse, name: &str) -> &'a konsul_a
 }
 
 #[test]
-fn a_damaged_state_is_found_and_fenced_and_built_again() {
+fn a_damaged_state_is_detected_fenced_and_rebuilt() {
     let cluster = start(3, "compare_interval = \"0s\"");
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     let other = &cluster.nodes[cluster.followers()[1]];
@@ -183,7 +183,7 @@ fn a_leader_detects_its_damaged_state_and_steps_down() {
 }
 
 #[test]
-fn two_members_that_differ_are_both_reported_as_disputed() {
+fn two_members_with_different_digests_are_both_reported_as_disputed() {
     let cluster = start(2, "compare_interval = \"0s\"");
     damage(&cluster.nodes[1]);
     cluster.wait_healthy();

@@ -84,7 +84,7 @@ fn the_doctor_passes_on_a_healthy_host_before_the_installation() {
 }
 
 #[test]
-fn the_doctor_waits_only_once_for_a_server_that_does_not_answer() {
+fn the_doctor_waits_only_once_for_an_unresponsive_server() {
     let dir = tempfile::tempdir().unwrap();
     // systemd keeps the socket open while the daemon cannot start.
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

@@ -50,7 +50,7 @@ pub(crate) fn prepared() -> Cluster {
 }
 
 #[test]
-fn a_node_of_the_first_release_keeps_everything_and_its_log_is_converted() {
+fn data_of_the_first_release_is_preserved_and_its_log_is_converted() {
     for has_state in [true, false] {
         let cluster = prepared();
         let node = &cluster.nodes[0];

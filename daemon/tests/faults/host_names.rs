@@ -72,7 +72,7 @@ fn an_agent_token_cannot_take_over_an_external_node() {
 }
 
 #[test]
-fn a_second_host_with_the_name_of_an_agent_does_not_take_over_while_that_one_restarts() {
+fn a_second_host_cannot_take_over_the_name_of_a_restarting_agent() {
     let cluster = servers(1, 2);
     let [server, first, second] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
     let token = token_of(server);

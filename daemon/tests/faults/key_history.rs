@@ -22,7 +22,7 @@ fn changes(host: &Node, token: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_change_names_the_token_the_user_or_the_host_that_received_it_and_can_be_undone() {
+fn a_key_change_records_its_token_user_or_receiving_host_and_can_be_undone() {
     let cluster = agents(3, 1);
     let leader = &cluster.nodes[cluster.leader()];
     let follower = &cluster.nodes[cluster.followers()[0]];

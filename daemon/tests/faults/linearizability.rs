@@ -325,7 +325,7 @@ fn a_history_with_leader_reads_made_stale_on_purpose_is_rejected() {
 
 /// Adds a read of a paused or lagging follower, which `?stale` allows, to a history that is otherwise linearizable.
 #[test]
-fn a_history_with_a_stale_read_is_not_taken_for_linearizable() {
+fn the_linearizability_checker_rejects_a_history_with_a_stale_read() {
     let cluster = Cluster::start(3);
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
     let other = cluster.followers()[1];
@@ -399,7 +399,7 @@ fn assert_writes_have_indexes_of_their_own(cluster: &Cluster) {
 
 /// After a client has read a value on one node, it never reads an older one on any node.
 #[test]
-fn reads_do_not_go_back_from_one_node_to_the_next() {
+fn reads_are_monotonic_across_nodes() {
     let cluster = Cluster::start(3);
     // The clients end when this value is dropped, also if the test fails.
     let running = Arc::new(());

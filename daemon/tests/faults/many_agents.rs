@@ -279,7 +279,7 @@ fn cut_off_some(cluster: &Cluster, leader: &Node, [some, others]: &[Group; 2]) {
 
 #[test]
 #[ignore = "takes minutes and the whole machine; scripts/test agents runs it"]
-fn thousands_of_idle_agents_write_nothing_and_only_an_outage_of_few_makes_them_critical() {
+fn thousands_of_idle_agents_write_nothing_and_turn_critical_only_in_a_partial_outage() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }

@@ -101,7 +101,7 @@ fn a_leader_leaves_under_load_and_no_request_fails() {
 }
 
 #[test]
-fn a_node_that_is_removed_while_it_runs_stops_by_itself_and_stays_so() {
+fn a_node_removed_while_running_stops_and_stays_stopped() {
     let cluster = Cluster::start(5);
     let storm = Writers::start(&[cluster.nodes[cluster.leader()].http], 2, "w");
     let gone = &cluster.nodes[cluster.followers()[0]];
@@ -269,7 +269,7 @@ fn a_cluster_reconnects_after_all_addresses_changed() {
 }
 
 #[test]
-fn a_node_that_was_removed_in_its_absence_learns_it_when_it_returns() {
+fn a_node_removed_while_offline_learns_of_its_removal_when_it_returns() {
     let cluster = Cluster::with(Options { nodes: 5, ..Options::default() });
     let away = &cluster.nodes[cluster.followers()[0]];
     let id = away.status().unwrap().node.id;

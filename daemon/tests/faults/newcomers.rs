@@ -46,7 +46,7 @@ fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
 }
 
 #[test]
-fn a_host_that_joins_answers_no_client_before_it_has_the_state() {
+fn a_joining_host_serves_no_client_before_it_has_the_state() {
     let raft = "snapshot_entries = 20\nkeep_entries = 1";
     let formation = Formation::Custom("form = \"init\"".to_owned());
     let cluster = Cluster::prepare(Options { nodes: 1, spare: 4, formation, raft, ..Options::default() });

@@ -131,7 +131,7 @@ fn report(host: &Node, service: &str, result: &str) {
 }
 
 #[test]
-fn every_failure_and_its_end_are_announced_once() {
+fn every_failure_and_its_recovery_are_notified_once() {
     let cluster = Cluster::start(3);
     let webhook = Webhook::start();
     // The host of the leader has no receiver at first, so another one sends the messages.
@@ -195,7 +195,7 @@ fn every_failure_and_its_end_are_announced_once() {
 }
 
 #[test]
-fn the_service_sends_a_test_message_and_announces_a_backup_destination_that_is_not_writable() {
+fn the_notifier_sends_a_test_message_and_reports_an_unwritable_backup_destination() {
     let cluster = Cluster::start(1);
     let (node, webhook) = (&cluster.nodes[0], Webhook::start());
     let settings = format!("KONSUL_NOTIFY_TO=http://{}/hook\nKONSUL_NOTIFY_AFTER=1s", webhook.address);
@@ -221,7 +221,7 @@ fn the_service_sends_a_test_message_and_announces_a_backup_destination_that_is_n
 }
 
 #[test]
-fn a_failure_that_becomes_complete_and_a_dead_server_are_announced_by_their_names() {
+fn notifications_name_a_service_that_goes_from_degraded_to_down_and_a_dead_server() {
     let cluster = Cluster::start(1);
     let (node, webhook) = (&cluster.nodes[0], Webhook::start());
     let name = &node.name;

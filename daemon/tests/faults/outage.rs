@@ -57,7 +57,7 @@ fn run_line(node: &Node, line: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn every_command_on_the_surviving_host_counts_the_nodes_that_answer() {
+fn konsulctl_on_the_surviving_host_reports_how_many_nodes_respond() {
     let cluster = Cluster::prepare(Options { nodes: 3, raft: "hold = \"300ms\"", ..Options::default() });
     for node in &cluster.nodes {
         node.replace_in_config("[http]\n", "[http]\nadvertise = \"http://127.0.0.1:8500\"\n");

@@ -61,7 +61,7 @@ fn wait_refuses(node: &Node, cut: Instant) {
 }
 
 #[test]
-fn an_old_leader_in_a_minority_of_two_never_acknowledges_beside_the_new_one() {
+fn an_old_leader_in_a_minority_of_two_and_the_new_leader_never_both_acknowledge_writes() {
     let Some(cluster) = five_nodes() else { return };
     let (old, with) = (cluster.leader(), cluster.followers()[0]);
     let minority = [old, with];
@@ -155,7 +155,7 @@ fn a_follower_cut_off_from_the_leader_in_one_direction_deposes_no_leader() {
 }
 
 #[test]
-fn a_link_that_flaps_costs_time_and_nothing_else() {
+fn a_flapping_link_loses_no_write_and_preserves_linearizability() {
     let Some(cluster) = five_nodes() else { return };
     let recording = Recording::start(&cluster.addresses());
     let storm = Writers::start(&cluster.addresses(), 4, "w");

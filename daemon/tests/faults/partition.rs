@@ -175,7 +175,7 @@ fn a_partitioned_old_leader_and_the_new_one_never_both_acknowledge() {
 }
 
 #[test]
-fn healing_does_not_depose_a_healthy_leader() {
+fn healing_a_partition_does_not_depose_a_healthy_leader() {
     let Some(cluster) = three_in_a_network() else { return };
     let before = cluster.wait_healthy();
     let away = cluster.followers()[0];

@@ -193,7 +193,7 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
 }
 
 #[test]
-fn a_management_token_saves_the_state_without_a_leader_and_no_other_token_does() {
+fn only_a_management_token_can_save_a_backup_without_a_leader() {
     let guarded = AclCluster::of(Cluster::start(3));
     let reader = guarded.token(&["operator = \"read\""]).secret_id;
     let (first, others) = guarded.cluster.nodes.split_first().unwrap();
@@ -208,7 +208,7 @@ fn a_management_token_saves_the_state_without_a_leader_and_no_other_token_does()
 }
 
 #[test]
-fn an_unknown_token_is_refused_and_the_first_one_shown_counts() {
+fn an_unknown_token_is_refused_and_the_first_token_of_a_request_takes_precedence() {
     let guarded = AclCluster::of(Cluster::start(1));
     let (node, root) = (guarded.node(), guarded.root.as_str());
     guarded.root_request("PUT /v1/kv/a", &json!(1));

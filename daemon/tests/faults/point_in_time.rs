@@ -294,7 +294,7 @@ fn the_archived_log_stays_within_its_size_limit() {
 }
 
 #[test]
-fn a_host_that_never_led_names_the_newest_backup_and_the_leader() {
+fn the_missing_archive_error_on_a_follower_names_the_newest_backup_and_the_leader() {
     let cluster = Cluster::start(3);
     let (leader, other) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     let places = tempfile::tempdir().unwrap();
@@ -341,7 +341,7 @@ fn the_newest_state_of_a_lost_cluster_is_restored_in_another_one() {
 }
 
 #[test]
-fn the_service_ends_at_once_while_systemd_holds_the_socket_of_a_crashed_node() {
+fn the_log_archiver_stops_promptly_while_systemd_holds_the_socket_of_a_crashed_node() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let destination = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 #[test]
-fn watchers_leave_descriptors_for_the_log() {
+fn blocking_queries_cannot_exhaust_the_file_descriptors_that_the_log_needs() {
     let cluster = Cluster::with(Options { nodes: 1, http: "connections_per_client_max = 0", ..Options::default() });
     let node = &cluster.nodes[0];
     let pid = Pid::from_raw(node.process_id().try_into().unwrap());

@@ -195,7 +195,7 @@ fn wait_stalled_for(server: &Node, seconds: f64) {
 }
 
 #[test]
-fn an_entry_that_takes_long_on_all_servers_moves_neither_the_leader_nor_an_agent() {
+fn an_entry_that_is_slow_on_all_servers_causes_no_leader_change_and_no_agent_failover() {
     let cluster = agents::agents(3, 1);
     let at = assign_role(&cluster, Role::Leader);
     let term = cluster.wait_healthy().node.term;
@@ -244,7 +244,7 @@ fn a_stalled_or_restarted_server_reports_the_age_of_its_state() {
 }
 
 #[test]
-fn a_restart_in_an_idle_cluster_needs_proof_that_the_others_store_entries() {
+fn can_restart_fails_in_an_idle_cluster_if_another_voter_has_a_frozen_disk() {
     if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
@@ -256,7 +256,7 @@ fn a_restart_in_an_idle_cluster_needs_proof_that_the_others_store_entries() {
 }
 
 #[test]
-fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
+fn a_leader_that_repeatedly_stalls_on_large_writes_is_reported_as_a_problem() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
@@ -282,7 +282,7 @@ fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
 }
 
 #[test]
-fn a_frozen_leader_that_reaches_only_one_follower_hands_over() {
+fn a_frozen_leader_that_reaches_only_one_follower_transfers_leadership() {
     if let Some(why) = net::skip_reason().or_else(mount::skip_reason) {
         return skip(&why);
     }

@@ -123,7 +123,7 @@ fn rejoin(cluster: &Cluster, others: &[&Node], x: &str) {
 }
 
 #[test]
-fn nodes_that_return_while_the_survivor_runs_acknowledge_nothing_and_stop() {
+fn excluded_nodes_that_return_after_a_recovery_acknowledge_no_write_and_stop() {
     let cluster = killed_cluster();
     let lefts: Vec<String> = cluster.nodes.iter().map(|node| path(&node.data_dir).to_owned()).collect();
     let (code, _, err) = ctl(&["recover", "plan", &lefts[0], &lefts[1]]);
@@ -175,7 +175,7 @@ fn a_partitioned_old_majority_stops_when_it_reaches_the_recovered_node() {
 }
 
 #[test]
-fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
+fn excluded_nodes_that_start_without_a_network_acknowledge_no_write_once_connected() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
@@ -239,7 +239,7 @@ fn join(first: &Node, others: &[Node]) {
 }
 
 #[test]
-fn a_cluster_with_a_ca_of_its_own_continues_and_refuses_its_old_certificates() {
+fn a_recovered_cluster_with_its_own_ca_serves_and_refuses_its_old_certificates() {
     let cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
     cluster.nodes.iter().for_each(use_cluster_ca);

@@ -129,7 +129,7 @@ fn two_sites() -> Cluster {
 }
 
 #[test]
-fn mistakes_in_a_take_over_are_refused_or_harmless() {
+fn operator_mistakes_in_a_recovery_are_refused_or_harmless() {
     let cluster = two_sites();
     let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
     let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
@@ -217,7 +217,7 @@ fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
 }
 
 #[test]
-fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_listed() {
+fn two_competing_recoveries_are_reported_and_the_discarded_writes_are_listed() {
     let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let [n1, n2, n3] = cluster.nodes.as_slice() else { panic!("three nodes") };
     let id = n1.status().unwrap().cluster_id;
@@ -261,7 +261,7 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
 }
 
 #[test]
-fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_take_over() {
+fn recovery_is_refused_after_the_majority_returns_and_succeeds_on_the_last_surviving_node() {
     let cluster = two_sites();
     let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
     let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
@@ -298,7 +298,7 @@ fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_t
 }
 
 #[test]
-fn the_last_copy_keeps_serving_after_a_foreign_token_and_with_a_full_disk() {
+fn the_last_surviving_node_keeps_serving_after_a_foreign_join_token_and_with_a_full_disk() {
     if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }

@@ -55,7 +55,7 @@ fn wait_cert_expiry(node: &Node, year: &str) {
 }
 
 #[test]
-fn changed_certificate_files_come_into_use_and_broken_ones_do_not_without_a_failed_request() {
+fn valid_new_certificate_files_are_loaded_and_broken_ones_ignored_without_a_failed_request() {
     let cluster = Cluster::start(3);
     let storm = Writers::start(&cluster.addresses(), 3, "w");
     storm.wait_progress(50);

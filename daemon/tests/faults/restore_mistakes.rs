@@ -50,7 +50,7 @@ fn save(node: &Node, destination: &str, color: &str) -> String {
 }
 
 #[test]
-fn mistakes_in_a_restore_are_refused_or_harmless() {
+fn operator_mistakes_in_a_restore_are_refused_or_harmless() {
     let cluster = joined_cluster(Options { nodes: 3, spare: 1, ..Options::default() });
     let ([n1, n2, n3], [agent]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
     join(agent, &token_of(n1));
@@ -174,7 +174,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
 }
 
 #[test]
-fn a_new_cluster_gets_neither_its_own_empty_backup_nor_another_datacenter_silently() {
+fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datacenter() {
     const NAME: &str = "datacenter = \"fra1\"\n";
     let first = Cluster::with(Options { nodes: 1, http: NAME, ..Options::default() });
     let lost = &first.nodes[0];
@@ -223,7 +223,7 @@ fn a_new_cluster_gets_neither_its_own_empty_backup_nor_another_datacenter_silent
 }
 
 #[test]
-fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() {
+fn if_the_newest_archive_is_damaged_the_suggested_command_restores_the_newest_state() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let destination = cluster.dir.join("backups").display().to_string();
@@ -257,7 +257,7 @@ fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() 
 }
 
 #[test]
-fn a_rollback_that_lacks_its_identity_can_be_corrected() {
+fn a_rollback_is_refused_without_the_decryption_key_and_succeeds_with_it() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let [destination, key] = ["backups", "key"].map(|name| cluster.dir.join(name).display().to_string());

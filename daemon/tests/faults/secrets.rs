@@ -26,7 +26,7 @@ fn pem_body(path: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
+fn a_backup_holds_no_secret_and_the_replicated_state_no_plaintext_secret() {
     // This cluster only provides a directory: the node below forms its own cluster.
     let place = Cluster::start(1);
     let node = place.extra_node(4, "[cluster]\nform = \"init\"\n");

@@ -133,7 +133,7 @@ fn a_full_thin_provisioned_disk_loses_no_acknowledged_write() {
 }
 
 #[test]
-fn the_log_stays_within_its_bytes_although_a_follower_is_slow() {
+fn the_log_stays_within_its_size_limit_although_a_follower_is_slow() {
     if let Some(why) = net::skip_reason() {
         skip(&why);
         return;

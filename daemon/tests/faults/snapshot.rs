@@ -64,7 +64,7 @@ fn a_wiped_node_rejoins_under_a_new_id() {
 }
 
 #[test]
-fn a_member_that_needs_a_snapshot_answers_no_read_from_its_old_permissions() {
+fn a_member_that_needs_a_snapshot_serves_no_read_with_outdated_permissions() {
     if let Some(why) = net::skip_reason() {
         skip(&why);
         return;

@@ -128,7 +128,7 @@ fn a_node_that_formed_a_cluster_by_itself_joins_another_one_while_it_has_no_data
 }
 
 #[test]
-fn a_node_that_the_leader_cannot_reach_is_not_admitted_and_hears_why() {
+fn a_joining_node_that_the_leader_cannot_reach_is_refused_with_the_reason() {
     let cluster = servers(1, 1);
     let [first, closed] = [&cluster.nodes[0], &cluster.spare[0]];
     let address = format!("{}:8399", closed.http.ip());
@@ -142,7 +142,7 @@ fn a_node_that_the_leader_cannot_reach_is_not_admitted_and_hears_why() {
 }
 
 #[test]
-fn a_node_that_was_alone_gets_a_ca_when_it_is_configured_to_be_joined() {
+fn a_standalone_node_gets_a_ca_when_it_is_configured_to_accept_joins() {
     let cluster = single_node_and_spare();
     let [alone, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
     assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
@@ -221,7 +221,7 @@ fn a_host_with_another_address_after_its_restart_announces_it() {
 }
 
 #[test]
-fn servers_that_start_before_their_addresses_return_under_them_and_follow_a_later_change() {
+fn servers_started_before_their_addresses_are_assigned_publish_them_and_any_later_change() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
@@ -264,7 +264,7 @@ fn wait_published(cluster: &Cluster) {
 }
 
 #[test]
-fn an_address_at_which_a_member_does_not_answer_is_not_accepted() {
+fn a_new_member_address_is_refused_if_the_member_does_not_respond_there() {
     let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
     node.terminate();
@@ -303,7 +303,7 @@ fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
 }
 
 #[test]
-fn hosts_that_all_have_other_addresses_meet_where_discovery_finds_them() {
+fn members_reconnect_through_discovery_after_all_their_addresses_changed() {
     let mut cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());
     cluster.nodes.iter().for_each(Node::terminate);

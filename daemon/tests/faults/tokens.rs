@@ -87,7 +87,7 @@ fn wait_same_documents<'n>(nodes: impl Iterator<Item = &'n Node>) -> Vec<String>
 }
 
 #[test]
-fn every_node_shows_the_same_keys_and_gives_tokens_also_one_that_was_away_or_came_late() {
+fn every_node_publishes_the_same_keys_and_issues_tokens_even_after_downtime_or_a_late_join() {
     let mut cluster = cluster(3, 1, "");
     let secret = create_tenant(&cluster.nodes[cluster.followers()[0]]);
     let first = wait_same_documents(cluster.nodes.iter());
@@ -151,7 +151,7 @@ fn every_node_shows_the_same_keys_and_gives_tokens_also_one_that_was_away_or_cam
 }
 
 #[test]
-fn a_leader_that_hears_no_majority_signs_nothing_after_its_lease() {
+fn a_leader_cut_off_from_the_majority_signs_no_token_after_its_lease_expires() {
     let cluster = cluster(3, 0, "hold = \"1s\"");
     let secret = create_tenant(&cluster.nodes[0]);
     let leader = &cluster.nodes[cluster.leader()];
@@ -172,7 +172,7 @@ fn a_leader_that_hears_no_majority_signs_nothing_after_its_lease() {
 }
 
 #[test]
-fn errors_have_standard_codes_and_guessing_is_slowed_down() {
+fn token_errors_have_oauth_codes_and_secret_guessing_is_throttled() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
     let secret = create_tenant(node);
@@ -272,7 +272,7 @@ fn start_with_clock_ahead(node: &Node, by: &str) {
 }
 
 #[test]
-fn the_next_key_signs_after_a_month_and_the_old_one_is_forgotten_a_day_later() {
+fn the_next_key_signs_after_a_month_and_the_old_one_is_removed_a_day_later() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
     let secret = create_tenant(node);

@@ -232,7 +232,7 @@ fn forwarding_works_with_a_leader_without_tracing() {
 }
 
 #[test]
-fn a_collector_that_is_down_costs_its_spans_and_one_warning() {
+fn an_unreachable_collector_causes_only_dropped_spans_and_one_warning() {
     // There is no collector at this address yet. One starts later.
     let address = Collector::start("127.0.0.1:0").address;
     let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });

@@ -105,7 +105,7 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
 
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
-fn an_upgrade_goes_forward_and_back_and_forward_under_load_and_nothing_is_lost() {
+fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
     let before =
         std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before");
     let (before, own) = (PathBuf::from(before), own_binary());

@@ -5,7 +5,7 @@ use konsul_state::{
     CheckStatus, CreateJoinToken, HostRows, JOIN_TOKEN_USES_UNLIMITED, JoinRole, RemoveAgent, SERF_HEALTH,
 };
 use konsuld::cluster::agent_entry::{self, AgentIdentity};
-use konsuld::cluster::entry_requests::InitOrJoinError;
+use konsuld::cluster::init_or_join_requests::InitOrJoinError;
 use konsuld::cluster::token::{self, Purpose, Token};
 use ring::rand::SystemRandom;
 use std::time::Duration;

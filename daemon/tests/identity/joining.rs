@@ -5,8 +5,8 @@ use crate::node::{Node, applicant, can_write, now_ms, port, promise, response_te
 use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
-    Applicant, EnrolRequest, EnrolResponse, Envelope, JoinCallError, JoinOutcome, RefusalCode, join, request_join,
-    respond_as_non_member,
+    EnrolRequest, EnrolResponse, JoinCallError, JoinOutcome, JoiningNode, RefusalCode, TokenProofEnvelope, join,
+    request_join, respond_as_non_member,
 };
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{self, ProofBinding, Purpose, SignerRole, Token};
@@ -20,11 +20,11 @@ use tempfile::TempDir;
 const CERT_LIFETIME: Duration = Duration::from_secs(3600);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn new_applicant(name: &str, dir: &TempDir) -> Applicant {
+fn new_applicant(name: &str, dir: &TempDir) -> JoiningNode {
     applicant(name, "127.0.0.1:1", &IdentityFiles::in_data_dir(dir.path()))
 }
 
-async fn refused(token: &Token, node: &Node, me: &Applicant) -> (RefusalCode, String) {
+async fn refused(token: &Token, node: &Node, me: &JoiningNode) -> (RefusalCode, String) {
     match request_join(token, &node.rpc, me).await.unwrap() {
         JoinOutcome::Refused { code, why } => (code, why),
         other => panic!("{}", response_text(&other)),
@@ -67,7 +67,7 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_valid_token_an_attempt_is_refused_and_audited_and_changes_nothing() {
+async fn a_join_without_a_valid_token_is_refused_and_audited_and_changes_nothing() {
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let dir = TempDir::new().unwrap();
     let me = new_applicant("n2", &dir);
@@ -133,7 +133,7 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
     .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = Applicant { versions: SupportedVersions::FIRST_RELEASE, ..new_applicant("n2", &dir) };
+    let old = JoiningNode { versions: SupportedVersions::FIRST_RELEASE, ..new_applicant("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::THIS_BINARY.newest);
     assert!(
@@ -151,7 +151,7 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recorded_request_is_refused_on_another_connection() {
+async fn a_join_request_replayed_on_another_connection_is_refused() {
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let token = n1.token(5, HOUR).await;
     let trust = JoinTrust::Pinned(n1.authority.active_ca_pin().unwrap().unwrap());
@@ -171,12 +171,12 @@ async fn a_recorded_request_is_refused_on_another_connection() {
     let record = |tls_keying_material: &[u8; 32]| {
         let proof =
             token::sign_proof(&token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
-        recorded = Envelope { body: &body, proof: Some(proof) }.encode();
+        recorded = TokenProofEnvelope { body: &body, proof: Some(proof) }.encode();
         b"something else".to_vec()
     };
     enrol(&n1.rpc, &trust, record, HOUR).await.unwrap();
     let response = |enrolled: konsuld::peer::EnrolResponse| {
-        let envelope = Envelope::decode(&enrolled.payload).unwrap();
+        let envelope = TokenProofEnvelope::decode(&enrolled.payload).unwrap();
         EnrolResponse::decode(envelope.body).unwrap()
     };
     let replayed = response(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());
@@ -186,7 +186,7 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         let proof =
             token::sign_proof(&token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         let other = EnrolRequest { name: "evil".to_owned(), ..EnrolRequest::decode(&body).unwrap() }.encode();
-        Envelope { body: &other, proof: Some(proof) }.encode()
+        TokenProofEnvelope { body: &other, proof: Some(proof) }.encode()
     };
     let altered = response(enrol(&n1.rpc, &trust, altered, HOUR).await.unwrap());
     assert!(matches!(altered, EnrolResponse::Refused { code: RefusalCode::InvalidToken, .. }), "{altered:?}");
@@ -216,7 +216,7 @@ async fn a_join_that_is_retried_after_a_lost_response_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
+async fn a_thousand_guessed_join_tokens_fail_and_disturb_no_other_client() {
     let n1 = Node::bootstrap("n1", CERT_LIFETIME).await;
     let good = n1.token(1, HOUR).await;
     let n2 = n1.admit("n2", &n1.token(1, HOUR).await, CERT_LIFETIME).await;
@@ -260,7 +260,7 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
 /// Returns the response of a node that is in no cluster to an enrolment request.
 fn enrol_response(token: Option<&Token>, tls_keying_material: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
     let bytes = respond_as_non_member(token, &promise(), tls_keying_material, request);
-    let envelope = Envelope::decode(&bytes).unwrap();
+    let envelope = TokenProofEnvelope::decode(&bytes).unwrap();
     let bound = ProofBinding { tls_keying_material, request: envelope.body };
     let proven = token.zip(envelope.proof).is_some_and(|(token, proof)| {
         token::verify_proof(&token::public_key(token), SignerRole::Responder, bound, &proof).is_ok()
@@ -287,7 +287,7 @@ fn nodes_form_a_cluster_only_if_both_prove_the_same_bootstrap_token() {
         let body = request.encode();
         let proof =
             token::sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
-        Envelope { body: &body, proof: Some(proof) }.encode()
+        TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
     };
     let good = request(&ours, &tls_keying_material);
     assert_eq!(

@@ -6,11 +6,11 @@ use konsuld::clock::Clock;
 use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::audit::Audit;
-use konsuld::cluster::ca::{IssuePeriod, SealingKeys, Subject};
-use konsuld::cluster::catalog_address::OwnAddressResolver;
+use konsuld::cluster::ca::{IssueTimeAndLifetime, SealingKeys, Subject};
+use konsuld::cluster::catalog_address::CatalogAddressResolver;
 use konsuld::cluster::datacenter::ReportedDatacenter;
-use konsuld::cluster::enrol::{self, Admitted, Applicant, Enroller, EnrollerDeps, JoinOutcome};
-use konsuld::cluster::identity::{self, ClusterCa, IdentityFiles, IdentityRenewer};
+use konsuld::cluster::enrol::{self, Enroller, EnrollerDeps, GrantedMembership, JoinOutcome, JoiningNode};
+use konsuld::cluster::identity::{self, CertificateRenewer, ClusterCa, IdentityFiles};
 use konsuld::cluster::liveness::AgentLiveness;
 use konsuld::cluster::token::{self, Purpose, Token};
 use konsuld::issuer::Issuer;
@@ -202,7 +202,7 @@ impl Node {
             name: name.to_owned(),
             extra_host_names: Vec::new(),
         };
-        let term = IssuePeriod { now_ms: now_ms(), lifetime };
+        let term = IssueTimeAndLifetime { now_ms: now_ms(), lifetime };
         let material = identity::create_ca(&files, &mut keys, &first, term).unwrap();
         let (name, port) = (name.to_owned(), port().await);
         let node = Node::start(NodeOptions {
@@ -288,7 +288,7 @@ impl Node {
         );
         tasks.spawn(peers);
         let files = IdentityFiles::in_data_dir(dir.path());
-        tasks.spawn(IdentityRenewer::new(ca.clone(), files, metrics.identity.clone()).run(stop.clone()));
+        tasks.spawn(CertificateRenewer::new(ca.clone(), files, metrics.identity.clone()).run(stop.clone()));
         tasks.spawn(audit.clone().run(consensus.clone(), stop.clone()));
         let issuer = Issuer::new(consensus.clone(), Some(&ca), audit.clone(), clock, metrics.issuer.clone());
         let duties = LeaderDeps {
@@ -302,7 +302,7 @@ impl Node {
             critical_after: Duration::from_secs(8),
             audit_retention: None,
             ca: Some(ca.clone()),
-            address_resolver: OwnAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
+            address_resolver: CatalogAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agent_liveness: AgentLiveness::new(clock),
         };
         tasks.spawn(leader::run(duties, stop.clone()));
@@ -332,7 +332,7 @@ impl Node {
             JoinOutcome::Admitted(admitted) => *admitted,
             other => panic!("{}", response_text(&other)),
         };
-        let Admitted { cluster_id, node_id, tls_credentials, .. } = admitted;
+        let GrantedMembership { cluster_id, node_id, tls_credentials, .. } = admitted;
         assert_eq!(cluster_id, CLUSTER);
         files.store(&tls_credentials).unwrap();
         files.remove_joining_key().unwrap();
@@ -367,9 +367,9 @@ impl Node {
     }
 }
 
-pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) -> Applicant {
+pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) -> JoiningNode {
     let (name, rpc_address, http_url) = (name.to_owned(), rpc_address.to_owned(), String::new());
-    Applicant {
+    JoiningNode {
         name,
         rpc_address,
         http_url,

@@ -93,6 +93,6 @@ async fn an_agent_trusts_only_its_pinned_ca() {
 }
 
 #[test]
-fn a_key_that_cannot_be_read_is_an_error() {
+fn an_unreadable_agent_key_is_an_error() {
     assert!(AgentTls::new("no key", "web7").is_err());
 }

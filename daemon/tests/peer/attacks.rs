@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn a_member_with_its_own_certificate_is_let_in() {
+async fn a_member_with_its_own_certificate_is_accepted() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
@@ -77,7 +77,7 @@ async fn a_server_with_a_valid_certificate_and_another_nodes_id_is_refused() {
 }
 
 #[tokio::test]
-async fn a_member_that_joins_again_with_its_certificate_is_refused() {
+async fn a_join_request_with_a_member_certificate_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let pool = connect_as(transport(&material(&ca, 2, "beta")), identity(None, 0, "beta"));
@@ -117,7 +117,7 @@ async fn a_node_that_is_retired_while_it_is_connected_is_cut_off() {
 }
 
 #[tokio::test]
-async fn a_node_left_from_before_a_recovery_is_refused() {
+async fn a_node_of_the_epoch_before_a_recovery_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let beta = material(&ca, 2, "beta");
@@ -172,7 +172,7 @@ async fn a_connection_that_closes_without_a_request_is_not_reported() {
 }
 
 #[tokio::test]
-async fn an_exchange_of_certificates_drops_no_connection_and_holds_for_new_ones() {
+async fn replacing_certificates_keeps_open_connections_and_applies_to_new_ones() {
     let (old, new) = (new_ca(), new_ca());
     let (mut alpha, mut beta) = (material(&old, 1, "alpha"), material(&old, 2, "beta"));
     let server_tls = tls(&alpha);

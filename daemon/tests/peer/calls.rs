@@ -45,7 +45,7 @@ async fn calls_work_without_encryption() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_after_sending_loses_the_call() {
+async fn a_call_is_reported_as_lost_if_the_connection_breaks_after_sending() {
     let (_ca, server, pool) = pair().await;
     let call = {
         let (pool, info) = (pool.clone(), server.info.clone());
@@ -58,7 +58,7 @@ async fn a_connection_that_breaks_after_sending_loses_the_call() {
 }
 
 #[tokio::test]
-async fn a_call_without_a_response_in_time_is_lost_and_the_connection_serves_on() {
+async fn a_timed_out_call_is_reported_as_lost_and_the_connection_stays_usable() {
     let (_ca, server, pool) = pair().await;
     let short = Duration::from_millis(300);
     let error = pool.call(1, &server.info, Bytes::from_static(b"hold"), short).await.unwrap_err();
@@ -68,7 +68,7 @@ async fn a_call_without_a_response_in_time_is_lost_and_the_connection_serves_on(
 }
 
 #[tokio::test]
-async fn a_refused_connection_means_not_sent() {
+async fn a_call_is_reported_as_not_sent_if_the_connection_is_refused() {
     let (_ca, server, pool) = pair().await;
     let info = server.info.clone();
     server.kill().await;
@@ -77,7 +77,7 @@ async fn a_refused_connection_means_not_sent() {
 }
 
 #[tokio::test]
-async fn a_peer_that_accepts_without_a_greeting_means_not_sent() {
+async fn a_call_is_reported_as_not_sent_if_the_peer_sends_no_greeting() {
     let ca = TestCa::new();
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let info = NodeInfo { peer_address: silent.local_addr().unwrap().to_string(), ..NodeInfo::default() };
@@ -118,7 +118,7 @@ async fn a_node_that_moved_is_called_at_its_new_address() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_cluster_may_join_and_nothing_else() {
+async fn a_node_without_a_cluster_may_send_only_join_requests() {
     let ca = TestCa::new();
     let server = Server::start(Transport::Tls(ca.tls("alpha"))).await;
     let newcomer = LocalIdentity { cluster_id: None, node_id: 0, name: "gamma".to_owned(), epoch: 3 };

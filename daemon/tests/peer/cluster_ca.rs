@@ -2,7 +2,7 @@
 
 use crate::fake::CLUSTER;
 use konsuld::clock::Clock;
-use konsuld::cluster::ca::{Ca, IssuePeriod, Subject, new_csr};
+use konsuld::cluster::ca::{Ca, IssueTimeAndLifetime, Subject, new_csr};
 use konsuld::peer::{LocalIdentity, Transport};
 use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> TlsCre
         extra_host_names: Vec::new(),
     };
     let issued_ms = now_ms() - u64::try_from(ago.as_millis()).unwrap();
-    let certificate = ca.issue(&csr, &subject, IssuePeriod { now_ms: issued_ms, lifetime: HOUR }).unwrap();
+    let certificate = ca.issue(&csr, &subject, IssueTimeAndLifetime { now_ms: issued_ms, lifetime: HOUR }).unwrap();
     TlsCredentials {
         chain: vec![certificate],
         key: key.into(),

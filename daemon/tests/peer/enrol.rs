@@ -14,7 +14,7 @@ use tokio_rustls::client::TlsStream;
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn a_newcomer_that_pinned_the_ca_is_answered_over_the_same_exporter() {
+async fn a_joining_node_that_pinned_the_ca_shares_a_per_connection_tls_exporter_with_the_server() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let trust = JoinTrust::Pinned(ca.public_key_pin());
@@ -78,7 +78,7 @@ async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
 }
 
 #[tokio::test]
-async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else() {
+async fn two_nodes_without_a_cluster_exchange_only_join_messages() {
     let newcomer = PeerTls::without_certificate(TlsVersion::V1_3).unwrap();
     let server = Server::start_at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
     let enrolled =
@@ -117,7 +117,7 @@ async fn exchange(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, bytes: 
 }
 
 #[tokio::test]
-async fn a_newcomer_that_uses_the_protocol_of_members_is_refused() {
+async fn a_joining_node_that_uses_the_member_protocol_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let frames: [&[u8]; 5] = [
@@ -143,7 +143,7 @@ async fn a_newcomer_that_uses_the_protocol_of_members_is_refused() {
 }
 
 #[tokio::test]
-async fn a_member_that_uses_the_protocol_of_newcomers_is_refused() {
+async fn a_member_that_uses_the_enrolment_protocol_is_refused() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let beta = tls(&material(&ca, 2, "beta"));
@@ -159,7 +159,7 @@ async fn a_member_that_uses_the_protocol_of_newcomers_is_refused() {
 }
 
 #[tokio::test]
-async fn an_address_with_too_many_failures_is_dropped_before_any_computation_but_its_members_are_not() {
+async fn an_address_with_too_many_failures_is_dropped_early_except_for_member_connections() {
     let ca = new_ca();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     server.handler.blocked_addresses.lock().unwrap().push("127.0.0.1".parse().unwrap());

@@ -8,7 +8,7 @@ use konsuld::tls::{PeerTls, TlsConfig, TlsError};
 use std::time::Duration;
 
 #[test]
-fn each_unusable_file_is_named_with_its_own_error() {
+fn each_unusable_certificate_file_is_reported_with_its_own_error() {
     let ca = TestCa::new();
     let good = ca.config("alpha");
     let refused = |config: TlsConfig| PeerTls::open(config).unwrap_err();
@@ -47,7 +47,7 @@ fn each_unusable_file_is_named_with_its_own_error() {
 }
 
 #[test]
-fn files_are_read_as_editors_of_windows_save_them() {
+fn certificate_files_saved_by_windows_editors_are_readable() {
     let ca = TestCa::new();
     let good = ca.config("alpha");
     for utf16 in [false, true] {
@@ -115,7 +115,7 @@ fn check_config_reads_the_certificate_files() {
 }
 
 #[tokio::test]
-async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
+async fn a_reload_uses_renewed_certificate_files_and_ignores_invalid_ones() {
     let ca = TestCa::new();
     let tls = ca.tls("alpha");
     let server = Server::start(Transport::Tls(tls.clone())).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn a_permissive_node_serves_both_and_prefers_encryption() {
+async fn a_permissive_node_accepts_plaintext_and_tls_and_prefers_tls() {
     let ca = new_ca();
     let (alpha, beta) = (tls(&material(&ca, 1, "alpha")), tls(&material(&ca, 2, "beta")));
     let off = || Transport::Plain;
@@ -40,7 +40,7 @@ async fn a_permissive_node_serves_both_and_prefers_encryption() {
 }
 
 #[tokio::test]
-async fn a_node_that_requires_encryption_takes_nothing_else_from_a_permissive_one() {
+async fn a_node_that_requires_tls_accepts_no_plaintext_from_a_permissive_node() {
     let (ca, other) = (new_ca(), new_ca());
     let server = Server::start(Transport::Tls(tls(&material(&ca, 1, "alpha")))).await;
     // A rejected certificate must not lead to an unencrypted connection, because that would hide the problem.

@@ -39,7 +39,7 @@ async fn client(pool: &Pool, server: &Server) -> PeerClient {
 }
 
 #[tokio::test]
-async fn every_request_of_raft_reaches_the_node_and_is_answered() {
+async fn every_kind_of_raft_request_reaches_the_peer_and_gets_a_response() {
     let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
 
@@ -67,7 +67,7 @@ async fn every_request_of_raft_reaches_the_node_and_is_answered() {
 }
 
 #[tokio::test]
-async fn appends_and_votes_have_a_connection_each_and_votes_of_all_clients_share_theirs() {
+async fn votes_of_all_raft_clients_share_one_connection_separate_from_appends() {
     let (_ca, server, pool) = pair().await;
     let mut first = client(&pool, &server).await;
     first.append_entries(append(1, Vec::new()), option()).await.unwrap();
@@ -80,7 +80,7 @@ async fn appends_and_votes_have_a_connection_each_and_votes_of_all_clients_share
 }
 
 #[tokio::test]
-async fn a_late_response_is_never_taken_for_the_next_one() {
+async fn a_late_response_is_never_matched_to_the_next_request() {
     let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
     client.append_entries(append(1, Vec::new()), option()).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_restarted_node_is_reached_without_an_error_in_between() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_down_grants_nothing() {
+async fn raft_requests_to_a_node_that_is_down_fail_as_unreachable() {
     let ca = TestCa::new();
     let server = Server::start(Transport::Tls(ca.tls("alpha"))).await;
     let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
@@ -178,7 +178,7 @@ async fn a_snapshot_of_twenty_megabytes_arrives_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn an_empty_snapshot_arrives_too() {
+async fn an_empty_snapshot_is_transferred() {
     let (ca, server, pool) = pair().await;
     let (_, snapshot) = snapshot(&ca, 0);
     client(&pool, &server).await.full_snapshot(vote(5), snapshot, never(), option()).await.unwrap();
@@ -199,7 +199,7 @@ async fn a_damaged_snapshot_is_refused_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_snapshot_the_handler_does_not_want_is_deleted() {
+async fn a_snapshot_that_the_handler_rejects_is_deleted() {
     let (ca, server, pool) = pair().await;
     let (_, snapshot) = snapshot(&ca, 3 << 20);
     let sent = client(&pool, &server).await.full_snapshot(vote(0), snapshot, never(), option()).await;

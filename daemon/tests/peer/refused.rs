@@ -88,7 +88,7 @@ async fn a_node_with_the_certificate_of_another_is_refused() {
 }
 
 #[tokio::test]
-async fn a_node_whose_id_belongs_to_another_name_without_a_proof_of_the_id_is_refused() {
+async fn a_node_that_claims_the_id_of_another_member_without_proof_is_refused() {
     let (ca, server, _) = pair().await;
     server.handler.known_nodes.lock().unwrap().insert(2, NodeIdStatus::Member { name: "gamma".to_owned() });
     let pool = connect_as(Transport::Tls(ca.tls("beta")), client_identity());
@@ -117,7 +117,7 @@ async fn a_node_without_a_cluster_refuses_every_member() {
 }
 
 #[tokio::test]
-async fn plain_text_at_a_node_that_encrypts_is_refused() {
+async fn a_plaintext_connection_to_a_tls_node_is_refused() {
     let (_ca, server, _) = pair().await;
     let pool = connect_as(Transport::Plain, client_identity());
     assert!(matches!(*refusal(&pool, &server.info, 1).await, ConnectError::Handshake { .. }));
@@ -202,7 +202,7 @@ async fn tls_1_2_is_refused_where_1_3_is_the_minimum() {
 }
 
 #[tokio::test]
-async fn tls_1_2_is_welcome_where_it_is_permitted() {
+async fn tls_1_2_is_accepted_where_it_is_permitted() {
     let ca = TestCa::new();
     let mut config = ca.config("alpha");
     config.min_version = konsuld::tls::TlsVersion::V1_2;

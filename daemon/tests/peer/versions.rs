@@ -54,7 +54,7 @@ async fn response_type(server: &Server, minor: u8) -> Option<u8> {
 }
 
 #[tokio::test]
-async fn versions_below_the_minimum_are_refused_and_the_minimum_is_taken() {
+async fn tls_versions_below_the_minimum_are_refused_and_the_minimum_is_accepted() {
     let ca = new_ca();
     let own = material(&ca, 1, "alpha");
     let table = [

@@ -186,7 +186,7 @@ fn is_linearizable(events: &[Event]) -> bool {
 /// A history from a busy machine, in microseconds, extended by twelve writes without a response. Each of them multiplies the length of the
 /// search.
 #[test]
-fn unanswered_writes_hide_no_linearizability_violation() {
+fn writes_without_a_response_hide_no_linearizability_violation() {
     let recorded = [
         (5, Op::Put(94), 0, Some((287938, Ret::Done))),
         (0, Op::Get, 55501, Some((56676, Ret::Value(None)))),

@@ -119,7 +119,7 @@ fn needs_no_command(route: &Route) -> bool {
 }
 
 #[test]
-fn konsulctl_reaches_every_operation_of_the_route_table_and_claims_no_other() {
+fn the_coverage_table_of_konsulctl_matches_the_route_table() {
     let named = |route: &'static Route| (route.method.name(), route.template());
     let routes: BTreeSet<_> = ROUTES.iter().filter(|route| !needs_no_command(route)).map(named).collect();
     let covered: BTreeSet<_> = COVERAGE.iter().map(|(method, path, _)| (*method, *path)).collect();
@@ -542,7 +542,7 @@ fn every_command_works_on_a_follower() {
 }
 
 #[test]
-fn an_unreachable_server_is_named_and_the_next_one_is_asked() {
+fn konsulctl_reports_an_unreachable_server_and_tries_the_next_one() {
     let cluster = three_voters("");
     let ctl = Ctl::new();
     let (gone, rest) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.leader()]);

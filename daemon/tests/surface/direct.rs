@@ -99,7 +99,7 @@ fn the_direct_path_and_hyper_return_equal_responses() {
 }
 
 #[test]
-fn one_connection_reads_writes_and_reads_and_everything_is_answered_in_its_order() {
+fn reads_and_writes_on_one_connection_get_their_responses_in_order() {
     let cluster = three_voters("");
     let mut connection = Connection::connect(cluster.nodes[0].http);
     connection.send(&put("order/a", "0"));
@@ -117,7 +117,7 @@ fn one_connection_reads_writes_and_reads_and_everything_is_answered_in_its_order
 }
 
 #[test]
-fn a_request_sent_while_a_query_waits_is_answered_after_it() {
+fn a_request_pipelined_behind_a_blocking_query_is_served_after_it() {
     let cluster = three_voters("");
     let node = &cluster.nodes[cluster.leader()];
     assert!(node.client().put("ahead/a", "", b"0").unwrap().is_true());
@@ -134,7 +134,7 @@ fn a_request_sent_while_a_query_waits_is_answered_after_it() {
 }
 
 #[test]
-fn a_client_that_disconnects_while_a_query_waits_frees_its_slot() {
+fn a_client_that_disconnects_during_a_blocking_query_frees_its_slot() {
     let cluster = three_voters("");
     let node = &cluster.nodes[0];
     assert!(node.client().put("gone/a", "", b"0").unwrap().is_true());
@@ -152,7 +152,7 @@ fn a_client_that_disconnects_while_a_query_waits_frees_its_slot() {
 }
 
 #[test]
-fn a_stale_read_of_the_leader_shows_the_write_before_it() {
+fn a_stale_read_on_the_leader_sees_the_preceding_write() {
     let cluster = three_voters("");
     let mut client = Connection::connect(cluster.nodes[cluster.leader()].http);
     for round in 0..300 {

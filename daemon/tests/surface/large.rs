@@ -110,7 +110,7 @@ fn a_large_tree_is_deleted_in_steps_and_its_watchers_are_woken() {
 }
 
 #[test]
-fn a_transaction_gets_an_entry_or_an_empty_one_and_knows_one_namespace() {
+fn a_transaction_supports_get_or_empty_and_only_the_default_namespace() {
     let cluster = single_node("");
     let node = &cluster.nodes[0];
     let get =
@@ -151,7 +151,7 @@ fn start_uploads(node: &Node, count: u32, head: &str) -> Vec<TcpStream> {
 }
 
 #[test]
-fn beyond_the_memory_for_bodies_and_responses_large_requests_are_refused_and_small_ones_served() {
+fn at_the_http_memory_limit_large_requests_are_refused_and_small_ones_served() {
     let cluster = single_node("buffer_bytes_max = \"1MiB\"\n");
     let node = &cluster.nodes[0];
     // This is more than the kernel buffers for a client that does not read.

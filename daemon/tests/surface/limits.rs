@@ -107,7 +107,7 @@ fn a_client_that_is_too_slow_is_cut_off_and_others_are_served() {
 }
 
 #[test]
-fn heads_bodies_and_connections_are_limited() {
+fn request_head_size_body_size_and_connection_count_are_limited() {
     let cluster = single_node("connections_per_client_max = 4\n");
     let node = &cluster.nodes[0];
     let mut stream = connect_from("127.7.0.2", node);

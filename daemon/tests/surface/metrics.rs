@@ -88,7 +88,7 @@ fn leader_and_followers_report_their_roles() {
 }
 
 #[test]
-fn indexes_grow_on_all_nodes_and_commands_are_counted_where_they_came_in() {
+fn index_metrics_grow_on_all_nodes_and_commands_are_counted_on_the_receiving_node() {
     let cluster = three_voters("");
     let follower = &cluster.nodes[cluster.followers()[0]];
     let before: Vec<f64> = cluster.nodes.iter().map(|node| value(node, "konsul_raft_applied_index", "")).collect();

@@ -86,7 +86,7 @@ fn get(path: &str) -> String {
 }
 
 #[test]
-fn every_request_is_answered_whatever_the_client_sends_after_it() {
+fn every_request_gets_a_response_whatever_the_client_sends_after_it() {
     let cluster = single_node("");
     let node = &cluster.nodes[0];
     // Old clients send a line break after the body.
@@ -121,7 +121,7 @@ fn every_request_is_answered_whatever_the_client_sends_after_it() {
 }
 
 #[test]
-fn a_value_that_is_too_large_is_refused_with_the_limit_and_its_key_also_if_all_of_it_was_sent() {
+fn the_error_for_an_oversized_value_names_the_limit_and_its_setting_even_after_a_full_upload() {
     let cluster = single_node("value_bytes_max = \"100KiB\"\n");
     let node = &cluster.nodes[0];
     let value = "v".repeat(8 << 20);
@@ -141,7 +141,7 @@ fn a_value_that_is_too_large_is_refused_with_the_limit_and_its_key_also_if_all_o
 }
 
 #[test]
-fn a_connection_stays_usable_after_a_refusal_unless_the_response_announces_its_end() {
+fn a_connection_stays_usable_after_a_refusal_unless_the_response_says_connection_close() {
     let cluster = single_node("");
     let node = &cluster.nodes[0];
     // Refused before the body is read, because access control is off.
@@ -230,7 +230,7 @@ fn idle_connections_are_closed_for_new_ones() {
 }
 
 #[test]
-fn every_node_reports_how_far_the_log_of_each_server_is() {
+fn every_node_reports_the_log_position_of_each_server() {
     let cluster = three_voters("");
     assert!(cluster.nodes[0].client().put("a", "", b"1").unwrap().is_true());
     for node in &cluster.nodes {

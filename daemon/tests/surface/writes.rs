@@ -298,7 +298,7 @@ fn check(http: &'static str, usual: FollowerMode) {
 }
 
 #[test]
-fn a_write_on_a_follower_is_done_unless_the_client_asks_for_the_leader() {
+fn a_write_on_a_follower_is_forwarded_unless_the_client_asks_for_a_redirect() {
     check("", FollowerMode::Forward);
 }
 

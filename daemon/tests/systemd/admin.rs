@@ -44,7 +44,7 @@ fn stop(mut daemon: Daemon) {
 }
 
 #[test]
-fn administrators_of_this_host_form_a_cluster_and_the_audit_knows_their_process() {
+fn local_administrators_form_a_cluster_and_the_audit_records_their_process() {
     let manager = Manager::new();
     let path = manager.path("admin.sock");
     let held = UnixListener::bind(&path).unwrap();
@@ -84,7 +84,7 @@ fn administrators_of_this_host_form_a_cluster_and_the_audit_knows_their_process(
 }
 
 #[test]
-fn without_a_service_manager_it_makes_the_socket_itself_and_removes_it() {
+fn without_a_service_manager_the_daemon_creates_and_removes_the_admin_socket() {
     let manager = Manager::new();
     let path = manager.path("admin.sock");
     // This socket was left behind by a killed process.

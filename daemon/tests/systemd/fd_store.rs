@@ -13,7 +13,7 @@ fn rebuilds(daemon: &Daemon) -> usize {
 
 /// Each process has its own mount namespace, so the mount does not show the fate of unflushed pages.
 #[test]
-fn after_a_crash_the_state_is_trusted_if_its_directory_was_kept_open() {
+fn after_a_crash_the_state_is_not_rebuilt_if_the_fd_store_held_its_directory() {
     if !geteuid().is_root() {
         return skip("a process gets mounts of its own from root only");
     }

@@ -12,7 +12,7 @@ fn position(messages: &[String], what: &str) -> usize {
 }
 
 #[test]
-fn a_node_is_ready_when_it_serves_and_describes_itself() {
+fn a_serving_node_notifies_systemd_of_its_readiness_and_status() {
     let manager = Manager::new();
     let address = own_address();
     let mut daemon = manager.start(Service { args: manager.single_node_args(address), ..Service::default() });
@@ -27,7 +27,7 @@ fn a_node_is_ready_when_it_serves_and_describes_itself() {
 }
 
 #[test]
-fn a_voter_without_a_majority_is_not_ready_and_is_given_time() {
+fn a_voter_without_a_majority_is_not_ready_and_extends_its_start_timeout() {
     let manager = Manager::new();
     let nodes: Vec<(String, SocketAddr, SocketAddr)> =
         (1..=3).map(|n| (format!("n{n}"), own_address(), own_address())).collect();
@@ -116,7 +116,7 @@ fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
 }
 
 #[test]
-fn a_reload_is_announced_and_ended_whether_it_is_done_or_refused() {
+fn a_reload_notifies_reloading_and_then_ready_whether_it_succeeds_or_fails() {
     let manager = Manager::new();
     let config = manager.path("konsul.toml");
     fs::write(&config, "[http]\nvalue_bytes_max = \"64KiB\"\n").unwrap();

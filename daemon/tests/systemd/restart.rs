@@ -4,7 +4,7 @@ use crate::admin::{node_args, ready, send};
 use crate::launch::{Manager, Service};
 
 #[test]
-fn a_member_starts_whatever_became_of_its_join_token_and_stops_without_an_error() {
+fn a_member_with_an_unreadable_join_token_file_starts_and_stops_without_an_error() {
     let manager = Manager::new();
     let socket = manager.path("admin.sock");
     // If a mount has disappeared, an empty directory remains in its place.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[test]
-fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_addresses() {
+fn passed_sockets_are_matched_by_name_and_override_the_configured_addresses() {
     let manager = Manager::new();
     let ((first, a), (second, b), (rpc, _)) = (listener(), listener(), listener());
     let configured = own_address();
@@ -57,7 +57,7 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
 }
 
 #[test]
-fn without_passed_sockets_it_binds_its_own() {
+fn without_passed_sockets_the_daemon_binds_its_own() {
     let manager = Manager::new();
     let configured = own_address();
     let mut daemon = manager.start(Service { args: manager.single_node_args(configured), ..Service::default() });
@@ -108,7 +108,7 @@ fn a_host_without_an_ipv4_address_is_reached_although_its_socket_unit_listens_on
 }
 
 #[test]
-fn a_socket_with_an_unknown_name_or_of_the_wrong_kind_ends_the_start_with_a_reason() {
+fn a_passed_socket_with_an_unknown_name_or_wrong_type_fails_startup_with_a_reason() {
     let manager = Manager::new();
     let udp = || UdpSocket::bind("127.0.0.1:0").unwrap().into();
     for (name, socket, reason) in [

@@ -55,7 +55,7 @@ fn check_config_warns_of_script_checks_that_are_off() {
 }
 
 #[test]
-fn a_closed_pipe_changes_neither_the_work_nor_the_exit_code() {
+fn a_closed_output_pipe_changes_neither_the_effect_nor_the_exit_code_of_a_command() {
     let table: [(&[&str], i32); 7] = [
         (&["--print-default-config"], 0),
         (&["--print-config", "--node-name", "n1"], 0),
@@ -96,7 +96,7 @@ fn sighup_during_startup_reloads_and_does_not_end_the_process() {
 }
 
 #[test]
-fn an_unusable_path_is_named_with_the_remedy() {
+fn the_startup_error_names_an_unusable_path_and_the_remedy() {
     let manager = Manager::new();
     let file = manager.path("file");
     fs::write(&file, "").unwrap();

@@ -93,7 +93,7 @@ async fn systemd(connection: Connection, state: tokio::sync::watch::Receiver<[&'
 }
 
 #[tokio::test]
-async fn a_unit_is_checked_as_soon_as_systemd_reports_a_change() {
+async fn a_unit_health_check_runs_as_soon_as_systemd_reports_a_change() {
     let bus = Bus::start();
     let connection = bus.connect().await;
     connection.request_name("org.freedesktop.systemd1").await.unwrap();

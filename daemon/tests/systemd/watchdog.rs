@@ -34,17 +34,17 @@ fn an_idle_node_feeds_the_watchdog() {
 }
 
 #[test]
-fn a_stalled_log_writer_is_noticed_without_any_load() {
+fn the_watchdog_detects_a_stalled_log_writer_on_an_idle_node() {
     assert_stall_detected("log-writer");
 }
 
 #[test]
-fn a_stalled_apply_thread_is_noticed_without_any_load() {
+fn the_watchdog_detects_a_stalled_apply_thread_on_an_idle_node() {
     assert_stall_detected("apply");
 }
 
 #[test]
-fn a_stalled_raft_core_is_noticed() {
+fn the_watchdog_detects_a_stalled_raft_core() {
     assert_stall_detected("raft");
 }
 
@@ -74,7 +74,7 @@ fn assert_stall_detected(name: &str) {
 }
 
 #[test]
-fn health_checks_are_answered_while_the_threads_of_the_api_stand_still() {
+fn health_checks_are_served_while_the_api_threads_are_stalled() {
     let (manager, address) = (Manager::new(), own_address());
     let mut daemon = manager.start(Service { args: manager.single_node_args(address), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");

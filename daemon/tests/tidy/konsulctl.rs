@@ -40,7 +40,7 @@ fn modules() -> Vec<(Vec<String>, Source)> {
 }
 
 #[test]
-fn imports_run_downward_only() {
+fn modules_import_only_from_lower_layers() {
     check_floors(&FLOORS, modules());
 }
 
@@ -60,7 +60,7 @@ fn a_command_uses_no_submodule_of_another_command() {
 }
 
 #[test]
-fn arguments_prompts_and_results_stay_in_the_commands() {
+fn engine_modules_do_not_parse_arguments_prompt_or_print_results() {
     let mut wrong = Vec::new();
     for (_, source) in modules().iter().filter(|(module, _)| ENGINES.contains(&module[0].as_str())) {
         for word in ["Args", "Subcommand", "prompt", "output.result", "context.show"] {
@@ -72,7 +72,7 @@ fn arguments_prompts_and_results_stay_in_the_commands() {
 }
 
 #[test]
-fn the_commands_have_at_most_half_of_the_lines() {
+fn command_modules_have_at_most_half_of_the_lines_of_konsulctl() {
     let modules = modules();
     let all: usize = modules.iter().map(|(_, source)| source.lines).sum();
     let commands: usize = modules.iter().filter(|(module, _)| module[0] == "cmd").map(|(_, source)| source.lines).sum();

@@ -356,7 +356,7 @@ fn module(path: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_group_of_imports_is_several_paths() {
+fn a_grouped_import_is_expanded_into_its_paths() {
     let code = "use crate::a::{self, b::{C, d}, e as f,\n}; super::g::h(1); pub(super) fn i() {} crate::J";
     let found = paths(&blank_tests(code), &module("x::y"));
     let found: Vec<String> =
@@ -378,7 +378,7 @@ fn a_reexport_is_resolved_to_its_definition() {
 }
 
 #[test]
-fn fields_and_functions_are_counted_as_they_are() {
+fn the_source_scanner_counts_only_real_fields_and_function_definitions() {
     assert_eq!(field_count("{ a: u8, b: fn(x: u8) -> std::io::Result<()>, c: Vec<(A, B)>, }"), 3);
     let code = "fn a(x: [u8; 2]) -> u8 { if x { 1 } else { 2 } } trait T { fn b(); } type F = fn(u8) -> u8; fn c() {}";
     assert_eq!(functions(code).map(|(name, _, _)| name).collect::<Vec<_>>(), ["a", "c"]);

@@ -22,7 +22,7 @@ fn wait_blocked(server: &Node, count: f64) {
 }
 
 #[test]
-fn reads_of_access_control_block_until_it_changes() {
+fn blocking_acl_queries_wait_until_the_acl_data_changes() {
     let cluster = agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     let root = konsulctl::run_ok(server, "acl enable");

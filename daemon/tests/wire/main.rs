@@ -92,7 +92,7 @@ fn command(data: &std::path::Path, http: SocketAddr) -> Command {
 }
 
 #[test]
-fn recorded_requests_are_answered_as_consul_answered_them() {
+fn responses_to_recorded_requests_match_consul() {
     // The tests can run against any other server of this API, to compare its responses.
     let given = std::env::var("KONSUL_WIRE_SERVER").ok();
     let given = given.map(|address| Address(address.parse().expect("KONSUL_WIRE_SERVER is an IP:PORT")));
@@ -112,7 +112,7 @@ fn recorded_requests_are_answered_as_consul_answered_them() {
 }
 
 #[test]
-fn keys_on_a_node_that_does_not_lead_are_answered_as_consul_answered_them() {
+fn kv_responses_of_a_follower_match_consul() {
     let cluster = Cluster::start(3);
     // Only one follower is tested. The recording expects keys that were never locked, and a lock index survives the deletion of its key.
     for at in cluster.followers().into_iter().take(1) {
@@ -150,7 +150,7 @@ fn assert_responses(address: Address, area: &str, text: &str) -> usize {
 }
 
 #[test]
-fn every_exception_is_of_a_recorded_step_and_has_a_reason() {
+fn every_exception_refers_to_a_recorded_step_and_has_a_reason() {
     let recorded: Vec<String> = AREAS
         .iter()
         .flat_map(|(_, text)| {

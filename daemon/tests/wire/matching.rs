@@ -104,7 +104,7 @@ fn matches_placeholder(placeholder: &str, text: &str) -> bool {
 }
 
 #[test]
-fn placeholders_stand_for_their_values_only() {
+fn a_placeholder_matches_only_values_of_its_type() {
     let table = [
         ("plain", "plain", true),
         ("plain", "plain!", false),

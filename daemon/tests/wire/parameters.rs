@@ -101,7 +101,7 @@ fn assert_names(reply: &Reply, name: &str) {
 }
 
 #[test]
-fn a_parameter_of_consul_is_honoured_or_refused_or_named_in_the_manual() {
+fn every_consul_parameter_is_honoured_refused_or_listed_in_the_manual() {
     let server = Server::start();
     for (request, name, refused, nothing) in REFUSED_PARAMETERS {
         assert_names(&server.send(&format!("{request}?{name}={refused}"), ""), name);

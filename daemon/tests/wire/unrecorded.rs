@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[test]
-fn requests_of_todays_clients_are_answered_as_consul_answers_them() {
+fn responses_to_unrecorded_requests_of_current_clients_match_consul() {
     let node = Node::start_with(&["node.meta=zone=z1"]);
     let server = Server(node.address);
     server.refuses_parts_that_do_not_exist();

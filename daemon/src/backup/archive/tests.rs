@@ -72,7 +72,7 @@ fn verified(dir: &Path, bytes: &[u8]) -> Result<Digest, ArchiveError> {
 }
 
 #[test]
-fn an_archive_restores_to_the_state_it_was_made_of_and_leaves_nothing_behind() {
+fn an_archive_restores_the_original_state_and_leaves_no_temporary_files() {
     let dir = tempfile::tempdir().unwrap();
     let (work, of) = (dir.path().join("work"), dir.path().join("of"));
     fs::create_dir(&work).unwrap();
@@ -169,7 +169,7 @@ fn a_test_restore_detects_a_forged_header_with_a_valid_hash() {
 }
 
 #[test]
-fn a_content_beyond_the_limit_is_not_unpacked() {
+fn archive_content_beyond_the_size_limit_is_not_unpacked() {
     let dir = tempfile::tempdir().unwrap();
     let (header, bytes) = archived(dir.path(), &state(dir.path(), 50));
     let error =

@@ -7,7 +7,7 @@ fn segment(id: u8, previous: u8, (first_index, last_index): (u64, u64)) -> Segme
     let lineage = Lineage { cluster_id: [0; 16], epoch: 0, previous_segment_id: [previous; 32] };
     SegmentFile {
         path: format!("/tmp/{id}.kls").into(),
-        head: SegmentHead { lineage, id: [id; 32], first_index, last_index },
+        head: SegmentSummary { lineage, id: [id; 32], first_index, last_index },
     }
 }
 
@@ -25,7 +25,7 @@ fn segments_are_put_in_order_and_may_overlap() {
 }
 
 #[test]
-fn the_log_ends_before_a_missing_or_replaced_part() {
+fn the_segment_chain_ends_before_a_missing_or_replaced_segment() {
     let (found, gap) = ordered(vec![segment(1, 0, (11, 12)), segment(3, 2, (15, 16))]);
     assert!(found == [1] && gap.as_ref().is_some_and(|gap| gap.contains("13 to 14 are missing")), "{gap:?}");
     let (found, exchanged) = ordered(vec![segment(1, 0, (11, 12)), segment(3, 9, (13, 16))]);

@@ -115,14 +115,14 @@ fn append(tar: &mut tar::Builder<impl Write>, name: &str, bytes: u64, from: impl
 
 /// The limits for the size of an archive's content.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct UnpackLimits {
     pub(crate) state_bytes_max: u64,
     pub(crate) value_bytes_max: u64,
 }
 
 /// A verified state file. Every byte of the archive is checked before any of its data is used.
 #[derive(Debug)]
-pub(crate) struct VerifiedState {
+pub(crate) struct VerifiedStateFile {
     state: File,
     /// The number of records in it.
     pub(crate) record_count: u64,
@@ -131,7 +131,7 @@ pub(crate) struct VerifiedState {
     value_bytes_max: u64,
 }
 
-impl VerifiedState {
+impl VerifiedStateFile {
     /// Returns a reader that begins with the first record.
     pub(crate) fn reader(mut self) -> Result<StateReader<BufReader<File>>, ArchiveError> {
         self.state.seek(SeekFrom::Start(0)).map_err(|source| ArchiveError::Read { source })?;
@@ -141,7 +141,11 @@ impl VerifiedState {
 }
 
 /// Unpacks an archive and verifies all of its content.
-pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Result<VerifiedState, ArchiveError> {
+pub(crate) fn unpack(
+    mut archive: File,
+    work_dir: &Path,
+    limits: UnpackLimits,
+) -> Result<VerifiedStateFile, ArchiveError> {
     let read = |source| ArchiveError::Read { source };
     archive.seek(SeekFrom::Start(0)).map_err(read)?;
     check_magic(&mut archive)?;
@@ -180,7 +184,7 @@ pub(crate) fn unpack(mut archive: File, work_dir: &Path, limits: Limits) -> Resu
         cluster_id: meta.cluster_id.and_then(|id| id.parse().ok()).map(uuid::Uuid::into_bytes),
         index: meta.index,
     };
-    check_records(VerifiedState { state, record_count: 0, origin, value_bytes_max: limits.value_bytes_max })
+    check_records(VerifiedStateFile { state, record_count: 0, origin, value_bytes_max: limits.value_bytes_max })
 }
 
 /// Reads a file of the archive. Fails if the archive contains it twice.
@@ -197,13 +201,13 @@ fn read_unless_duplicate<T>(
 }
 
 /// Verifies every record, and returns to the first one.
-fn check_records(unchecked: VerifiedState) -> Result<VerifiedState, ArchiveError> {
+fn check_records(unchecked: VerifiedStateFile) -> Result<VerifiedStateFile, ArchiveError> {
     let failed = |source| ArchiveError::InvalidStateFile { source };
     let (value_bytes_max, origin) = (unchecked.value_bytes_max, unchecked.origin);
     let again = unchecked.state.try_clone().map_err(|source| ArchiveError::Read { source })?;
     let mut reader = unchecked.reader()?;
     while reader.next().map_err(failed)?.is_some() {}
-    Ok(VerifiedState { state: again, record_count: reader.records_read, origin, value_bytes_max })
+    Ok(VerifiedStateFile { state: again, record_count: reader.records_read, origin, value_bytes_max })
 }
 
 /// Returns Go's error texts if the file is not gzipped.
@@ -262,7 +266,7 @@ mod tests {
     use crate::mangled::fuzz;
     use konsul_state::{Entry, Index};
 
-    const LIMITS: Limits = Limits { state_bytes_max: 1 << 20, value_bytes_max: 100 };
+    const LIMITS: UnpackLimits = UnpackLimits { state_bytes_max: 1 << 20, value_bytes_max: 100 };
 
     fn meta(size: u64) -> Meta {
         let server = Server { suffrage: 0, id: "1".to_owned(), address: "127.0.0.1:8300".to_owned() };
@@ -301,7 +305,7 @@ mod tests {
         out
     }
 
-    fn unpack_bytes(dir: &Path, archive: &[u8]) -> Result<VerifiedState, ArchiveError> {
+    fn unpack_bytes(dir: &Path, archive: &[u8]) -> Result<VerifiedStateFile, ArchiveError> {
         let mut file = create_unnamed_file(dir).unwrap();
         file.write_all(archive).unwrap();
         unpack(file, dir, LIMITS)

@@ -3,7 +3,7 @@
 //! Magic, version (u32), then records (tag 1; key and value with u32 lengths; flags, lock, create and modify index as
 //! u64), then the trailer (tag 0; number of records as u64; SHA-256 of everything before). Little-endian.
 
-use crate::backup::KeyEntry;
+use crate::backup::OwnedKvEntry;
 use konsul_api::number::to_u64;
 use konsul_state::{Entry, KEY_BYTES_MAX};
 use sha2::{Digest as _, Sha256};
@@ -129,7 +129,7 @@ impl<R: Read> StateReader<R> {
     }
 
     /// Returns the next record. Returns `None` after the last one, when the trailer has proved that everything is correct.
-    pub(crate) fn next(&mut self) -> Result<Option<KeyEntry>, StateFileError> {
+    pub(crate) fn next(&mut self) -> Result<Option<OwnedKvEntry>, StateFileError> {
         if self.has_ended {
             return Ok(None);
         }
@@ -142,7 +142,7 @@ impl<R: Read> StateReader<R> {
         }
     }
 
-    fn read_record(&mut self) -> Result<KeyEntry, StateFileError> {
+    fn read_record(&mut self) -> Result<OwnedKvEntry, StateFileError> {
         let key_bytes_max = to_u64(KEY_BYTES_MAX);
         let key_bytes = self.read_length()?;
         if key_bytes == 0 || key_bytes > key_bytes_max {
@@ -164,7 +164,7 @@ impl<R: Read> StateReader<R> {
         let create_index = self.read_u64()?;
         let _modify_index = self.read_u64()?;
         self.records_read += 1;
-        Ok(KeyEntry { key, value, flags, lock_index, create_index })
+        Ok(OwnedKvEntry { key, value, flags, lock_index, create_index })
     }
 
     fn verify_trailer(&mut self) -> Result<(), StateFileError> {
@@ -246,7 +246,7 @@ mod tests {
         (bytes, written)
     }
 
-    fn read_all_entries(bytes: &[u8]) -> Result<Vec<KeyEntry>, StateFileError> {
+    fn read_all_entries(bytes: &[u8]) -> Result<Vec<OwnedKvEntry>, StateFileError> {
         let mut reader = StateReader::start(bytes, 100)?;
         let mut records = Vec::new();
         while let Some(record) = reader.next()? {
@@ -258,17 +258,18 @@ mod tests {
     }
 
     #[test]
-    fn written_records_are_read_again() {
+    fn state_file_records_round_trip() {
         let (bytes, written) = state_file_with_keys(&["a", "b/c"]);
         assert_eq!(written.bytes, u64::try_from(bytes.len()).unwrap());
         assert_eq!(written.sha256, <[u8; 32]>::from(Sha256::digest(&bytes)));
         let records = read_all_entries(&bytes).unwrap();
-        let first = KeyEntry { key: b"a".to_vec(), value: b"value".to_vec(), flags: 4, lock_index: 3, create_index: 2 };
+        let first =
+            OwnedKvEntry { key: b"a".to_vec(), value: b"value".to_vec(), flags: 4, lock_index: 3, create_index: 2 };
         assert_eq!((records.len(), &records[0]), (2, &first));
     }
 
     #[test]
-    fn no_byte_can_be_changed_or_cut_off_unnoticed() {
+    fn any_changed_byte_or_truncation_of_a_state_file_is_detected() {
         let (bytes, _) = state_file_with_keys(&["a", "b"]);
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_other_programs_and_of_newer_versions_are_distinguished() {
+    fn a_wrong_magic_and_a_newer_version_give_different_errors() {
         assert!(matches!(read_all_entries(b"\x82\xa9Timestamp").unwrap_err(), StateFileError::BadMagic));
         assert!(matches!(read_all_entries(b"x").unwrap_err(), StateFileError::BadMagic));
         let newer = [&MAGIC[..], &2u32.to_le_bytes()].concat();

@@ -33,14 +33,14 @@ fn decided_from(
         RestorePointSearch::after_archive(10, CommandTimes { wall_ms: base_ms, cluster_ms: base_ms }, until, NOW_MS)?;
     (11..)
         .zip(entries)
-        .for_each(|(index, accepted)| search.examine_entry(EntryStamp { index, accept_time: *accepted }));
-    search.decide(present).map(|reached| (reached.index, reached.later_entries))
+        .for_each(|(index, accepted)| search.examine_entry(EntryIndexAndTime { index, accept_time: *accepted }));
+    search.decide(present).map(|reached| (reached.index, reached.later_entry_count))
 }
 
 #[test]
 fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
     let log = [at(200), RaftInternalEntry, at(300), at(400)];
-    let ends = Err(RestorePointError::AfterEndOfLog { last: 14, time_ms: 400 });
+    let ends = Err(RestorePointError::AfterEndOfLog { last_index: 14, time_ms: 400 });
     // Columns: the requested point in time, the last entry that the cluster has applied by now, and the last entry of the point in time
     // with the number of later ones.
     let table = [
@@ -68,7 +68,7 @@ fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
     // An archive alone proves no point in time, unless the cluster has written nothing since.
     assert_eq!(
         decided(RestoreTarget::Time(200), &[], None),
-        Err(RestorePointError::AfterEndOfLog { last: 10, time_ms: 100 })
+        Err(RestorePointError::AfterEndOfLog { last_index: 10, time_ms: 100 })
     );
     assert_eq!(decided(RestoreTarget::Time(200), &[], Some(10)), Ok((10, 0)));
 }
@@ -77,11 +77,11 @@ fn a_point_in_time_is_known_only_if_a_later_entry_exists() {
 fn points_in_time_around_untimed_commands_are_unknown() {
     // The upgrade is finalized after entry 13.
     let log = [Untimed, Untimed, RaftInternalEntry, at(300), at(400)];
-    let untimed = |first, last| Err(RestorePointError::EntriesWithoutTime { first, last });
+    let untimed = |first_index, last_index| Err(RestorePointError::EntriesWithoutTime { first_index, last_index });
     for base_ms in [0, 100] {
-        let first = if base_ms == 0 { 10 } else { 11 };
-        assert_eq!(decided_from(base_ms, RestoreTarget::Time(200), &log, Some(15)), untimed(first, 13));
-        assert_eq!(decided_from(base_ms, RestoreTarget::Time(9_000), &log[..2], Some(12)), untimed(first, 12));
+        let first_index = if base_ms == 0 { 10 } else { 11 };
+        assert_eq!(decided_from(base_ms, RestoreTarget::Time(200), &log, Some(15)), untimed(first_index, 13));
+        assert_eq!(decided_from(base_ms, RestoreTarget::Time(9_000), &log[..2], Some(12)), untimed(first_index, 12));
         assert_eq!(decided_from(base_ms, RestoreTarget::Time(300), &log, None), Ok((14, 1)));
         assert_eq!(decided_from(base_ms, RestoreTarget::Index(12), &log, None), Ok((12, 3)));
     }
@@ -90,7 +90,7 @@ fn points_in_time_around_untimed_commands_are_unknown() {
 #[test]
 fn a_point_in_time_is_refused_where_a_clock_was_wrong() {
     let reached = |log: &[AcceptTime], ms| decided(RestoreTarget::Time(ms), log, None).map(|(index, _)| index);
-    let doubtful = |first, last| Err(RestorePointError::Ambiguous { first, last });
+    let doubtful = |first_index, last_index| Err(RestorePointError::Ambiguous { first_index, last_index });
     // A leader's clock is ten minutes ahead for the entries 13 and 14.
     let log = [
         at(10_000),
@@ -117,15 +117,15 @@ fn a_point_in_time_is_refused_where_a_clock_was_wrong() {
 }
 
 #[test]
-fn a_time_in_the_future_is_not_used_for_its_entry() {
+fn an_entry_with_a_timestamp_in_the_future_counts_as_untimed() {
     let log = [at(10_000), with_wrong_clock(NOW_MS + 1, 20_000), at(30_000), at(40_000)];
     let reached = |ms| decided(RestoreTarget::Time(ms), &log, None).map(|(index, _)| index);
     assert_eq!((reached(35_000), reached(9_000)), (Ok(13), Ok(10)));
-    assert_eq!(reached(25_000), Err(RestorePointError::EntriesWithoutTime { first: 12, last: 12 }));
+    assert_eq!(reached(25_000), Err(RestorePointError::EntriesWithoutTime { first_index: 12, last_index: 12 }));
 }
 
 #[test]
-fn a_clock_that_was_far_behind_and_has_returned_hides_no_earlier_point_in_time() {
+fn earlier_points_in_time_stay_restorable_after_a_clock_jumps_far_back_and_is_corrected() {
     const YEAR_MS: u64 = 365 * 24 * 3_600_000;
     let times = |year: u64, ms| CommandTimes { wall_ms: year * YEAR_MS + ms, cluster_ms: ms };
     // The entries are ten seconds apart, and have the dates of these years.
@@ -133,15 +133,15 @@ fn a_clock_that_was_far_behind_and_has_returned_hides_no_earlier_point_in_time()
         let mut search =
             RestorePointSearch::after_archive(0, times(50, 0), RestoreTarget::Time(50 * YEAR_MS + ms), 51 * YEAR_MS)?;
         for (index, year) in (1..).zip(years) {
-            search.examine_entry(EntryStamp { index, accept_time: At(times(*year, index * 10_000)) });
+            search.examine_entry(EntryIndexAndTime { index, accept_time: At(times(*year, index * 10_000)) });
         }
         search.decide(None).map(|reached| reached.index)
     };
     for wrong_year in [49, 0] {
         let log = [50, 50, wrong_year, wrong_year, 50, 50];
         assert_eq!((reached(&log, 15_000), reached(&log, 55_000)), (Ok(1), Ok(5)));
-        assert_eq!(reached(&log, 25_000), Err(RestorePointError::Ambiguous { first: 3, last: 4 }));
+        assert_eq!(reached(&log, 25_000), Err(RestorePointError::Ambiguous { first_index: 3, last_index: 4 }));
         // Without the return, the first clock may be the wrong one.
-        assert_eq!(reached(&log[..4], 15_000), Err(RestorePointError::Ambiguous { first: 3, last: 4 }));
+        assert_eq!(reached(&log[..4], 15_000), Err(RestorePointError::Ambiguous { first_index: 3, last_index: 4 }));
     }
 }

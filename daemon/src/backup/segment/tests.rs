@@ -17,16 +17,16 @@ fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
 }
 
 #[test]
-fn a_segment_is_read_as_it_was_made() {
+fn a_segment_round_trips() {
     let (file, facts) = create_segment(FIRST, &entries(5..=9)).unwrap();
-    let head = read_segment_head(&file).unwrap();
+    let head = read_segment_summary(&file).unwrap();
     assert_eq!((head.lineage, Digest(head.id).to_string()), (FIRST, facts.id));
     assert_eq!((head.first_index, head.last_index, facts.first, facts.last), (5, 9, 5, 9));
     assert_eq!((facts.until, read_segment(&file).unwrap()), (rfc3339(90), entries(5..=9)));
 }
 
 #[test]
-fn a_byte_that_was_changed_or_is_missing_is_found() {
+fn a_changed_or_missing_byte_in_a_segment_is_detected() {
     let (file, _) = create_segment(FIRST, &entries(5..=7)).unwrap();
     for at in 0..file.len() {
         let mut changed = file.clone();

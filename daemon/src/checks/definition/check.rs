@@ -1,7 +1,7 @@
 //! The definition of a check.
 
 use super::{
-    HttpProbe, Job, JsonError, Located, Probe, Thresholds, TlsVerification, feasibility, invalid_field_error,
+    FieldsWithSource, HttpProbe, Job, JsonError, Probe, Thresholds, TlsVerification, feasibility, invalid_field_error,
     status_word,
 };
 use crate::go_format::json::Value;
@@ -100,7 +100,7 @@ impl CheckFields {
         let statuses = CheckStatus::ALL.map(CheckStatus::api_name);
         list.field("Name", &mut self.name, "A name for display.");
         list.field("Notes", &mut self.notes, "Free text.");
-        list.unchecked_enum_field(
+        list.schema_only_enum_field(
             "Status",
             &mut self.status,
             &statuses,
@@ -159,7 +159,7 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 impl CheckDefinition {
     /// Reads a check from the body of a request.
     pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
-        CheckDefinition::validate_standalone(object::parse_with_matching(text, NameMatching::RequestDefinition)?)
+        CheckDefinition::validate_standalone(object::parse_with_matching(text, NameMatching::DefinitionInRequest)?)
     }
 
     /// Returns the JSON schema of this body.
@@ -168,8 +168,10 @@ impl CheckDefinition {
     }
 
     /// Checks the values of a check that is not defined inside a service.
-    pub(super) fn validate_standalone(written: Located<'_, StandaloneCheck>) -> Result<CheckDefinition, JsonError> {
-        let Located { fields: StandaloneCheck(fields), source_object } = written;
+    pub(super) fn validate_standalone(
+        written: FieldsWithSource<'_, StandaloneCheck>,
+    ) -> Result<CheckDefinition, JsonError> {
+        let FieldsWithSource { fields: StandaloneCheck(fields), source_object } = written;
         if fields.name.is_empty() {
             return Err(invalid_field_error(source_object, "Name", "Missing check name"));
         }
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn each_type_of_check_is_known_by_its_fields() {
+    fn the_type_of_a_check_is_inferred_from_its_fields() {
         let table = [
             (r#"{"Name":"a","TTL":"30s"}"#, "ttl"),
             (r#"{"name":"a","http":"http://h/","interval":"5s","tls_skip_verify":true}"#, "http"),

@@ -3,7 +3,7 @@
 
 use super::check::StandaloneCheck;
 use super::service::ServiceFields;
-use super::{CheckDefinition, JsonError, Located, ServiceDefinition};
+use super::{CheckDefinition, FieldsWithSource, JsonError, ServiceDefinition};
 use crate::go_format::object::{self, FieldVisitor, NameMatching, Object};
 use konsul_api::hcl;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use toml::de::{DeTable, DeValue};
 
 /// Everything that one file defines.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Document {
+pub(crate) struct DefinitionFile {
     /// Services with their checks.
     pub(crate) services: Vec<ServiceDefinition>,
     /// Checks of the host, or of services that are defined elsewhere.
@@ -23,20 +23,20 @@ pub(crate) struct Document {
 /// A file that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub(crate) struct DocumentError {
+pub(crate) struct DefinitionFileError {
     /// The line of the mistake, counted from 1.
     pub(crate) line: usize,
     pub(crate) why: String,
 }
 
-impl Document {
+impl DefinitionFile {
     /// Parses a file by its extension: `json`, `toml` or `hcl`. Returns `None` for any other extension.
-    pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<Document, DocumentError>> {
+    pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<DefinitionFile, DefinitionFileError>> {
         // A comment would otherwise continue to the end of a file whose lines end with a carriage return alone.
         let with_line_feeds = (!text.contains('\n')).then(|| text.replace('\r', "\n"));
         let text = with_line_feeds.as_deref().unwrap_or(text);
         let converted = match extension.to_ascii_lowercase().as_str() {
-            "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(Document::default())),
+            "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(DefinitionFile::default())),
             "json" => from_json(text),
             "toml" => from_toml(text),
             // Programs that write HCL often write JSON, which Consul accepts in these files as well.
@@ -47,7 +47,7 @@ impl Document {
         Some(converted.and_then(|converted| {
             parse_json_document(&converted.json).map_err(|wrong| {
                 let line = converted.source_line_at(text, wrong.offset(&converted.json));
-                DocumentError { line, why: error_message(&wrong) }
+                DefinitionFileError { line, why: error_message(&wrong) }
             })
         }))
     }
@@ -56,8 +56,8 @@ impl Document {
 /// The fields of a file.
 #[derive(Debug, Default)]
 struct FileFields<'j> {
-    services: [Vec<Located<'j, ServiceFields<'j>>>; 2],
-    checks: [Vec<Located<'j, StandaloneCheck>>; 2],
+    services: [Vec<FieldsWithSource<'j, ServiceFields<'j>>>; 2],
+    checks: [Vec<FieldsWithSource<'j, StandaloneCheck>>; 2],
 }
 
 impl<'j> Object<'j> for FileFields<'j> {
@@ -76,11 +76,11 @@ impl<'j> Object<'j> for FileFields<'j> {
 const SETTINGS_HINT: &str =
     "this file can only define services and checks; settings of the node belong into konsul.toml";
 
-fn parse_json_document(json: &[u8]) -> Result<Document, JsonError> {
-    let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::FileDefinition)?;
+fn parse_json_document(json: &[u8]) -> Result<DefinitionFile, JsonError> {
+    let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::DefinitionInFile)?;
     let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, true));
     let checks = file.checks.into_iter().flatten().map(CheckDefinition::validate_standalone);
-    Ok(Document { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
+    Ok(DefinitionFile { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
 }
 
 /// Returns the message for a mistake in a file.
@@ -119,8 +119,8 @@ impl ConvertedJson {
         &mut self,
         brackets: [u8; 2],
         items: impl IntoIterator<Item = T>,
-        mut write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DocumentError>,
-    ) -> Result<(), DocumentError> {
+        mut write: impl FnMut(&mut ConvertedJson, T) -> Result<(), DefinitionFileError>,
+    ) -> Result<(), DefinitionFileError> {
         self.json.push(brackets[0]);
         for (at, item) in items.into_iter().enumerate() {
             if at > 0 {
@@ -142,20 +142,20 @@ fn line_of(text: &str, offset: usize) -> usize {
     1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 
-fn from_json(text: &str) -> Result<ConvertedJson, DocumentError> {
+fn from_json(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
     // These messages name a line; Go's messages do not.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         let why = error.to_string();
         let why = why.split(" at line ").next().unwrap_or_default();
-        return Err(DocumentError { line: error.line().max(1), why: format!("not valid JSON: {why}") });
+        return Err(DefinitionFileError { line: error.line().max(1), why: format!("not valid JSON: {why}") });
     }
     let line_starts = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at + 1);
     let json_to_source_offsets = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
     Ok(ConvertedJson { json: text.as_bytes().to_vec(), json_to_source_offsets })
 }
 
-fn from_toml(text: &str) -> Result<ConvertedJson, DocumentError> {
-    let document = DeTable::parse(text).map_err(|error| DocumentError {
+fn from_toml(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
+    let document = DeTable::parse(text).map_err(|error| DefinitionFileError {
         line: line_of(text, error.span().map_or(0, |span| span.start)),
         why: format!("not valid TOML: {}", error.message().replace('\n', "; ")),
     })?;
@@ -164,14 +164,14 @@ fn from_toml(text: &str) -> Result<ConvertedJson, DocumentError> {
     Ok(to)
 }
 
-fn convert_toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DocumentError> {
+fn convert_toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DefinitionFileError> {
     to.write_bracketed(*b"{}", table, |to, (name, value)| {
         to.name(name.get_ref());
         convert_toml_value(to, value)
     })
 }
 
-fn convert_toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DocumentError> {
+fn convert_toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DefinitionFileError> {
     to.record_offset(Some(value.span()));
     match value.get_ref() {
         DeValue::String(text) => to.write_scalar(text.as_ref()),
@@ -189,9 +189,9 @@ fn convert_toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> R
     Ok(())
 }
 
-fn from_hcl(text: &str) -> Result<ConvertedJson, DocumentError> {
+fn from_hcl(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
     let fields = hcl::parse(text, hcl::Dialect::StrictDefinitions).map_err(|hcl::SyntaxError { offset, reason }| {
-        DocumentError { line: line_of(text, offset), why: format!("not valid HCL: {reason}") }
+        DefinitionFileError { line: line_of(text, offset), why: format!("not valid HCL: {reason}") }
     })?;
     let mut to = ConvertedJson::default();
     convert_hcl_object(&mut to, &fields)?;
@@ -199,7 +199,7 @@ fn from_hcl(text: &str) -> Result<ConvertedJson, DocumentError> {
 }
 
 /// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
-fn convert_hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DocumentError> {
+fn convert_hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DefinitionFileError> {
     let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
     for (name, value) in fields {
         named.entry(name).or_default().push(value);
@@ -227,7 +227,7 @@ fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
     }
 }
 
-fn convert_hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DocumentError> {
+fn convert_hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DefinitionFileError> {
     to.record_offset(Some(value.offset..value.offset));
     match &value.kind {
         hcl::ValueKind::Null => to.json.extend_from_slice(b"null"),
@@ -255,8 +255,8 @@ mod tests {
     const SAMPLE_HCL: &str = "service {\n  name = \"web\"\n  port = 80\n  tags = [\"a\"]\n  check {\n    http = \"http://127.0.0.1/\"\n    \
                        interval = \"10s\"\n  }\n}\n# The disk.\ncheck {\n  id = \"disk\"\n  name = \"disk\"\n  ttl = \"1m\"\n}\n";
 
-    fn parse(extension: &str, text: &str) -> Result<Document, String> {
-        let parsed = Document::parse(extension, text).expect("a known format");
+    fn parse(extension: &str, text: &str) -> Result<DefinitionFile, String> {
+        let parsed = DefinitionFile::parse(extension, text).expect("a known format");
         parsed.map_err(|error| format!("{}: {error}", error.line))
     }
 
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(expected.services[0].checks[0].id, "service:web");
         assert_eq!(parse("toml", SAMPLE_TOML).as_ref(), Ok(&expected));
         assert_eq!(parse("hcl", SAMPLE_HCL).as_ref(), Ok(&expected));
-        assert!(Document::parse("json~", SAMPLE_JSON).is_none());
+        assert!(DefinitionFile::parse("json~", SAMPLE_JSON).is_none());
     }
 
     #[test]
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_consul_mean_the_same_as_with_consul() {
+    fn consul_definition_files_are_interpreted_as_consul_interprets_them() {
         let service = |extension: &str, text: &str| parse(extension, text).unwrap().services.remove(0);
         let plain = service("hcl", "service {\n  name = \"a\"\n  port = 81\n  tags = [\"t\"]\n}\n");
         for same in [
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(pairs, [(1, 1), (7, 1), (1, 7), (7, 0)]);
         for (extension, empty) in [("json", ""), ("json", "null"), ("toml", "\n"), ("hcl", ""), ("hcl", "# nothing\n")]
         {
-            assert_eq!(parse(extension, empty), Ok(Document::default()), "{extension}: {empty:?}");
+            assert_eq!(parse(extension, empty), Ok(DefinitionFile::default()), "{extension}: {empty:?}");
         }
     }
 
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_is_left_out_unless_it_has_settings() {
+    fn an_empty_sidecar_service_is_ignored_and_one_with_settings_is_refused() {
         let plain = parse("hcl", r#"service { name = "a" }"#).unwrap();
         assert_eq!(parse("hcl", r#"service { name = "a" connect { sidecar_service {} } }"#).unwrap(), plain);
         assert_eq!(parse("json", r#"{"service":{"name":"a","connect":{"sidecar_service":{}}}}"#).unwrap(), plain);

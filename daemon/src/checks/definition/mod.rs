@@ -9,7 +9,7 @@ pub(crate) mod status_word;
 
 pub use crate::go_format::object::JsonError;
 pub use check::CheckDefinition;
-pub(crate) use document::Document;
+pub(crate) use document::DefinitionFile;
 pub use job::{HttpProbe, Job, Probe, Thresholds, TlsVerification};
 pub use service::{ServiceDefinition, TaggedAddress, Weights};
 
@@ -20,20 +20,20 @@ use std::borrow::Cow;
 
 /// A table of a definition, and where it stands, so that later errors can name the line in a file.
 #[derive(Debug, Clone, Copy)]
-struct Located<'j, T> {
+struct FieldsWithSource<'j, T> {
     fields: T,
     source_object: Value<'j>,
 }
 
-impl<T> Located<'_, T> {
+impl<T> FieldsWithSource<'_, T> {
     fn is_empty(&self) -> bool {
         object_fields(self.source_object).all(|(_, value)| value.is_null())
     }
 }
 
-impl<'j, T: JsonType<'j>> JsonType<'j> for Located<'j, T> {
-    fn read(value: Value<'j>, place: FieldContext) -> Result<Located<'j, T>, JsonError> {
-        Ok(Located { fields: T::read(value, place)?, source_object: value })
+impl<'j, T: JsonType<'j>> JsonType<'j> for FieldsWithSource<'j, T> {
+    fn read(value: Value<'j>, place: FieldContext) -> Result<FieldsWithSource<'j, T>, JsonError> {
+        Ok(FieldsWithSource { fields: T::read(value, place)?, source_object: value })
     }
 
     fn schema() -> Schema {
@@ -48,6 +48,6 @@ fn object_fields(table: Value<'_>) -> impl Iterator<Item = (Cow<'_, [u8]>, Value
 
 /// Returns an error for a value that is well-formed but invalid. It points at the field, or at the table if the field is missing.
 fn invalid_field_error(table: Value<'_>, name: &str, text: impl Into<String>) -> JsonError {
-    let field = object_fields(table).filter(|(given, _)| NameMatching::FileDefinition.are_same(name, given)).last();
+    let field = object_fields(table).filter(|(given, _)| NameMatching::DefinitionInFile.are_same(name, given)).last();
     JsonError::invalid(field.map_or(table, |(_, value)| value), text)
 }

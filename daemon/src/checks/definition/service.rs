@@ -1,7 +1,7 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, JsonError, Located, invalid_field_error, object_fields};
+use super::{CheckDefinition, FieldsWithSource, JsonError, invalid_field_error, object_fields};
 use crate::go_format::json::Value;
 use crate::go_format::object::{self, FieldVisitor, JsonType as _, NameMatching, Object};
 use serde::{Deserialize, Serialize};
@@ -62,8 +62,8 @@ pub(super) struct ServiceFields<'j> {
     service: ServiceDefinition,
     kind: String,
     weights: Option<WeightFields>,
-    check: Vec<Located<'j, CheckOfService>>,
-    checks: Vec<Located<'j, CheckOfService>>,
+    check: Vec<FieldsWithSource<'j, CheckOfService>>,
+    checks: Vec<FieldsWithSource<'j, CheckOfService>>,
 }
 
 impl<'j> Object<'j> for ServiceFields<'j> {
@@ -110,9 +110,9 @@ impl Object<'_> for WeightFields {
 
 /// Returns whether a service has `connect { sidecar_service {} }`. A sidecar with settings of its own is refused when it is read.
 fn asks_for_sidecar(service: Value<'_>) -> bool {
-    let connect = object_fields(service).filter(|(name, _)| NameMatching::FileDefinition.are_same("Connect", name));
+    let connect = object_fields(service).filter(|(name, _)| NameMatching::DefinitionInFile.are_same("Connect", name));
     let mut settings = connect.flat_map(|(_, value)| object_fields(value));
-    settings.any(|(name, value)| NameMatching::FileDefinition.are_same("SidecarService", &name) && !value.is_null())
+    settings.any(|(name, value)| NameMatching::DefinitionInFile.are_same("SidecarService", &name) && !value.is_null())
 }
 
 const META_PAIRS_MAX: usize = 64;
@@ -122,7 +122,7 @@ const META_VALUE_CHARS_MAX: usize = 512;
 impl ServiceDefinition {
     /// Reads a service from the body of a request.
     pub fn parse(text: &[u8]) -> Result<ServiceDefinition, JsonError> {
-        ServiceDefinition::validated(object::parse_with_matching(text, NameMatching::RequestDefinition)?, false)
+        ServiceDefinition::validated(object::parse_with_matching(text, NameMatching::DefinitionInRequest)?, false)
     }
 
     /// Returns the JSON schema of this body.
@@ -132,10 +132,10 @@ impl ServiceDefinition {
 
     /// Checks the values. The order is Consul's, because clients see the first error.
     pub(super) fn validated(
-        written: Located<'_, ServiceFields<'_>>,
+        written: FieldsWithSource<'_, ServiceFields<'_>>,
         is_in_file: bool,
     ) -> Result<ServiceDefinition, JsonError> {
-        let Located { fields: ServiceFields { mut service, kind, weights, mut check, checks }, source_object } =
+        let FieldsWithSource { fields: ServiceFields { mut service, kind, weights, mut check, checks }, source_object } =
             written;
         if !matches!(kind.as_str(), "" | "typical") {
             return Err(invalid_field_error(
@@ -165,7 +165,7 @@ impl ServiceDefinition {
         check.extend(checks);
         let definitions =
             check.iter().map(|check| check.fields.0.to_definition(check.source_object)).collect::<Result<_, _>>()?;
-        for Located { fields: CheckOfService(fields), source_object } in &check {
+        for FieldsWithSource { fields: CheckOfService(fields), source_object } in &check {
             fields.reject_unknown_status(*source_object, "Status for checks must 'passing', 'warning', 'critical'")?;
         }
         if asks_for_sidecar(source_object) {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_accepted_in_any_case_and_an_address_is_tagged() {
+    fn field_names_match_in_any_case_and_the_service_address_is_added_to_the_tagged_addresses() {
         let service = parse(
             r#"{"name":"web","id":"w","port":80,"address":"10.0.0.9","enable_tag_override":true,
                 "tagged_addresses":{"lan":{"address":"1.2.3.4","port":99}},"check":{"ttl":"30s","deregister_critical_service_after":"10m"}}"#,

@@ -2,7 +2,7 @@
 //! so they are encoded by hand.
 
 use super::socket::open;
-use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
@@ -31,7 +31,7 @@ pub(super) async fn probe(
             let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
             Ok(CheckResult::critical(format!("gRPC {target} serving status: {name}")))
         }
-        Err(error) => critical_or_unavailable(&error, format!("gRPC check {target}: {error}")),
+        Err(error) => critical_or_exhausted(&error, format!("gRPC check {target}: {error}")),
     }
 }
 
@@ -39,7 +39,7 @@ pub(super) async fn probe(
 pub(super) async fn probe_h2_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> ProbeResult {
     match send_ping(address, tls, files).await {
         Ok(()) => Ok(CheckResult::passing(format!("HTTP2 ping {address}: success"))),
-        Err(error) => critical_or_unavailable(&error, format!("HTTP2 ping {address}: {error}")),
+        Err(error) => critical_or_exhausted(&error, format!("HTTP2 ping {address}: {error}")),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::output::OutputTail;
 use super::socket::open;
-use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::{HttpProbe, TlsVerification};
 use crate::checks::target::Url;
 use crate::fetch;
@@ -78,7 +78,7 @@ pub(super) async fn run(
         // The request itself ends slightly earlier, see `follow_redirects`.
         Err(_elapsed) => Ok(CheckResult::timed_out(timeout)),
         Ok(Err(HttpError::Connect { host, source })) => {
-            critical_or_unavailable(&source, format!("connect to {host}: {source}"))
+            critical_or_exhausted(&source, format!("connect to {host}: {source}"))
         }
         Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
         Ok(Ok(ProbeResponse { status, output, .. })) => {

@@ -46,16 +46,20 @@ impl CheckResult {
 /// This host lacks the resources for a probe, so the health of the service is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("this host cannot execute the check: {0}")]
-pub(crate) struct ProbeUnavailable(pub(super) String);
+pub(crate) struct ProbeResourcesExhausted(pub(super) String);
 
 /// The result of a probe, if it could be run.
-pub(crate) type ProbeResult = Result<CheckResult, ProbeUnavailable>;
+pub(crate) type ProbeResult = Result<CheckResult, ProbeResourcesExhausted>;
 
 /// Returns a critical result for `error`, unless this host caused it by running out of descriptors or memory.
-fn critical_or_unavailable(error: &io::Error, output: String) -> ProbeResult {
+fn critical_or_exhausted(error: &io::Error, output: String) -> ProbeResult {
     let own =
         [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN].map(|errno| Some(errno.raw_os_error()));
-    if own.contains(&error.raw_os_error()) { Err(ProbeUnavailable(output)) } else { Ok(CheckResult::critical(output)) }
+    if own.contains(&error.raw_os_error()) {
+        Err(ProbeResourcesExhausted(output))
+    } else {
+        Ok(CheckResult::critical(output))
+    }
 }
 
 /// Runs one probe. Returns `None` for types of checks that are not polled.
@@ -72,7 +76,7 @@ pub(super) async fn run_probe(job: &Job, units: &SystemdClient, files: &CheckTls
             Probe::H2Ping { address, tls } => grpc::probe_h2_ping(address, tls.as_ref(), files).await,
             Probe::Unit { unit } => match units.status(unit).await {
                 Ok(found) => Ok(found),
-                Err(error) => Err(ProbeUnavailable(format!("{unit}: systemd cannot be queried: {error}"))),
+                Err(error) => Err(ProbeResourcesExhausted(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
             Probe::Http(probe) => http::run(probe, files, job.timeout, max).await,

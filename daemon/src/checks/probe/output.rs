@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_report_is_cut_between_characters() {
+    fn long_check_output_is_truncated_at_a_character_boundary() {
         assert_eq!(truncated("abc", 3), "abc");
         assert_eq!(truncated("aéé", 2), "a ... (captured 2 of 5 bytes)");
         assert_eq!(truncated(&"Z".repeat(5000), 4096).len(), 4130);

@@ -2,7 +2,7 @@
 //! work.
 
 use super::output::OutputTail;
-use super::{CheckResult, ProbeResult, critical_or_unavailable, descendants};
+use super::{CheckResult, ProbeResult, critical_or_exhausted, descendants};
 use crate::go_format::duration;
 use konsul_state::CheckStatus;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -24,7 +24,7 @@ pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usiz
     let mut output = OutputTail::new(output_bytes_max);
     let running = match ScriptProcess::start(program, args) {
         Ok(running) => running,
-        Err(error) => return critical_or_unavailable(&error, format!("run {program}: {error}")),
+        Err(error) => return critical_or_exhausted(&error, format!("run {program}: {error}")),
     };
     match timeout(limit, running.wait(&mut output)).await {
         Ok(Ok(code)) => {
@@ -35,7 +35,7 @@ pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usiz
             };
             Ok(CheckResult { status, output: output.text_with_truncation_note() })
         }
-        Ok(Err(error)) => critical_or_unavailable(&error, format!("run {program}: {error}")),
+        Ok(Err(error)) => critical_or_exhausted(&error, format!("run {program}: {error}")),
         Err(_elapsed) => {
             let text = output.text_with_truncation_note();
             let gap = if text.is_empty() { "" } else { "\n\n" };

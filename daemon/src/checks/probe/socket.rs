@@ -1,7 +1,7 @@
 //! Checks TCP connections and UDP datagrams.
 
 use super::connect::{connect, resolve};
-use super::{CheckResult, ProbeResult, critical_or_unavailable};
+use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
 use crate::tls::CheckTls;
@@ -18,7 +18,7 @@ pub(super) async fn probe_tcp(address: &str, tls: Option<&TlsVerification>, file
     let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"").await };
     match exchange.await {
         Ok(_connection) => Ok(CheckResult::passing(format!("TCP connect {address}: Success"))),
-        Err(error) => critical_or_unavailable(&error, format!("connect to {address}: {error}")),
+        Err(error) => critical_or_exhausted(&error, format!("connect to {address}: {error}")),
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn probe_udp(address: &str, timeout: Duration) -> ProbeResult {
     };
     match exchange.await {
         Ok(()) => Ok(CheckResult::passing(format!("UDP connect {address}: Success"))),
-        Err(error) => critical_or_unavailable(&error, format!("send to {address}: {error}")),
+        Err(error) => critical_or_exhausted(&error, format!("send to {address}: {error}")),
     }
 }
 

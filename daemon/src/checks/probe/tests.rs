@@ -44,7 +44,7 @@ fn http(url: String) -> HttpProbe {
 }
 
 #[tokio::test]
-async fn only_the_status_code_of_a_response_counts() {
+async fn an_http_check_passes_on_status_200_despite_malformed_headers_and_an_endless_body() {
     let address = serve(|mut stream| async move {
         let mut request = [0; 4096];
         let length = stream.read(&mut request).await.unwrap();
@@ -100,10 +100,9 @@ async fn the_handshake_uses_the_configured_server_name() {
 }
 
 #[test]
-fn a_host_without_free_descriptors_does_not_judge_a_service() {
-    let of =
-        |errno: Errno| critical_or_unavailable(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
-    assert_eq!(of(Errno::MFILE), Err(ProbeUnavailable("x".to_owned())));
+fn running_out_of_file_descriptors_makes_a_probe_unavailable_instead_of_critical() {
+    let of = |errno: Errno| critical_or_exhausted(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
+    assert_eq!(of(Errno::MFILE), Err(ProbeResourcesExhausted("x".to_owned())));
     assert_eq!(of(Errno::CONNREFUSED), Ok(CheckResult::critical("x")));
 }
 
@@ -329,7 +328,7 @@ async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long()
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_port_names_that_port_as_its_host_and_uses_the_credentials_of_its_url() {
+async fn a_redirected_request_takes_its_host_header_and_credentials_from_the_new_url() {
     let target = serve(|mut stream| async move {
         let mut request = [0; 4096];
         let length = stream.read(&mut request).await.unwrap();
@@ -374,7 +373,7 @@ async fn without_verification_the_certificate_is_not_even_parsed() {
 }
 
 #[tokio::test]
-async fn a_trusted_self_signed_certificate_needs_its_name_its_dates_and_its_key() {
+async fn a_trusted_self_signed_certificate_is_refused_with_a_wrong_name_or_key_or_after_expiry() {
     let [key, other_key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
     let certificate = |last_year| {
         let mut params = rcgen::CertificateParams::new(["shop".to_owned()]).unwrap();
@@ -401,14 +400,14 @@ async fn a_trusted_self_signed_certificate_needs_its_name_its_dates_and_its_key(
 }
 
 #[tokio::test]
-async fn a_server_with_ipv4_only_is_found_by_the_wildcard_of_ipv6() {
+async fn a_probe_of_the_ipv6_wildcard_address_reaches_an_ipv4_only_server() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
     connect::connect(&crate::checks::target::Address { host: "::".to_owned(), port }).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_server_with_ipv6_only_is_found_as_localhost_and_with_a_zone() {
+async fn a_probe_reaches_an_ipv6_only_server_by_localhost_and_by_an_address_with_a_zone() {
     // Some containers have no IPv6.
     let Ok(socket) = UdpSocket::bind("[::1]:0").await else { return };
     let port = socket.local_addr().unwrap().port();

@@ -24,11 +24,11 @@ pub enum CsrError {
 
 /// A public key whose private half the client has proven to hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProvenKey(SubjectPublicKeyInfo);
+pub struct VerifiedCsrKey(SubjectPublicKeyInfo);
 
-impl ProvenKey {
+impl VerifiedCsrKey {
     /// Checks a certificate signing request (DER) and returns its key.
-    pub fn of_csr(csr: &[u8]) -> Result<ProvenKey, CsrError> {
+    pub fn of_csr(csr: &[u8]) -> Result<VerifiedCsrKey, CsrError> {
         if csr.len() > CSR_BYTES_MAX {
             return Err(CsrError::TooLong { bytes: csr.len() });
         }
@@ -43,7 +43,7 @@ impl ProvenKey {
             return Err(CsrError::UnsupportedKeyType);
         }
         request.verify_signature().map_err(|_| CsrError::BadSignature)?;
-        Ok(ProvenKey(key))
+        Ok(VerifiedCsrKey(key))
     }
 
     pub(super) fn public_key(&self) -> &SubjectPublicKeyInfo {
@@ -69,7 +69,7 @@ mod tests {
     fn a_key_is_accepted_only_with_proof_of_possession() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let good = csr(&key);
-        let taken = ProvenKey::of_csr(&good).unwrap();
+        let taken = VerifiedCsrKey::of_csr(&good).unwrap();
         let expected: [u8; 32] = Sha256::digest(key.subject_public_key_info()).into();
         assert_eq!(taken.spki_sha256(), expected);
 
@@ -80,24 +80,27 @@ mod tests {
         let other = csr(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
         let their = X509CertificationRequest::from_der(&other).unwrap().1.certification_request_info.subject_pki.raw;
         foreign[at + 1 - spki.len()..=at].copy_from_slice(their);
-        assert_eq!(ProvenKey::of_csr(&foreign), Err(CsrError::BadSignature));
+        assert_eq!(VerifiedCsrKey::of_csr(&foreign), Err(CsrError::BadSignature));
         let mut damaged = good.clone();
         *damaged.last_mut().unwrap() ^= 1;
-        assert_eq!(ProvenKey::of_csr(&damaged), Err(CsrError::BadSignature));
+        assert_eq!(VerifiedCsrKey::of_csr(&damaged), Err(CsrError::BadSignature));
     }
 
     #[test]
-    fn certificate_requests_of_other_programs_are_refused() {
+    fn malformed_or_oversized_csrs_and_unsupported_key_types_are_refused() {
         let good = csr(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
         let mut longer = good.clone();
         longer.push(0);
-        assert!(matches!(ProvenKey::of_csr(&longer), Err(CsrError::Malformed { .. })));
-        assert!(matches!(ProvenKey::of_csr(&good[..good.len() - 1]), Err(CsrError::Malformed { .. })));
-        assert!(matches!(ProvenKey::of_csr(b""), Err(CsrError::Malformed { .. })));
-        assert_eq!(ProvenKey::of_csr(&[0; CSR_BYTES_MAX + 1]), Err(CsrError::TooLong { bytes: CSR_BYTES_MAX + 1 }));
+        assert!(matches!(VerifiedCsrKey::of_csr(&longer), Err(CsrError::Malformed { .. })));
+        assert!(matches!(VerifiedCsrKey::of_csr(&good[..good.len() - 1]), Err(CsrError::Malformed { .. })));
+        assert!(matches!(VerifiedCsrKey::of_csr(b""), Err(CsrError::Malformed { .. })));
+        assert_eq!(
+            VerifiedCsrKey::of_csr(&[0; CSR_BYTES_MAX + 1]),
+            Err(CsrError::TooLong { bytes: CSR_BYTES_MAX + 1 })
+        );
         for other in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
             let key = KeyPair::generate_for(other).unwrap();
-            assert_eq!(ProvenKey::of_csr(&csr(&key)), Err(CsrError::UnsupportedKeyType));
+            assert_eq!(VerifiedCsrKey::of_csr(&csr(&key)), Err(CsrError::UnsupportedKeyType));
         }
     }
 }

@@ -7,8 +7,8 @@ mod csr;
 mod record;
 mod sealing;
 
-pub use csr::{CsrError, ProvenKey};
-pub use record::{CA_RECORD_KEY, CROSS_CERTS_KEY, CaRecord, CrossCert, Generation, RotationError, RotationStage};
+pub use csr::{CsrError, VerifiedCsrKey};
+pub use record::{CA_RECORD_KEY, CROSS_CERTS_KEY, CaGeneration, CaRecord, CrossCert, RotationError, RotationStage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
 use crate::tls::{self, CertInfo, MemberId, NODE_URI_PREFIX, Validity, is_node_name};
@@ -72,7 +72,7 @@ pub struct Subject {
 
 /// The time of signing, and how long the certificate is valid after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IssuePeriod {
+pub struct IssueTimeAndLifetime {
     pub now_ms: u64,
     pub lifetime: Duration,
 }
@@ -100,7 +100,7 @@ impl Ca {
     /// Creates a CA with a new key.
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
-        let params = ca_params(cluster_id, IssuePeriod { now_ms, lifetime: CA_LIFETIME }, 1)?;
+        let params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms, lifetime: CA_LIFETIME }, 1)?;
         let certificate = params.self_signed(&key).map_err(crypto_error("sign the CA certificate"))?;
         Ca::of(certificate.into(), key)
     }
@@ -115,7 +115,7 @@ impl Ca {
     }
 
     /// Opens the CA in a record with the sealing key.
-    pub fn unseal(cluster_id: [u8; 16], generation: &Generation, with: &SealingKey) -> Result<Ca, CaError> {
+    pub fn unseal(cluster_id: [u8; 16], generation: &CaGeneration, with: &SealingKey) -> Result<Ca, CaError> {
         let bound_to = associated_data(cluster_id, &generation.certificate);
         let key = with.unseal(&generation.sealed_key, &bound_to)?;
         let key = PrivatePkcs8KeyDer::from(key);
@@ -130,13 +130,13 @@ impl Ca {
         place: (u64, RotationStage),
         under: &SealingKey,
         predecessor: Option<&Ca>,
-    ) -> Result<Generation, CaError> {
+    ) -> Result<CaGeneration, CaError> {
         let sealed_key =
             under.seal(self.issuer.key().serialized_der(), &associated_data(cluster_id, &self.certificate))?;
         let cross_cert = predecessor.map(|predecessor| predecessor.cross_sign(self, cluster_id)).transpose()?;
         let (number, stage) = place;
         let certificate = self.certificate.clone();
-        Ok(Generation { number, stage, certificate, sealed_key, sealing_key: under.id(), cross_cert })
+        Ok(CaGeneration { number, stage, certificate, sealed_key, sealing_key_id: under.id(), cross_cert })
     }
 
     fn cross_sign(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<CrossCert, CaError> {
@@ -145,7 +145,7 @@ impl Ca {
         let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
         // The successor may sign a bridge itself, and so on.
         let mut params =
-            ca_params(cluster_id, IssuePeriod { now_ms: validity.not_before_ms, lifetime }, CROSS_CERTS_MAX)?;
+            ca_params(cluster_id, IssueTimeAndLifetime { now_ms: validity.not_before_ms, lifetime }, CROSS_CERTS_MAX)?;
         params.use_authority_key_identifier_extension = true;
         let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
         let crossed = crossed.map_err(crypto_error("sign the certificate of the next CA"))?;
@@ -163,8 +163,13 @@ impl Ca {
     }
 
     /// Signs a certificate. Only the key is taken from the request; `subject` says who the certificate is for.
-    pub fn issue(&self, csr: &[u8], subject: &Subject, term: IssuePeriod) -> Result<CertificateDer<'static>, CaError> {
-        let key = ProvenKey::of_csr(csr)?;
+    pub fn issue(
+        &self,
+        csr: &[u8],
+        subject: &Subject,
+        term: IssueTimeAndLifetime,
+    ) -> Result<CertificateDer<'static>, CaError> {
+        let key = VerifiedCsrKey::of_csr(csr)?;
         if !is_node_name(&subject.name) {
             return Err(CaError::InvalidName { name: subject.name.clone() });
         }
@@ -173,7 +178,8 @@ impl Ca {
             return Err(CaError::Expired { not_after: tls::format_date(ca_ends_ms) });
         }
         let left = Duration::from_millis(ca_ends_ms - term.now_ms);
-        let mut params = base_cert_params(&subject.name, IssuePeriod { lifetime: term.lifetime.min(left), ..term })?;
+        let mut params =
+            base_cert_params(&subject.name, IssueTimeAndLifetime { lifetime: term.lifetime.min(left), ..term })?;
         let uri = |text: String| -> Result<SanType, CaError> {
             Ok(SanType::URI(text.as_str().try_into().map_err(crypto_error("write the node's URI"))?))
         };
@@ -230,14 +236,14 @@ fn associated_data(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Ve
     [b"konsul ca key v1".as_slice(), &cluster_id, &tls::fingerprint(certificate)].concat()
 }
 
-fn ca_params(cluster_id: [u8; 16], term: IssuePeriod, path_len: u8) -> Result<CertificateParams, CaError> {
+fn ca_params(cluster_id: [u8; 16], term: IssueTimeAndLifetime, path_len: u8) -> Result<CertificateParams, CaError> {
     let mut params = base_cert_params(&format!("Konsul CA {}", uuid::Uuid::from_bytes(cluster_id)), term)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn base_cert_params(common_name: &str, term: IssuePeriod) -> Result<CertificateParams, CaError> {
+fn base_cert_params(common_name: &str, term: IssueTimeAndLifetime) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let mut serial = [0; 16];

@@ -29,14 +29,14 @@ pub enum RotationStage {
 
 /// One CA of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Generation {
+pub struct CaGeneration {
     /// Sequence number, from 1.
     pub number: u64,
     pub stage: RotationStage,
     pub certificate: CertificateDer<'static>,
     /// The sealed private key, bound to the cluster and the certificate.
     pub sealed_key: Vec<u8>,
-    pub sealing_key: SealingKeyId,
+    pub sealing_key_id: SealingKeyId,
     /// The chain from the preceding CA to this one, for nodes that trust only the former.
     pub cross_cert: Option<CrossCert>,
 }
@@ -52,7 +52,7 @@ pub struct CrossCert {
 /// All CAs of a cluster. One signs; during a rotation a second one is trusted as well.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaRecord {
-    generations: Vec<Generation>,
+    generations: Vec<CaGeneration>,
     /// The bridges between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
     older_cross_certs: Vec<CrossCert>,
 }
@@ -71,23 +71,23 @@ pub enum RotationError {
 
 impl CaRecord {
     /// Creates the record of a new cluster.
-    pub fn for_new_cluster(first: Generation) -> CaRecord {
+    pub fn for_new_cluster(first: CaGeneration) -> CaRecord {
         assert_eq!(first.stage, RotationStage::Active, "the first CA signs");
         CaRecord { generations: vec![first], older_cross_certs: Vec::new() }
     }
 
     /// Returns the CA that signs.
-    pub fn active(&self) -> &Generation {
+    pub fn active(&self) -> &CaGeneration {
         self.in_stage(RotationStage::Active).expect("no record is made or decoded without it")
     }
 
     /// Returns the CA in this stage, if there is one. There are never two.
-    pub fn in_stage(&self, stage: RotationStage) -> Option<&Generation> {
+    pub fn in_stage(&self, stage: RotationStage) -> Option<&CaGeneration> {
         self.generations.iter().find(|generation| generation.stage == stage)
     }
 
     /// Returns all CAs, oldest first.
-    pub fn generations(&self) -> &[Generation] {
+    pub fn generations(&self) -> &[CaGeneration] {
         &self.generations
     }
 
@@ -127,7 +127,7 @@ impl CaRecord {
     }
 
     /// Adds the next CA, which begins a rotation.
-    pub fn with_next(&self, next: Generation) -> Result<CaRecord, RotationError> {
+    pub fn with_next(&self, next: CaGeneration) -> Result<CaRecord, RotationError> {
         assert_eq!(next.stage, RotationStage::Next, "it does not sign yet");
         if let Some(other) = self.generations.iter().find(|generation| generation.stage != RotationStage::Active) {
             return Err(RotationError::InProgress { number: other.number, stage: other.stage });
@@ -165,7 +165,7 @@ impl CaRecord {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<CaRecord, DecodeError> {
-        let generations: Vec<Generation> = decode_versioned(RECORD_VERSION, "record of the CAs", bytes)?;
+        let generations: Vec<CaGeneration> = decode_versioned(RECORD_VERSION, "record of the CAs", bytes)?;
         let count = |stage| generations.iter().filter(|generation| generation.stage == stage).count();
         if count(RotationStage::Active) != 1 || count(RotationStage::Next) > 1 || count(RotationStage::Retiring) > 1 {
             return Err(DecodeError::Invalid { what: "stages of the CAs" });
@@ -192,25 +192,25 @@ impl Decode<'_> for CrossCert {
     }
 }
 
-impl Encode for Generation {
+impl Encode for CaGeneration {
     fn put(&self, to: &mut Writer) {
-        let Generation { number, stage, certificate, sealed_key, sealing_key, cross_cert } = self;
+        let CaGeneration { number, stage, certificate, sealed_key, sealing_key_id, cross_cert } = self;
         (*number, *stage).put(to);
         to.bytes(certificate);
         sealed_key.put(to);
-        sealing_key.put(to);
+        sealing_key_id.put(to);
         cross_cert.put(to);
     }
 }
 
-impl Decode<'_> for Generation {
-    fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Generation, DecodeError> {
-        Ok(Generation {
+impl Decode<'_> for CaGeneration {
+    fn get(from: &mut Reader<'_>, _: &'static str) -> Result<CaGeneration, DecodeError> {
+        Ok(CaGeneration {
             number: from.u64("CA number")?,
             stage: RotationStage::get(from, "stage")?,
             certificate: decode_certificate(from, "CA certificate")?,
             sealed_key: Decode::get(from, "sealed key")?,
-            sealing_key: SealingKeyId::get(from, "sealing key id")?,
+            sealing_key_id: SealingKeyId::get(from, "sealing key id")?,
             cross_cert: Decode::get(from, "bridge")?,
         })
     }
@@ -225,13 +225,13 @@ mod tests {
     use super::*;
     use crate::mangled::fuzz;
 
-    fn generation(number: u64, stage: RotationStage) -> Generation {
+    fn generation(number: u64, stage: RotationStage) -> CaGeneration {
         let cross_cert = (number > 1).then(|| CrossCert {
             predecessor: CertificateDer::from(vec![9; 3]),
             cross_signed: CertificateDer::from(vec![8; 2]),
         });
         let (certificate, sealed_key) = (CertificateDer::from(vec![7; 4]), vec![6; 5]);
-        Generation { number, stage, certificate, sealed_key, sealing_key: SealingKeyId([5; 8]), cross_cert }
+        CaGeneration { number, stage, certificate, sealed_key, sealing_key_id: SealingKeyId([5; 8]), cross_cert }
     }
 
     fn stages(record: &CaRecord) -> Vec<(u64, RotationStage)> {
@@ -275,7 +275,7 @@ mod tests {
         for number in 2..9 {
             let kept = record.encode_cross_certs();
             let next =
-                Generation { cross_cert: Some(bridge(number)), ..generation(number.into(), RotationStage::Next) };
+                CaGeneration { cross_cert: Some(bridge(number)), ..generation(number.into(), RotationStage::Next) };
             record = record
                 .with_next(next)
                 .unwrap()

@@ -13,8 +13,8 @@ fn subject(node_id: u64, name: &str) -> Subject {
     Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), extra_host_names: Vec::new() }
 }
 
-fn term(lifetime: Duration) -> IssuePeriod {
-    IssuePeriod { now_ms: NOW_MS, lifetime }
+fn term(lifetime: Duration) -> IssueTimeAndLifetime {
+    IssueTimeAndLifetime { now_ms: NOW_MS, lifetime }
 }
 
 /// Returns whether webpki accepts this chain as a client's, with these CAs and at this time.
@@ -51,7 +51,7 @@ fn a_certificate_names_its_member_and_is_trusted_only_while_valid() {
 }
 
 #[test]
-fn nothing_but_the_key_is_taken_from_a_request() {
+fn an_issued_certificate_takes_only_the_public_key_from_the_csr() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let key = new_key().unwrap();
     let mut greedy = CertificateParams::new(vec!["bank.example".to_owned()]).unwrap();
@@ -86,7 +86,7 @@ fn a_sealed_ca_opens_only_with_its_key_and_cluster() {
     let (key, other) = (SealingKey::create().unwrap(), SealingKey::create().unwrap());
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let generation = ca.seal(CLUSTER, (1, RotationStage::Active), &key, None).unwrap();
-    assert_eq!(generation.sealing_key, key.id());
+    assert_eq!(generation.sealing_key_id, key.id());
     let secret = ca.issuer.key().serialized_der();
     assert!(!generation.sealed_key.windows(16).any(|window| secret.windows(16).any(|part| part == window)));
     let again = Ca::unseal(CLUSTER, &generation, &key).unwrap();
@@ -95,12 +95,12 @@ fn a_sealed_ca_opens_only_with_its_key_and_cluster() {
     assert!(matches!(Ca::unseal(CLUSTER, &generation, &other), Err(CaError::Sealing(_))));
     assert!(matches!(Ca::unseal([8; 16], &generation, &key), Err(CaError::Sealing(_))));
     let another = Ca::create(CLUSTER, NOW_MS).unwrap();
-    let swapped = Generation { certificate: another.certificate().clone(), ..generation };
+    let swapped = CaGeneration { certificate: another.certificate().clone(), ..generation };
     assert!(matches!(Ca::unseal(CLUSTER, &swapped, &key), Err(CaError::Sealing(_))));
 }
 
 #[test]
-fn a_bridge_leads_from_the_old_ca_to_certificates_of_the_new() {
+fn a_cross_certificate_makes_certificates_of_the_new_ca_valid_under_the_old_ca() {
     let key = SealingKey::create().unwrap();
     let (old, new) = (Ca::create(CLUSTER, NOW_MS).unwrap(), Ca::create(CLUSTER, NOW_MS).unwrap());
     let bridge = new.seal(CLUSTER, (2, RotationStage::Next), &key, Some(&old)).unwrap().cross_cert.unwrap();
@@ -123,13 +123,14 @@ fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
 }
 
 #[test]
-fn a_ca_signs_nothing_that_outlives_it_nor_after_its_end() {
+fn a_ca_issues_no_certificate_that_outlives_it_and_none_after_it_expires() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     let end_ms = CertInfo::parse(ca.certificate()).unwrap().validity.not_after_ms;
     let csr = new_csr().unwrap().1;
-    let last = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms - 60_000, lifetime: DAY }).unwrap();
+    let last =
+        ca.issue(&csr, &subject(1, "n1"), IssueTimeAndLifetime { now_ms: end_ms - 60_000, lifetime: DAY }).unwrap();
     assert_eq!(CertInfo::parse(&last).unwrap().validity.not_after_ms, end_ms);
-    let late = ca.issue(&csr, &subject(1, "n1"), IssuePeriod { now_ms: end_ms, lifetime: DAY });
+    let late = ca.issue(&csr, &subject(1, "n1"), IssueTimeAndLifetime { now_ms: end_ms, lifetime: DAY });
     assert!(matches!(late, Err(CaError::Expired { .. })));
     for name in ["", "a/b", "ä", &"x".repeat(64)] {
         assert!(matches!(ca.issue(&csr, &subject(1, name), term(DAY)), Err(CaError::InvalidName { .. })), "{name}");

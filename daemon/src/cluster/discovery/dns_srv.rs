@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn priorities_are_kept_whatever_the_weights() {
+    fn srv_records_are_ordered_by_priority_regardless_of_weight() {
         let table: [(&[Srv], &[&str]); 4] = [
             (&[], &[""]),
             (&[srv(20, 900, "c"), srv(10, 0, "b"), srv(5, 1, "a")], &["a b c"]),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_weights_of_zero_do_not_starve_the_rest() {
+    fn srv_records_that_all_have_weight_zero_are_returned_in_a_fixed_order() {
         let found = count_random_orderings(&[srv(1, 0, "a"), srv(1, 0, "b")]);
         // With a sum of 0 the order is fixed, and both records are present.
         assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), ["a b"]);

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_holds_for_its_ttl_within_bounds() {
+    fn a_discovery_result_is_cached_for_its_ttl_within_bounds() {
         let table = [
             (response(&["a:1"], 60, &[]), 60_000),
             (response(&["a:1"], 0, &[]), 1_000),

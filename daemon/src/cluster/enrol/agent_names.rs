@@ -20,7 +20,7 @@ const REFUSED_HOSTS_MAX: usize = 1_000;
 
 /// A host that wants to join.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Applicant<'a> {
+pub(super) struct NameRequest<'a> {
     pub(super) name: &'a str,
     /// SHA-256 of its public key.
     pub(super) spki_sha256: &'a [u8; 32],
@@ -28,7 +28,7 @@ pub(super) struct Applicant<'a> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(super) enum NameDecision {
     Granted,
     /// The host replaces a critical host of clients, which has to be deregistered with its services.
     ReplacesExternalHost,
@@ -52,7 +52,7 @@ struct RefusedHost {
     /// The time of the first refusal.
     first_refused_at: Timestamp,
     /// Whether the other host was heard after that, so that there are two hosts with this name.
-    is_duplicate: bool,
+    is_name_holder_alive: bool,
 }
 
 impl AgentNameArbiter {
@@ -60,12 +60,12 @@ impl AgentNameArbiter {
         AgentNameArbiter { liveness, clock, refused: Mutex::default() }
     }
 
-    pub(super) fn decide(&self, consensus: &Consensus, host: Applicant<'_>) -> Result<Decision, StateError> {
+    pub(super) fn decide(&self, consensus: &Consensus, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
         let (view, name) = (consensus.state().view()?, host.name);
         match ClusterHost::find(consensus, &view, name)? {
-            Some(ClusterHost::Member) => {
-                Ok(Decision::Refused(format!("a member of the cluster is named {name:?}; give this host another name")))
-            }
+            Some(ClusterHost::Member) => Ok(NameDecision::Refused(format!(
+                "a member of the cluster is named {name:?}; give this host another name"
+            ))),
             Some(ClusterHost::Agent) => self.decide_agent_takeover(&view, host),
             None => decide_external_takeover(&view, host),
         }
@@ -73,19 +73,19 @@ impl AgentNameArbiter {
 
     /// A host may replace a silent one. If both were alive at the same time, they are two hosts with one name, and only an operator decides
     /// which one has it.
-    fn decide_agent_takeover(&self, view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
-        let Applicant { name, spki_sha256, .. } = host;
+    fn decide_agent_takeover(&self, view: &View, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
+        let NameRequest { name, spki_sha256, .. } = host;
         if view.agent_host(name)?.is_some_and(|known| known.value.spki_hash == *spki_sha256) {
-            return Ok(Decision::Granted);
+            return Ok(NameDecision::Granted);
         }
         let is_alive = !is_critical(view, name)?;
         let silence = self.liveness.time_since_heard(name).unwrap_or(Duration::MAX);
         if lock(&self.refused).may_replace(host, is_alive, silence, self.clock.now()) {
-            return Ok(Decision::Granted);
+            return Ok(NameDecision::Granted);
         }
         let state =
             if is_alive { "is running" } else { "was running when this one asked first, and may be restarting" };
-        Ok(Decision::Refused(format!(
+        Ok(NameDecision::Refused(format!(
             "a host named {name:?} {state}; change the host name of this one, or set node.name, and restart it. If it \
              replaces that one, remove that one with `konsulctl cluster remove {name}`"
         )))
@@ -94,39 +94,40 @@ impl AgentNameArbiter {
 
 impl RefusedHosts {
     /// Returns whether a host may replace the one with its name, and notes a refusal while that one is alive.
-    fn may_replace(&mut self, host: Applicant<'_>, is_alive: bool, silence: Duration, now: Timestamp) -> bool {
+    fn may_replace(&mut self, host: NameRequest<'_>, is_alive: bool, silence: Duration, now: Timestamp) -> bool {
         let key = (host.name.to_ascii_lowercase(), *host.spki_sha256);
         let Some(known) = self.0.get_mut(&key) else {
             if is_alive {
                 if self.0.len() >= REFUSED_HOSTS_MAX {
                     self.0.clear();
                 }
-                self.0.insert(key, RefusedHost { first_refused_at: now, is_duplicate: false });
+                self.0.insert(key, RefusedHost { first_refused_at: now, is_name_holder_alive: false });
             }
             return !is_alive;
         };
-        if !known.is_duplicate && now.since(known.first_refused_at) >= silence.saturating_add(HEARTBEAT_LAG_MAX) {
-            let Applicant { name, address: from, .. } = host;
+        if !known.is_name_holder_alive && now.since(known.first_refused_at) >= silence.saturating_add(HEARTBEAT_LAG_MAX)
+        {
+            let NameRequest { name, address: from, .. } = host;
             tracing::warn!(host = name, %from, "a second host with the name of an agent wants to join, and is refused");
-            known.is_duplicate = true;
+            known.is_name_holder_alive = true;
         }
-        !is_alive && !known.is_duplicate && silence >= NAME_TAKEOVER_DELAY
+        !is_alive && !known.is_name_holder_alive && silence >= NAME_TAKEOVER_DELAY
     }
 }
 
 /// A host may take over the entry that clients registered for it. It may replace a critical one, without its services.
-fn decide_external_takeover(view: &View, host: Applicant<'_>) -> Result<Decision, StateError> {
-    let Applicant { name, address: from, .. } = host;
-    let Some(known) = view.node(name)? else { return Ok(Decision::Granted) };
+fn decide_external_takeover(view: &View, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
+    let NameRequest { name, address: from, .. } = host;
+    let Some(known) = view.node(name)? else { return Ok(NameDecision::Granted) };
     let tagged = known.value.tagged_addresses.iter().flatten().map(|(_, address)| *address);
     let has_address = |address: &str| address.parse() == Ok(from.to_canonical());
     if std::iter::once(known.value.address).chain(tagged).any(has_address) {
-        return Ok(Decision::Granted);
+        return Ok(NameDecision::Granted);
     }
     if is_critical(view, name)? {
-        return Ok(Decision::ReplacesExternalHost);
+        return Ok(NameDecision::ReplacesExternalHost);
     }
-    Ok(Decision::Refused(format!(
+    Ok(NameDecision::Refused(format!(
         "clients registered another host named {name:?}, with the address {}; change the host name of this one, or set \
          node.name, and restart it. If it is the same host, remove that entry with `konsulctl nodes remove {name}`",
         known.value.address
@@ -143,16 +144,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_replaces_a_dead_namesake_but_not_a_concurrent_one() {
+    fn an_agent_may_take_the_name_of_a_dead_host_unless_both_were_running_at_the_same_time() {
         let at = |seconds| Timestamp::from_start(Duration::from_secs(seconds));
-        let host = Applicant { name: "Web7", spki_sha256: &[7; 32], address: IpAddr::from([10, 0, 0, 7]) };
+        let host = NameRequest { name: "Web7", spki_sha256: &[7; 32], address: IpAddr::from([10, 0, 0, 7]) };
         // The second in which the first host was heard last, the present one, and whether the second host may replace it then.
         for (heard, now, expected) in [(100, 120, false), (100, 130, true), (103, 140, true), (110, 140, false)] {
             let mut refused = RefusedHosts::default();
             let silence = Duration::from_secs(now - heard);
             assert!(!refused.may_replace(host, true, Duration::ZERO, at(100)), "the first host is alive");
             assert_eq!(refused.may_replace(host, false, silence, at(now)), expected, "{heard} {now}");
-            let newcomer = Applicant { spki_sha256: &[8; 32], ..host };
+            let newcomer = NameRequest { spki_sha256: &[8; 32], ..host };
             assert!(refused.may_replace(newcomer, false, silence, at(now)), "it was never refused");
         }
     }

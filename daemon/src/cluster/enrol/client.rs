@@ -1,10 +1,10 @@
 //! Joins a cluster with a token: proves the token's secret, and trusts only a node that the token identifies.
 
-use super::message::{EnrolRequest, EnrolResponse, Envelope, JoinGrant, RefusalCode};
+use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
-use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
@@ -21,7 +21,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_REDIRECTS_MAX: usize = 3;
 
 /// The node that wants to join.
-pub struct Applicant {
+pub struct JoiningNode {
     pub name: String,
     /// Address of its peer listener, `host:port`.
     pub rpc_address: String,
@@ -40,7 +40,7 @@ pub struct Applicant {
 /// The verified response of a node.
 pub enum JoinOutcome {
     /// This node is a member.
-    Admitted(Box<Admitted>),
+    Admitted(Box<GrantedMembership>),
     /// The cluster knows this host, and serves its agent.
     AgentAdmitted {
         cluster_id: [u8; 16],
@@ -57,7 +57,7 @@ pub enum JoinOutcome {
 }
 
 /// The new membership of this node.
-pub struct Admitted {
+pub struct GrantedMembership {
     pub cluster_id: [u8; 16],
     pub epoch: u32,
     pub node_id: u64,
@@ -87,7 +87,7 @@ pub enum JoinCallError {
     InvalidCertChain { address: SocketAddr, source: rustls::Error },
 }
 
-impl Applicant {
+impl JoiningNode {
     fn enrol_request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
         let csr = ca::csr_for(&self.key).map_err(JoinCallError::CreateCsr)?;
         let (name, rpc_address, http_url) = (self.name.clone(), self.rpc_address.clone(), self.http_url.clone());
@@ -107,7 +107,7 @@ impl Applicant {
 }
 
 /// Sends a request to join to the node at `address`, and then to the leader that it names.
-pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
+pub async fn join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
     for _ in 1..LEADER_REDIRECTS_MAX {
         match request_join(token, &address, me).await? {
@@ -119,7 +119,7 @@ pub async fn join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOu
 }
 
 /// Sends a request to join to the node at `address`.
-pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Result<JoinOutcome, JoinCallError> {
+pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
     let body = me.enrol_request(token)?.encode();
     let trust = match token.purpose() {
         Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } => JoinTrust::Pinned(ca_pin),
@@ -127,13 +127,13 @@ pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Resul
     };
     let request = |tls_keying_material: &[u8; 32]| {
         let proof = sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
-        Envelope { body: &body, proof: Some(proof) }.encode()
+        TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
     };
     let enrolled = peer::enrol(address, &trust, request, JOIN_TIMEOUT).await;
     let enrolled = enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
     let address = enrolled.address;
     let malformed = |source| JoinCallError::Malformed { address, source };
-    let envelope = Envelope::decode(&enrolled.payload).map_err(malformed)?;
+    let envelope = TokenProofEnvelope::decode(&enrolled.payload).map_err(malformed)?;
     let response = EnrolResponse::decode(envelope.body).map_err(malformed)?;
     let proven = match trust {
         JoinTrust::Pinned(_) => true,
@@ -163,7 +163,7 @@ pub async fn request_join(token: &Token, address: &str, me: &Applicant) -> Resul
 fn verify_grant(
     granted: JoinGrant,
     trust: &JoinTrust,
-    me: &Applicant,
+    me: &JoiningNode,
     address: SocketAddr,
 ) -> Result<JoinOutcome, JoinCallError> {
     let JoinGrant {
@@ -196,7 +196,7 @@ fn verify_grant(
         .map_err(|source| JoinCallError::InvalidCertChain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
     let tls_credentials = TlsCredentials { chain, key, roots, cross_signed };
-    Ok(JoinOutcome::Admitted(Box::new(Admitted {
+    Ok(JoinOutcome::Admitted(Box::new(GrantedMembership {
         cluster_id,
         epoch,
         node_id,

@@ -10,7 +10,7 @@
 
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
-use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{PROOF_BYTES, ProofBinding, SignerRole, verify_proof};
 use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{
@@ -22,19 +22,19 @@ const WIRE_VERSION: u8 = 1;
 
 /// A body with a proof that a node which holds the token sent it on this connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Envelope<'a> {
+pub struct TokenProofEnvelope<'a> {
     pub body: &'a [u8],
     pub proof: Option<[u8; PROOF_BYTES]>,
 }
 
-fields!(Envelope<'a> { body, proof });
+fields!(TokenProofEnvelope<'a> { body, proof });
 
-impl<'a> Envelope<'a> {
+impl<'a> TokenProofEnvelope<'a> {
     pub fn encode(&self) -> Vec<u8> {
         encode_versioned(WIRE_VERSION, self)
     }
 
-    pub fn decode(bytes: &'a [u8]) -> Result<Envelope<'a>, DecodeError> {
+    pub fn decode(bytes: &'a [u8]) -> Result<TokenProofEnvelope<'a>, DecodeError> {
         decode_versioned(WIRE_VERSION, "enrolment", bytes)
     }
 
@@ -218,7 +218,7 @@ fields!(JoinGrant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::take_over::LastRetainedEntry;
+    use crate::cluster::quorum_loss_recovery::LastRetainedEntry;
     use proptest::prelude::*;
     use rustls::pki_types::CertificateDer;
 
@@ -270,8 +270,8 @@ mod tests {
     fn messages_round_trip() {
         let body = request().encode();
         for proof in [None, Some([5; PROOF_BYTES])] {
-            let envelope = Envelope { body: &body, proof };
-            assert_eq!(Envelope::decode(&envelope.encode()), Ok(envelope));
+            let envelope = TokenProofEnvelope { body: &body, proof };
+            assert_eq!(TokenProofEnvelope::decode(&envelope.encode()), Ok(envelope));
         }
         assert_eq!(EnrolRequest::decode(&body), Ok(request()));
         for response in responses() {
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(request().encode(), [body.as_slice(), &[1, 2]].concat());
         let length = u8::try_from(body.len()).unwrap();
         let envelope = [&[1, length], body.as_slice(), &[1], &[5; PROOF_BYTES]].concat();
-        assert_eq!(Envelope { body, proof: Some([5; PROOF_BYTES]) }.encode(), envelope);
+        assert_eq!(TokenProofEnvelope { body, proof: Some([5; PROOF_BYTES]) }.encode(), envelope);
         let granted =
             [&[1], [7; 16].as_slice(), &[3, 9, 2, 1, 2, 1, 1, 2, 2, 2, 2, 2, 3, 3, 1, 2, 4, 4, 1, 3], b"h:1"].concat();
         assert_eq!(responses()[0].encode(), [granted.as_slice(), &[3]].concat());
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_datacenter_follows_the_bytes_that_older_versions_read() {
+    fn the_datacenter_is_encoded_after_the_fields_that_older_versions_read() {
         let datacenter = ReportedDatacenter(Some("eu1".to_owned()));
         let named = EnrolRequest { datacenter: datacenter.clone(), ..request() };
         assert_eq!(named.encode(), [request().encode().as_slice(), b"\x03eu1"].concat());
@@ -333,16 +333,16 @@ mod tests {
     proptest! {
         #[test]
         fn random_bytes_are_an_error_never_a_panic(bytes: Vec<u8>) {
-            let _ = (Envelope::decode(&bytes), EnrolRequest::decode(&bytes), EnrolResponse::decode(&bytes));
+            let _ = (TokenProofEnvelope::decode(&bytes), EnrolRequest::decode(&bytes), EnrolResponse::decode(&bytes));
         }
     }
 
     #[test]
     fn mangled_messages_are_refused_without_a_panic() {
         let body = request().encode();
-        let envelope = Envelope { body: &body, proof: Some([5; PROOF_BYTES]) }.encode();
+        let envelope = TokenProofEnvelope { body: &body, proof: Some([5; PROOF_BYTES]) }.encode();
         crate::mangled::fuzz(&[body, envelope], |bytes| {
-            let _ = (Envelope::decode(bytes), EnrolRequest::decode(bytes));
+            let _ = (TokenProofEnvelope::decode(bytes), EnrolRequest::decode(bytes));
         });
         let samples: Vec<Vec<u8>> = responses().iter().map(EnrolResponse::encode).collect();
         crate::mangled::fuzz(&samples, |bytes| drop(EnrolResponse::decode(bytes)));

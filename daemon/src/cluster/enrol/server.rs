@@ -4,17 +4,17 @@
 //! Before the proof, a client learns nothing: the refusal is the same for an unknown token and a wrong secret. After it, every
 //! refusal contains the reason.
 
-use super::agent_names::{self, AgentNameArbiter, Decision};
-use super::message::{EnrolRequest, EnrolResponse, Envelope, JoinGrant, RefusalCode};
+use super::agent_names::{self, AgentNameArbiter, NameDecision};
+use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::FoundingPromise;
 use crate::cluster::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
-use crate::cluster::ca::ProvenKey;
+use crate::cluster::ca::VerifiedCsrKey;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::take_over::ReportedRetainedEntry;
+use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
@@ -60,34 +60,34 @@ pub struct Enroller {
 }
 
 /// A refusal, with the parts for the client and for the audit.
-struct Denied {
+struct JoinDenial {
     code: RefusalCode,
     why: String,
     audit_reason: JoinRefusalReason,
 }
 
 /// The reason why a request was not granted.
-enum NotGranted {
-    Denied(Denied),
+enum GrantFailure {
+    Denied(JoinDenial),
     NotLeader,
 }
 
-impl From<Denied> for NotGranted {
-    fn from(denied: Denied) -> NotGranted {
-        NotGranted::Denied(denied)
+impl From<JoinDenial> for GrantFailure {
+    fn from(denied: JoinDenial) -> GrantFailure {
+        GrantFailure::Denied(denied)
     }
 }
 
-fn denied(code: RefusalCode, audit_reason: JoinRefusalReason, why: impl Into<String>) -> Denied {
-    Denied { code, why: why.into(), audit_reason }
+fn denied(code: RefusalCode, audit_reason: JoinRefusalReason, why: impl Into<String>) -> JoinDenial {
+    JoinDenial { code, why: why.into(), audit_reason }
 }
 
-fn try_later(why: impl Into<String>) -> Denied {
+fn try_later(why: impl Into<String>) -> JoinDenial {
     denied(RefusalCode::TryLater, JoinRefusalReason::NodeIdNotAllowed, why)
 }
 
 /// Returns the refusal for an unknown token, which is the same as that for an invalid proof.
-fn invalid_token_denial(audited: JoinRefusalReason) -> Denied {
+fn invalid_token_denial(audited: JoinRefusalReason) -> JoinDenial {
     let why = "this cluster does not know the token, or it was damaged on the way; copy it again, or create one with \
                `konsulctl cluster generate-token`";
     denied(RefusalCode::InvalidToken, audited, why)
@@ -133,7 +133,7 @@ impl Enroller {
         &self,
         from: SocketAddr,
         exporter: &[u8; 32],
-        envelope: &Envelope<'_>,
+        envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
     ) -> EnrolResponse {
         let token = token_id(request);
@@ -143,13 +143,13 @@ impl Enroller {
                 self.deps.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
                 EnrolResponse::Granted(granted)
             }
-            Err(NotGranted::NotLeader) => {
+            Err(GrantFailure::NotLeader) => {
                 let leader = self.deps.consensus.leader();
                 EnrolResponse::NotLeader {
                     leader_address: leader.map(|leader| leader.info.peer_address).unwrap_or_default(),
                 }
             }
-            Err(NotGranted::Denied(Denied { code, why, audit_reason })) => {
+            Err(GrantFailure::Denied(JoinDenial { code, why, audit_reason })) => {
                 self.deps.audit.join_refused(&from.ip().to_string(), &request.name, token, audit_reason);
                 EnrolResponse::Refused { code, why }
             }
@@ -160,12 +160,12 @@ impl Enroller {
         &self,
         from: SocketAddr,
         exporter: &[u8; 32],
-        envelope: &Envelope<'_>,
+        envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
-    ) -> Result<JoinGrant, NotGranted> {
+    ) -> Result<JoinGrant, GrantFailure> {
         let consensus = &self.deps.consensus;
         if !consensus.leader_contact().is_leader {
-            return Err(NotGranted::NotLeader);
+            return Err(GrantFailure::NotLeader);
         }
         let Some(ca) = &self.deps.ca else {
             let why = "this cluster has no certificate authority of its own: configure a certificate from the \
@@ -173,7 +173,7 @@ impl Enroller {
             return Err(denied(RefusalCode::NoCa, JoinRefusalReason::NodeIdNotAllowed, why).into());
         };
         let token = self.verify_token_proof(exporter, envelope, request).await?;
-        let key = ProvenKey::of_csr(&request.csr);
+        let key = VerifiedCsrKey::of_csr(&request.csr);
         let key =
             key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
@@ -201,7 +201,7 @@ impl Enroller {
     }
 
     /// Returns the response for an admitted node.
-    fn build_grant(&self, node_id: u64, role: JoinRole, certificates: SignedChain) -> Result<JoinGrant, Denied> {
+    fn build_grant(&self, node_id: u64, role: JoinRole, certificates: SignedChain) -> Result<JoinGrant, JoinDenial> {
         let consensus = &self.deps.consensus;
         let member_addresses =
             consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
@@ -229,9 +229,9 @@ impl Enroller {
     async fn verify_token_proof(
         &self,
         exporter: &[u8; 32],
-        envelope: &Envelope<'_>,
+        envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
-    ) -> Result<JoinToken, NotGranted> {
+    ) -> Result<JoinToken, GrantFailure> {
         let consensus = &self.deps.consensus;
         // This node first applies what earlier leaders wrote, so that no existing token is reported as unknown.
         let permit = consensus.permit(Consistency::Leader).await.map_err(|error| try_later(chain(&error)))?;
@@ -246,7 +246,7 @@ impl Enroller {
         Ok(token)
     }
 
-    fn check_name(&self, request: &EnrolRequest) -> Result<(), Denied> {
+    fn check_name(&self, request: &EnrolRequest) -> Result<(), JoinDenial> {
         let name = &request.name;
         if !is_node_name(name) {
             let why = format!("{name:?} is not a valid node name, which has 1 to 63 letters, digits, '-', '_' and '.'");
@@ -256,7 +256,7 @@ impl Enroller {
     }
 
     /// Checks whether a new member may have this name. It may replace a member that is silent.
-    fn check_member_name_free(&self, name: &str) -> Result<(), Denied> {
+    fn check_member_name_free(&self, name: &str) -> Result<(), JoinDenial> {
         let refused =
             |why: String| Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
         let alive = |member: &MemberStatus| {
@@ -285,15 +285,15 @@ impl Enroller {
         from: SocketAddr,
         request: &EnrolRequest,
         spki: [u8; 32],
-    ) -> Result<JoinGrant, NotGranted> {
+    ) -> Result<JoinGrant, GrantFailure> {
         let (consensus, name) = (&self.deps.consensus, request.name.as_str());
-        let host = agent_names::Applicant { name, spki_sha256: &spki, address: from.ip() };
+        let host = agent_names::NameRequest { name, spki_sha256: &spki, address: from.ip() };
         let decision = self.agent_names.decide(consensus, host).map_err(|error| try_later(chain(&error)))?;
-        if let Decision::Refused(why) = decision {
+        if let NameDecision::Refused(why) = decision {
             return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki).await?;
-        if decision == Decision::ReplacesExternalHost {
+        if decision == NameDecision::ReplacesExternalHost {
             let former = CatalogWrite::Deregister(Deregistration { node: name, service_id: "", check_id: "" });
             consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
         }
@@ -301,7 +301,7 @@ impl Enroller {
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
-    fn check_versions(&self, request: &EnrolRequest) -> Result<(), Denied> {
+    fn check_versions(&self, request: &EnrolRequest) -> Result<(), JoinDenial> {
         let version = self.deps.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
         match request.versions.incompatibility_reason(version) {
             None => Ok(()),
@@ -314,7 +314,7 @@ impl Enroller {
         from: SocketAddr,
         request: &EnrolRequest,
         spki_hash: [u8; 32],
-    ) -> Result<JoinRole, NotGranted> {
+    ) -> Result<JoinRole, GrantFailure> {
         let (id, name) = (request.token_id, request.name.as_str());
         let address = format_origin(&from.ip().to_string(), &self.deps.consensus.identity().name);
         let now_ms = self.deps.clock.wall().as_millis();
@@ -334,20 +334,20 @@ impl Enroller {
         same.next().map(|member| member.peer.id)
     }
 
-    async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, NotGranted> {
+    async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, GrantFailure> {
         check_peer_reachable(&request.rpc_address).await?;
         let (name, peer_address, http_url) =
             (request.name.clone(), request.rpc_address.clone(), request.http_url.clone());
         match self.deps.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
             Ok(node_id) => Ok(node_id),
-            Err(AdmitError::NotLeader) => Err(NotGranted::NotLeader),
+            Err(AdmitError::NotLeader) => Err(GrantFailure::NotLeader),
             Err(error) => Err(try_later(chain(&error)).into()),
         }
     }
 }
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
-async fn check_peer_reachable(rpc: &str) -> Result<(), Denied> {
+async fn check_peer_reachable(rpc: &str) -> Result<(), JoinDenial> {
     let cause = match timeout(CONNECT_TIMEOUT, TcpStream::connect(rpc)).await {
         Ok(Ok(_connected)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
@@ -360,7 +360,7 @@ async fn check_peer_reachable(rpc: &str) -> Result<(), Denied> {
     Err(denied(RefusalCode::PeerPortUnreachable, JoinRefusalReason::NodeIdNotAllowed, why))
 }
 
-fn unusable_token_denial(refusal: JoinTokenRefusal) -> Denied {
+fn unusable_token_denial(refusal: JoinTokenRefusal) -> JoinDenial {
     denied(RefusalCode::TokenNoLongerValid, JoinRefusalReason::Token(refusal), refusal.to_string())
 }
 
@@ -369,8 +369,8 @@ fn token_id(request: &EnrolRequest) -> Option<TokenId> {
     TokenId::parse(std::str::from_utf8(&request.token_id).ok()?)
 }
 
-fn decode_request(request: &[u8]) -> Result<(Envelope<'_>, EnrolRequest), String> {
-    let envelope = Envelope::decode(request).map_err(|error| error.to_string())?;
+fn decode_request(request: &[u8]) -> Result<(TokenProofEnvelope<'_>, EnrolRequest), String> {
+    let envelope = TokenProofEnvelope::decode(request).map_err(|error| error.to_string())?;
     let request = EnrolRequest::decode(envelope.body).map_err(|error| error.to_string())?;
     Ok((envelope, request))
 }
@@ -381,7 +381,7 @@ fn encode_response(response: &EnrolResponse, token: Option<&Token>, tls_keying_m
     let proof = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
     let proof = proof
         .map(|token| sign_proof(token, SignerRole::Responder, ProofBinding { tls_keying_material, request: &body }));
-    Envelope { body: &body, proof }.encode()
+    TokenProofEnvelope { body: &body, proof }.encode()
 }
 
 /// Answers a request while this node is not a member itself. Nodes with the same bootstrap token agree in this way on which of them forms

@@ -2,7 +2,7 @@
 
 use super::certificate_files::CertificateFiles;
 use super::cluster_ca::ClusterCa;
-use super::join_setup::JoinSetup;
+use super::join_setup::JoinPrerequisites;
 use crate::clock::Clock;
 use crate::cluster::ca::lifetime_of;
 use crate::peer::{Encryption, Pool};
@@ -19,7 +19,7 @@ pub struct CertificateStatus {
     /// The certificate files, if the operator provides them.
     pub cert_files: Option<CertificateFiles>,
     /// The setup for other nodes to join, if this node lacked it when it started.
-    pub join_setup: Option<JoinSetup>,
+    pub join_prerequisites: Option<JoinPrerequisites>,
     pub pool: Pool,
     pub clock: Clock,
 }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_is_not_valid_is_named_with_its_date_and_the_clock() {
+    fn the_message_for_an_expired_or_not_yet_valid_certificate_gives_its_date_and_the_current_time() {
         let validity = Validity { not_before_ms: 1_800_000_000_000, not_after_ms: 1_800_100_000_000 };
         let reported = |now_ms| why_not_valid_now(validity, now_ms, "renew it");
         assert_eq!(reported(1_800_000_000_000), None);

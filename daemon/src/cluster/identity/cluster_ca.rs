@@ -5,12 +5,12 @@
 //! sealing key if it is a member.
 
 use super::files::{IdentityError, IdentityFiles};
-use super::message::{MemberRequest, MemberResponse, RotationBlocker, SignedChain, TrustState};
+use super::message::{CaRequest, CaResponse, RotationBlocker, SignedChain, TrustState};
 use super::new_ca::{CreateCaError, NewCa, generate};
 use crate::clock::Clock;
 use crate::cluster::ca::{
-    CA_RECORD_KEY, CROSS_CERTS_KEY, Ca, CaError, CaRecord, Generation, IssuePeriod, RotationError, RotationStage,
-    SealingError, SealingKey, SealingKeyId, SealingKeys, Subject,
+    CA_RECORD_KEY, CROSS_CERTS_KEY, Ca, CaError, CaGeneration, CaRecord, IssueTimeAndLifetime, RotationError,
+    RotationStage, SealingError, SealingKey, SealingKeyId, SealingKeys, Subject,
 };
 use crate::raft::{Consensus, MemberCallError, MemberRequestHandler, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
@@ -186,10 +186,10 @@ impl ClusterCa {
         let StoredCa { record, .. } = self.read_record()?.ok_or(ClusterCaError::NoCa)?;
         let ca = self.unseal_cached(record.active())?;
         let member = MemberId { cluster_id: self.cluster_id(), node_id };
-        let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
+        let term = IssueTimeAndLifetime { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         // Nothing is known yet about a node that is about to become a member. It will request another certificate.
         let extra_host_names =
-            self.inner.consensus.member(node_id).map(|peer| hosts_of(&peer.info)).unwrap_or_default();
+            self.inner.consensus.member(node_id).map(|peer| host_names_of(&peer.info)).unwrap_or_default();
         let certificate = ca.issue(csr, &Subject { member, name: name.to_owned(), extra_host_names }, term)?;
         tracing::info!(node = node_id, name, authority = record.active().number, "certificate signed");
         Ok(SignedChain { chain: vec![certificate], roots: record.roots(), cross_certs: record.cross_cert_chain() })
@@ -199,7 +199,7 @@ impl ClusterCa {
         self.inner.consensus.identity().cluster_id
     }
 
-    fn unseal_cached(&self, generation: &Generation) -> Result<Arc<Ca>, ClusterCaError> {
+    fn unseal_cached(&self, generation: &CaGeneration) -> Result<Arc<Ca>, ClusterCaError> {
         let print = fingerprint(&generation.certificate);
         if let Some((kept, ca)) = lock(&self.inner.unsealed_ca).as_ref()
             && *kept == print
@@ -211,8 +211,8 @@ impl ClusterCa {
         Ok(ca)
     }
 
-    fn unseal(&self, generation: &Generation) -> Result<Ca, ClusterCaError> {
-        Ok(Ca::unseal(self.cluster_id(), generation, &self.sealing_key(generation.sealing_key)?)?)
+    fn unseal(&self, generation: &CaGeneration) -> Result<Ca, ClusterCaError> {
+        Ok(Ca::unseal(self.cluster_id(), generation, &self.sealing_key(generation.sealing_key_id)?)?)
     }
 
     /// Returns the sealing key with this id.
@@ -227,7 +227,7 @@ impl ClusterCa {
     /// Returns the sealing keys that the record or sealed secrets need, and that this node lacks.
     pub(super) fn missing_sealing_keys(&self, record: &CaRecord, of_secrets: Vec<SealingKeyId>) -> Vec<SealingKeyId> {
         let generations = record.generations().iter().filter(|generation| generation.stage != RotationStage::Retiring);
-        let mut needed: Vec<_> = generations.map(|generation| generation.sealing_key).chain(of_secrets).collect();
+        let mut needed: Vec<_> = generations.map(|generation| generation.sealing_key_id).chain(of_secrets).collect();
         needed.sort_unstable();
         needed.dedup();
         let keys = lock(&self.inner.keys);
@@ -256,64 +256,64 @@ impl ClusterCa {
             issuer_key_id: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
             not_after_ms: own.map_or(0, |facts| facts.validity.not_after_ms),
             root_fingerprints: self.inner.tls.roots().iter().map(fingerprint).collect(),
-            sealing_keys: keys.ids(),
+            sealing_key_ids: keys.ids(),
         }
     }
 
     /// Sends a request to one member, or handles it here if that is this node.
-    pub(super) async fn call(&self, peer: &Peer, request: &MemberRequest) -> Result<MemberResponse, ClusterCaError> {
+    pub(super) async fn call(&self, peer: &Peer, request: &CaRequest) -> Result<CaResponse, ClusterCaError> {
         if peer.id == self.inner.consensus.identity().node_id {
             let myself = RequestingMember { node_id: peer.id, name: peer.info.name.clone(), is_id_certified: true };
             return Ok(self.serve(&myself, request.clone()).await);
         }
         let response = self.inner.consensus.call_member(peer, &request.encode(), REQUEST_TIMEOUT).await?;
-        let response = MemberResponse::decode(&response);
+        let response = CaResponse::decode(&response);
         response.map_err(|_| ClusterCaError::BadResponse { name: peer.info.name.clone() })
     }
 
     /// Sends a request to the leader.
-    pub(super) async fn call_leader(&self, request: &MemberRequest) -> Result<MemberResponse, ClusterCaError> {
+    pub(super) async fn call_leader(&self, request: &CaRequest) -> Result<CaResponse, ClusterCaError> {
         let leader = self.inner.consensus.leader().ok_or(ClusterCaError::NoLeader)?;
         match self.call(&leader, request).await? {
-            MemberResponse::NotLeader => Err(ClusterCaError::NoLeader),
-            MemberResponse::Refused { why } => Err(ClusterCaError::Refused { why }),
+            CaResponse::NotLeader => Err(ClusterCaError::NoLeader),
+            CaResponse::Refused { why } => Err(ClusterCaError::Refused { why }),
             response => Ok(response),
         }
     }
 
-    async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberResponse {
+    async fn serve(&self, from: &RequestingMember, request: CaRequest) -> CaResponse {
         if !from.is_id_certified {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                        CA";
-            return MemberResponse::Refused { why: why.to_owned() };
+            return CaResponse::Refused { why: why.to_owned() };
         }
         match request {
-            MemberRequest::GetTrustState => MemberResponse::TrustState(self.trust_state()),
-            MemberRequest::GetSealingKey { id } => self.share_sealing_key(from, id),
-            MemberRequest::RenewCertificate { .. } | MemberRequest::RotateCa | MemberRequest::GetRotationProgress
+            CaRequest::GetTrustState => CaResponse::TrustState(self.trust_state()),
+            CaRequest::GetSealingKey { id } => self.share_sealing_key(from, id),
+            CaRequest::RenewCertificate { .. } | CaRequest::RotateCa | CaRequest::GetRotationProgress
                 if !self.inner.consensus.leader_contact().is_leader =>
             {
-                MemberResponse::NotLeader
+                CaResponse::NotLeader
             }
-            MemberRequest::RenewCertificate { csr } => match self.renew_member_certificate(from, &csr) {
-                Ok(signed) => MemberResponse::Signed(signed),
+            CaRequest::RenewCertificate { csr } => match self.renew_member_certificate(from, &csr) {
+                Ok(signed) => CaResponse::Signed(signed),
                 Err(error) => self.refusal_response(from, "renew", &error),
             },
-            MemberRequest::RotateCa => match self.begin_rotation().await {
-                Ok(ca_generation) => MemberResponse::RotationStarted { ca_generation },
+            CaRequest::RotateCa => match self.begin_rotation().await {
+                Ok(ca_generation) => CaResponse::RotationStarted { ca_generation },
                 Err(error) => self.refusal_response(from, "rotate", &error),
             },
-            MemberRequest::GetRotationProgress => {
-                MemberResponse::RotationProgress { blockers: lock(&self.inner.rotation_blockers).clone() }
+            CaRequest::GetRotationProgress => {
+                CaResponse::RotationProgress { blockers: lock(&self.inner.rotation_blockers).clone() }
             }
         }
     }
 
-    fn refusal_response(&self, from: &RequestingMember, what: &str, error: &ClusterCaError) -> MemberResponse {
+    fn refusal_response(&self, from: &RequestingMember, what: &str, error: &ClusterCaError) -> CaResponse {
         let why = chain(error);
         tracing::warn!(node = from.node_id, name = %from.name, what, %why, "a member's request to the certificate \
                                                                             authority failed");
-        MemberResponse::Refused { why }
+        CaResponse::Refused { why }
     }
 
     /// Signs a new certificate for the node id and name that the connection proved, if a member still has them.
@@ -327,25 +327,25 @@ impl ClusterCa {
     }
 
     /// Returns a sealing key, but only to a member.
-    fn share_sealing_key(&self, to: &RequestingMember, id: SealingKeyId) -> MemberResponse {
+    fn share_sealing_key(&self, to: &RequestingMember, id: SealingKeyId) -> CaResponse {
         if self.inner.consensus.member(to.node_id).is_none() {
-            return MemberResponse::Refused { why: "only members receive sealing keys".to_owned() };
+            return CaResponse::Refused { why: "only members receive sealing keys".to_owned() };
         }
         match lock(&self.inner.keys).find(id) {
             Some(key) => {
                 tracing::info!(key = %id, node = to.node_id, name = %to.name, "sent the sealing key to a member");
-                MemberResponse::SealingKey(key.clone())
+                CaResponse::SealingKey(key.clone())
             }
-            None => MemberResponse::Refused { why: format!("this node lacks sealing key {id} itself") },
+            None => CaResponse::Refused { why: format!("this node lacks sealing key {id} itself") },
         }
     }
 }
 
 impl MemberRequestHandler for ClusterCa {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
-        let response = match MemberRequest::decode(&request) {
+        let response = match CaRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
-            Err(error) => MemberResponse::Refused { why: error.to_string() },
+            Err(error) => CaResponse::Refused { why: error.to_string() },
         };
         Bytes::from(response.encode())
     }
@@ -368,7 +368,7 @@ impl ClusterCa {
         let identity = self.inner.consensus.identity();
         let member = MemberId { cluster_id: identity.cluster_id, node_id: identity.node_id };
         let first = Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() };
-        let term = IssuePeriod { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
+        let term = IssueTimeAndLifetime { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         let this = self.clone();
         let made = run_blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
         let NewCa { record, node_tls_credentials } = made?;
@@ -381,16 +381,16 @@ impl ClusterCa {
 
     /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.
     pub async fn request_rotation(&self) -> Result<u64, ClusterCaError> {
-        match self.call_leader(&MemberRequest::RotateCa).await? {
-            MemberResponse::RotationStarted { ca_generation } => Ok(ca_generation),
+        match self.call_leader(&CaRequest::RotateCa).await? {
+            CaResponse::RotationStarted { ca_generation } => Ok(ca_generation),
             _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
 
     /// Returns the members that a rotation waits for, as the leader knows them.
     pub async fn rotation_blockers(&self) -> Result<Vec<RotationBlocker>, ClusterCaError> {
-        match self.call_leader(&MemberRequest::GetRotationProgress).await? {
-            MemberResponse::RotationProgress { blockers } => Ok(blockers),
+        match self.call_leader(&CaRequest::GetRotationProgress).await? {
+            CaResponse::RotationProgress { blockers } => Ok(blockers),
             _other => Err(ClusterCaError::BadResponse { name: "the leader".to_owned() }),
         }
     }
@@ -451,7 +451,7 @@ impl ClusterCa {
 }
 
 /// Returns the hosts in a member's addresses, which clients use to reach it.
-pub(super) fn hosts_of(info: &NodeInfo) -> Vec<String> {
+pub(super) fn host_names_of(info: &NodeInfo) -> Vec<String> {
     let host = |address: &str| {
         let ca = address.split_once("://").map_or(address, |(_, rest)| rest).split('/').next()?;
         let host = ca.rsplit_once(':').map_or(ca, |(host, _)| host);

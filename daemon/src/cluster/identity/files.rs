@@ -219,7 +219,7 @@ pub fn encode_pem(label: &str, der: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ca::{Ca, IssuePeriod, SealingKey, Subject, new_csr};
+    use crate::cluster::ca::{Ca, IssueTimeAndLifetime, SealingKey, Subject, new_csr};
     use crate::tls::MemberId;
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
@@ -231,7 +231,7 @@ mod tests {
             name: "n1".to_owned(),
             extra_host_names: Vec::new(),
         };
-        let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
+        let term = IssueTimeAndLifetime { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let chain = vec![ca.issue(&csr, &subject, term).unwrap()];
         TlsCredentials { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
     }

@@ -7,7 +7,7 @@
 
 use super::cluster_ca::{ClusterCa, ClusterCaError};
 use super::files::IdentityFiles;
-use crate::cluster::local::{self, NoAdvertiseAddress};
+use crate::cluster::local_address::{self, NoAdvertiseAddress};
 use crate::durable::{self, DurableError};
 use crate::systemd::open_port;
 use std::io;
@@ -25,7 +25,7 @@ const ADDRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why other nodes cannot join yet.
 #[derive(Debug, thiserror::Error)]
-pub enum JoinSetupError {
+pub enum JoinPrerequisitesError {
     #[error(
         "other nodes cannot join this one, because it cannot listen on {address}; set peer.listen to a free address, \
          and restart the node"
@@ -49,7 +49,7 @@ pub enum JoinSetupError {
 }
 
 /// Starts to serve other nodes on this listener.
-pub(super) type ServePeers = Box<dyn FnOnce(TcpListener) + Send + Sync>;
+pub(super) type ServePeersFn = Box<dyn FnOnce(TcpListener) + Send + Sync>;
 
 /// The port for other nodes.
 pub enum PeerPort {
@@ -59,12 +59,12 @@ pub enum PeerPort {
         listen: SocketAddr,
         /// The listener that the service manager passed, which is not served yet.
         inherited_listener: Option<TcpListener>,
-        serve: ServePeers,
+        serve: ServePeersFn,
     },
 }
 
-/// Components that a [`JoinSetup`] needs.
-pub struct JoinSetupDeps {
+/// Components that a [`JoinPrerequisites`] needs.
+pub struct JoinPrerequisitesDeps {
     pub ca: ClusterCa,
     pub files: IdentityFiles,
     pub port: PeerPort,
@@ -76,32 +76,32 @@ pub struct JoinSetupDeps {
 
 /// Sets up, once, what other nodes need to join this one. Cheap to clone.
 #[derive(Clone)]
-pub struct JoinSetup {
+pub struct JoinPrerequisites {
     /// The components for the setup; `None`: it is complete.
-    pending: Arc<Mutex<Option<JoinSetupDeps>>>,
+    pending: Arc<Mutex<Option<JoinPrerequisitesDeps>>>,
     tasks: TaskTracker,
     /// The runtime of consensus and peer connections.
     runtime: Handle,
 }
 
-impl JoinSetup {
+impl JoinPrerequisites {
     /// Creates the setup. Must be called on the runtime that serves peers.
-    pub fn new(parts: JoinSetupDeps, tasks: TaskTracker) -> JoinSetup {
-        JoinSetup { pending: Arc::new(Mutex::new(Some(parts))), tasks, runtime: Handle::current() }
+    pub fn new(parts: JoinPrerequisitesDeps, tasks: TaskTracker) -> JoinPrerequisites {
+        JoinPrerequisites { pending: Arc::new(Mutex::new(Some(parts))), tasks, runtime: Handle::current() }
     }
 
     /// Returns when other nodes can join. A failure leaves the node unchanged, and the next call tries again.
-    pub async fn ensure_joinable(&self) -> Result<(), JoinSetupError> {
+    pub async fn ensure_joinable(&self) -> Result<(), JoinPrerequisitesError> {
         let missing = Arc::clone(&self.pending);
         self.run_detached(async move { run_pending_setup(&mut *missing.lock().await).await }).await
     }
 
     /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet.
-    pub async fn ensure_ca(&self) -> Result<(), JoinSetupError> {
+    pub async fn ensure_ca(&self) -> Result<(), JoinPrerequisitesError> {
         let missing = Arc::clone(&self.pending);
         self.run_detached(async move {
             match &*missing.lock().await {
-                Some(JoinSetupDeps { ca, files, .. }) => ensure_ca(ca, files).await,
+                Some(JoinPrerequisitesDeps { ca, files, .. }) => ensure_ca(ca, files).await,
                 None => Ok(()),
             }
         })
@@ -111,34 +111,34 @@ impl JoinSetup {
     /// Runs the setup in a separate task, so that a client that disconnects does not interrupt it.
     async fn run_detached(
         &self,
-        work: impl Future<Output = Result<(), JoinSetupError>> + Send + 'static,
-    ) -> Result<(), JoinSetupError> {
-        self.tasks.spawn_on(work, &self.runtime).await.unwrap_or(Err(JoinSetupError::Stopping))
+        work: impl Future<Output = Result<(), JoinPrerequisitesError>> + Send + 'static,
+    ) -> Result<(), JoinPrerequisitesError> {
+        self.tasks.spawn_on(work, &self.runtime).await.unwrap_or(Err(JoinPrerequisitesError::Stopping))
     }
 }
 
-async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinSetupError> {
+async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrerequisitesError> {
     if ca.tls().own_cert().is_some() {
         return Ok(());
     }
     if ca.consensus().status().members.len() > 1 {
-        return Err(JoinSetupError::IdentityLost { path: files.dir().to_owned() });
+        return Err(JoinPrerequisitesError::IdentityLost { path: files.dir().to_owned() });
     }
     Ok(ca.create_for_single_node(files).await?)
 }
 
-async fn run_pending_setup(missing: &mut Option<JoinSetupDeps>) -> Result<(), JoinSetupError> {
-    let Some(JoinSetupDeps { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
+async fn run_pending_setup(missing: &mut Option<JoinPrerequisitesDeps>) -> Result<(), JoinPrerequisitesError> {
+    let Some(JoinPrerequisitesDeps { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
     let (bound, at) = port.bind()?;
-    let rpc = local::advertised_address(advertise.as_deref(), at, None)?;
+    let rpc = local_address::advertised_address(advertise.as_deref(), at, None)?;
     durable::write(address_file, rpc.as_bytes())?;
     ensure_ca(ca, files).await?;
     if !ca.consensus().announcer().change_address(&rpc, ADDRESS_WRITE_TIMEOUT).await {
-        return Err(JoinSetupError::AddressNotCommitted);
+        return Err(JoinPrerequisitesError::AddressNotCommitted);
     }
     tracing::info!(%rpc, "other nodes can now join this one");
-    if let Some(JoinSetupDeps { port: PeerPort::Closed { inherited_listener, serve, .. }, .. }) = missing.take()
+    if let Some(JoinPrerequisitesDeps { port: PeerPort::Closed { inherited_listener, serve, .. }, .. }) = missing.take()
         && let Some(listener) = bound.or(inherited_listener)
     {
         serve(listener);
@@ -148,12 +148,12 @@ async fn run_pending_setup(missing: &mut Option<JoinSetupDeps>) -> Result<(), Jo
 
 impl PeerPort {
     /// Opens the port unless it is open already. Returns the new listener, if any, and the address of the port.
-    fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinSetupError> {
+    fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinPrerequisitesError> {
         let (listen, inherited_listener) = match self {
             PeerPort::Open(at) => return Ok((None, *at)),
             PeerPort::Closed { listen, inherited_listener, .. } => (*listen, inherited_listener),
         };
-        let failed = |source| JoinSetupError::Listen { address: listen, source };
+        let failed = |source| JoinPrerequisitesError::Listen { address: listen, source };
         if let Some(inherited_listener) = inherited_listener {
             return Ok((None, inherited_listener.local_addr().map_err(failed)?));
         }

@@ -8,7 +8,7 @@ const WIRE_VERSION: u8 = 1;
 
 /// A request to a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberRequest {
+pub enum CaRequest {
     /// Asks the leader for a new certificate, which is always for the node id and name that the connection proves.
     RenewCertificate { csr: Vec<u8> },
     /// Asks a member for a sealing key. Only members receive it.
@@ -21,9 +21,9 @@ pub enum MemberRequest {
     GetRotationProgress,
 }
 
-/// The response to a [`MemberRequest`].
+/// The response to a [`CaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberResponse {
+pub enum CaResponse {
     Signed(SignedChain),
     SealingKey(SealingKey),
     TrustState(TrustState),
@@ -61,7 +61,7 @@ pub struct TrustState {
     pub not_after_ms: u64,
     /// SHA-256 of each trusted CA.
     pub root_fingerprints: Vec<[u8; 32]>,
-    pub sealing_keys: Vec<SealingKeyId>,
+    pub sealing_key_ids: Vec<SealingKeyId>,
 }
 
 /// A member that a rotation waits for.
@@ -73,8 +73,8 @@ pub struct RotationBlocker {
     pub why: String,
 }
 
-variants!(MemberRequest { 1 => RenewCertificate { csr }, 2 => GetSealingKey { id }, 3 => GetTrustState, 4 => RotateCa, 5 => GetRotationProgress });
-variants!(MemberResponse {
+variants!(CaRequest { 1 => RenewCertificate { csr }, 2 => GetSealingKey { id }, 3 => GetTrustState, 4 => RotateCa, 5 => GetRotationProgress });
+variants!(CaResponse {
     1 => Signed(signed),
     2 => SealingKey(key),
     3 => TrustState(shown),
@@ -83,7 +83,7 @@ variants!(MemberResponse {
     6 => NotLeader,
     7 => Refused { why },
 });
-fields!(TrustState { issuer_key_id, not_after_ms, root_fingerprints, sealing_keys });
+fields!(TrustState { issuer_key_id, not_after_ms, root_fingerprints, sealing_key_ids });
 fields!(RotationBlocker { node_id, name, why });
 
 impl Encode for SignedChain {
@@ -102,26 +102,26 @@ impl Decode<'_> for SignedChain {
     }
 }
 
-impl MemberRequest {
+impl CaRequest {
     pub fn encode(&self) -> Vec<u8> {
         encode_versioned(WIRE_VERSION, self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<MemberRequest, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<CaRequest, DecodeError> {
         decode_versioned(WIRE_VERSION, "member request", bytes)
     }
 }
 
-impl MemberResponse {
+impl CaResponse {
     pub fn encode(&self) -> Vec<u8> {
         encode_versioned(WIRE_VERSION, self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<MemberResponse, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<CaResponse, DecodeError> {
         let mut from = Reader::new(bytes);
         from.expect_version("version of a member response", WIRE_VERSION)?;
         // Later versions may send more.
-        MemberResponse::get(&mut from, "member response")
+        CaResponse::get(&mut from, "member response")
     }
 }
 
@@ -130,46 +130,46 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn requests() -> [MemberRequest; 5] {
+    fn requests() -> [CaRequest; 5] {
         [
-            MemberRequest::RenewCertificate { csr: vec![1, 2] },
-            MemberRequest::GetSealingKey { id: SealingKeyId([3; 8]) },
-            MemberRequest::GetTrustState,
-            MemberRequest::RotateCa,
-            MemberRequest::GetRotationProgress,
+            CaRequest::RenewCertificate { csr: vec![1, 2] },
+            CaRequest::GetSealingKey { id: SealingKeyId([3; 8]) },
+            CaRequest::GetTrustState,
+            CaRequest::RotateCa,
+            CaRequest::GetRotationProgress,
         ]
     }
 
-    fn responses() -> [MemberResponse; 7] {
+    fn responses() -> [CaResponse; 7] {
         let certificate = |byte| CertificateDer::from(vec![byte]);
         let waiting = RotationBlocker { node_id: 9, name: "n".to_owned(), why: "y".to_owned() };
         [
-            MemberResponse::Signed(SignedChain {
+            CaResponse::Signed(SignedChain {
                 chain: vec![certificate(1)],
                 roots: vec![certificate(2), certificate(3)],
                 cross_certs: Vec::new(),
             }),
-            MemberResponse::SealingKey(SealingKey::from_bytes([4; 32])),
-            MemberResponse::TrustState(TrustState {
+            CaResponse::SealingKey(SealingKey::from_bytes([4; 32])),
+            CaResponse::TrustState(TrustState {
                 issuer_key_id: vec![5],
                 not_after_ms: 6,
                 root_fingerprints: vec![[7; 32]],
-                sealing_keys: vec![SealingKeyId([8; 8])],
+                sealing_key_ids: vec![SealingKeyId([8; 8])],
             }),
-            MemberResponse::RotationStarted { ca_generation: 2 },
-            MemberResponse::RotationProgress { blockers: vec![waiting] },
-            MemberResponse::NotLeader,
-            MemberResponse::Refused { why: "no".to_owned() },
+            CaResponse::RotationStarted { ca_generation: 2 },
+            CaResponse::RotationProgress { blockers: vec![waiting] },
+            CaResponse::NotLeader,
+            CaResponse::Refused { why: "no".to_owned() },
         ]
     }
 
     #[test]
     fn messages_round_trip() {
         for request in requests() {
-            assert_eq!(MemberRequest::decode(&request.encode()), Ok(request));
+            assert_eq!(CaRequest::decode(&request.encode()), Ok(request));
         }
         for response in responses() {
-            assert_eq!(MemberResponse::decode(&response.encode()), Ok(response));
+            assert_eq!(CaResponse::decode(&response.encode()), Ok(response));
         }
     }
 
@@ -195,15 +195,15 @@ mod tests {
     proptest! {
         #[test]
         fn random_bytes_are_an_error_never_a_panic(bytes: Vec<u8>) {
-            let _ = (MemberRequest::decode(&bytes), MemberResponse::decode(&bytes));
+            let _ = (CaRequest::decode(&bytes), CaResponse::decode(&bytes));
         }
     }
 
     #[test]
     fn mangled_messages_are_refused_without_a_panic() {
-        let samples: Vec<Vec<u8>> = requests().iter().map(MemberRequest::encode).collect();
-        crate::mangled::fuzz(&samples, |bytes| drop(MemberRequest::decode(bytes)));
-        let samples: Vec<Vec<u8>> = responses().iter().map(MemberResponse::encode).collect();
-        crate::mangled::fuzz(&samples, |bytes| drop(MemberResponse::decode(bytes)));
+        let samples: Vec<Vec<u8>> = requests().iter().map(CaRequest::encode).collect();
+        crate::mangled::fuzz(&samples, |bytes| drop(CaRequest::decode(bytes)));
+        let samples: Vec<Vec<u8>> = responses().iter().map(CaResponse::encode).collect();
+        crate::mangled::fuzz(&samples, |bytes| drop(CaResponse::decode(bytes)));
     }
 }

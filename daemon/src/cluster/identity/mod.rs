@@ -7,14 +7,14 @@
 //!    This single `Tls` (in one `Transport`) serves the port, the pool and everything below, for the life of the process.
 //!    If `tls.cert_file` is set, none of this applies: `Tls::open`.
 //! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`create_ca`] with `SealingKeys`, `tls.replace(&material)`,
-//!    and the storage's `become_member`. The [`IdentityRenewer`] writes the CA's record once this node leads.
+//!    and the storage's `become_member`. The [`CertificateRenewer`] writes the CA's record once this node leads.
 //! 3. **Joining**: an `enrol::Applicant` with the key of [`IdentityFiles::load_or_create_joining_key`], and `enrol::join` at each contact
 //!    point. Once admitted: [`IdentityFiles::store`], `tls.replace`, the storage's `become_member`, then
 //!    [`IdentityFiles::remove_joining_key`]. After a crash in between, the same key with the same token gets the same id.
 //! 4. **Member**: one [`ClusterCa`] (for the peer handler, which passes it to `PeerServer::respond`, for the leader's
-//!    duties, and for HTTP), one [`IdentityRenewer`] task, and one `enrol::Enroller` (for the peer handler's `enrol` and `may_enrol`). A node
+//!    duties, and for HTTP), one [`CertificateRenewer`] task, and one `enrol::Enroller` (for the peer handler's `enrol` and `may_enrol`). A node
 //!    that is not a member answers `enrol` with `enrol::respond_as_non_member`.
-//! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinSetup`].
+//! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinPrerequisites`].
 //! 6. **Damaged storage set aside**: the identity is lost with it; [`IdentityFiles::remove`], then joining as in 3.
 
 mod certificate_files;
@@ -32,8 +32,8 @@ pub use certificate_files::{CertificateFiles, FileStampAtRead};
 pub use certificate_status::{CertificateStatus, OwnCertificate};
 pub use cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, encode_pem};
-pub use join_setup::{JoinSetup, JoinSetupDeps, JoinSetupError, PeerPort};
-pub use message::{MemberRequest, MemberResponse, RotationBlocker, SignedChain, TrustState};
+pub use join_setup::{JoinPrerequisites, JoinPrerequisitesDeps, JoinPrerequisitesError, PeerPort};
+pub use message::{CaRequest, CaResponse, RotationBlocker, SignedChain, TrustState};
 pub use new_ca::{CreateCaError, create_ca};
-pub use renewer::IdentityRenewer;
+pub use renewer::CertificateRenewer;
 pub use secret_sealer::SecretSealer;

@@ -2,7 +2,7 @@
 
 use super::files::{IdentityError, IdentityFiles};
 use crate::cluster::ca::{
-    self, Ca, CaError, CaRecord, IssuePeriod, RotationStage, SealingError, SealingKey, SealingKeys, Subject,
+    self, Ca, CaError, CaRecord, IssueTimeAndLifetime, RotationStage, SealingError, SealingKey, SealingKeys, Subject,
 };
 use crate::tls::TlsCredentials;
 
@@ -24,7 +24,11 @@ pub(super) struct NewCa {
 }
 
 /// Creates both in memory. Only the sealing key is on disk when this returns.
-pub(super) fn generate(keys: &mut SealingKeys, first: &Subject, term: IssuePeriod) -> Result<NewCa, CreateCaError> {
+pub(super) fn generate(
+    keys: &mut SealingKeys,
+    first: &Subject,
+    term: IssueTimeAndLifetime,
+) -> Result<NewCa, CreateCaError> {
     let cluster_id = first.member.cluster_id;
     let sealing_key = match keys.newest() {
         Some(newest) => newest.clone(),
@@ -44,13 +48,13 @@ pub(super) fn generate(keys: &mut SealingKeys, first: &Subject, term: IssuePerio
 }
 
 /// Creates the CA of a new cluster and the certificate of its first node. When this returns, everything is on disk:
-/// the sealing key, the sealed CA (until the replicated state contains it, see [`super::IdentityRenewer`]) and the identity.
+/// the sealing key, the sealed CA (until the replicated state contains it, see [`super::CertificateRenewer`]) and the identity.
 /// After a crash this can be repeated from the beginning.
 pub fn create_ca(
     files: &IdentityFiles,
     keys: &mut SealingKeys,
     first: &Subject,
-    term: IssuePeriod,
+    term: IssueTimeAndLifetime,
 ) -> Result<TlsCredentials, CreateCaError> {
     let NewCa { record, node_tls_credentials } = generate(keys, first, term)?;
     files.store_pending_ca(&record)?;
@@ -74,11 +78,11 @@ mod tests {
             name: "n1".to_owned(),
             extra_host_names: Vec::new(),
         };
-        let term = IssuePeriod { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
+        let term = IssueTimeAndLifetime { now_ms: 1_800_000_000_000, lifetime: Duration::from_secs(3600) };
         let made = create_ca(&files, &mut keys, &first, term).unwrap();
         let record = files.load_pending_ca().unwrap().unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
-        let sealing_key = keys.find(record.active().sealing_key).unwrap();
+        let sealing_key = keys.find(record.active().sealing_key_id).unwrap();
         let ca = Ca::unseal([7; 16], record.active(), sealing_key).unwrap();
         let kept = files.load().unwrap().unwrap();
         assert_eq!((&kept.chain, &kept.roots), (&made.chain, &vec![ca.certificate().clone()]));

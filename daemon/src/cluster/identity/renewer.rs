@@ -5,9 +5,9 @@
 //! that, and a cluster whose certificates all expired while it was switched off could not elect a leader otherwise. The
 //! same applies to a certificate that is not valid yet, because the clocks were ahead when it was created.
 
-use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, hosts_of};
+use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, host_names_of};
 use super::files::{IdentityError, IdentityFiles};
-use super::message::{MemberRequest, MemberResponse, SignedChain};
+use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
 use crate::cluster::ca::{self, CaError, CaRecord, RotationStage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
@@ -53,7 +53,7 @@ enum RenewError {
 }
 
 /// Keeps one node's identity valid.
-pub struct IdentityRenewer {
+pub struct CertificateRenewer {
     ca: ClusterCa,
     files: IdentityFiles,
     metrics: IdentityMetrics,
@@ -64,19 +64,19 @@ pub struct IdentityRenewer {
     /// The last message that was logged, to log it only once.
     last_logged: Option<String>,
     /// The hosts for which a certificate was last requested.
-    requested_hosts: Vec<String>,
+    last_requested_host_names: Vec<String>,
 }
 
-impl IdentityRenewer {
-    pub fn new(ca: ClusterCa, files: IdentityFiles, metrics: IdentityMetrics) -> IdentityRenewer {
-        IdentityRenewer {
+impl CertificateRenewer {
+    pub fn new(ca: ClusterCa, files: IdentityFiles, metrics: IdentityMetrics) -> CertificateRenewer {
+        CertificateRenewer {
             ca,
             files,
             metrics,
             jitter_factor: jitter(),
             retry_at: Instant::now(),
             last_logged: None,
-            requested_hosts: Vec::new(),
+            last_requested_host_names: Vec::new(),
         }
     }
 
@@ -184,15 +184,15 @@ impl IdentityRenewer {
         others.sort_by_key(|member| !member.is_leader);
         for id in lacking {
             for other in &others {
-                match self.ca.call(&other.peer, &MemberRequest::GetSealingKey { id }).await {
-                    Ok(MemberResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
+                match self.ca.call(&other.peer, &CaRequest::GetSealingKey { id }).await {
+                    Ok(CaResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
                         Ok(()) => {
                             tracing::info!(key = %id, from = %other.peer.info.name, "sealing key received");
                             break;
                         }
                         Err(error) => self.log_error(&error),
                     },
-                    Ok(MemberResponse::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
+                    Ok(CaResponse::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
                     Ok(_other) => tracing::warn!(key = %id, from = %other.peer.info.name, "another key was sent"),
                     Err(error) => tracing::debug!(key = %id, error = chain(&error), "no sealing key"),
                 }
@@ -235,7 +235,7 @@ impl IdentityRenewer {
             }
             Err(error) => {
                 self.metrics.count_renewal(false);
-                self.requested_hosts.clear();
+                self.last_requested_host_names.clear();
                 let pause = (self.ca.cert_lifetime() / 20).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX).mul_f64(jitter());
                 self.retry_at = Instant::now() + pause;
                 let text = chain(&error);
@@ -254,22 +254,22 @@ impl IdentityRenewer {
         let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
-        let hosts = hosts_of(&member.info);
+        let hosts = host_names_of(&member.info);
         let lacks = hosts.iter().any(|host| !own.hosts.contains(host));
         if !lacks
-            || hosts == self.requested_hosts
+            || hosts == self.last_requested_host_names
             || consensus.cluster_version().is_ok_and(|version| version < VERSION_OF_SESSIONS)
         {
             return false;
         }
-        self.requested_hosts = hosts;
+        self.last_requested_host_names = hosts;
         true
     }
 
     async fn renew(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
         let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
-        match self.ca.call_leader(&MemberRequest::RenewCertificate { csr }).await {
-            Ok(MemberResponse::Signed(signed)) => self.install(signed, key.into(), record, own),
+        match self.ca.call_leader(&CaRequest::RenewCertificate { csr }).await {
+            Ok(CaResponse::Signed(signed)) => self.install(signed, key.into(), record, own),
             Ok(_other) => Err(RenewError::WrongCertificate),
             Err(error) => Err(RenewError::CallLeader(error)),
         }
@@ -368,7 +368,7 @@ fn renewal_urgency(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ca::{Ca, IssuePeriod, SealingKey, Subject};
+    use crate::cluster::ca::{Ca, IssueTimeAndLifetime, SealingKey, Subject};
     use crate::tls::MemberId;
 
     const NOW_MS: u64 = 1_800_000_000_000;
@@ -380,7 +380,7 @@ mod tests {
             name: "n1".to_owned(),
             extra_host_names: Vec::new(),
         };
-        let term = IssuePeriod { now_ms: NOW_MS, lifetime };
+        let term = IssueTimeAndLifetime { now_ms: NOW_MS, lifetime };
         CertInfo::parse(&ca.issue(&ca::new_csr().unwrap().1, &subject, term).unwrap()).unwrap()
     }
 
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_a_ca_that_signs_no_more_is_replaced_at_once() {
+    fn a_certificate_is_renewed_at_once_if_its_ca_is_no_longer_the_signer() {
         let (old, new) = (Ca::create([7; 16], NOW_MS).unwrap(), Ca::create([7; 16], NOW_MS).unwrap());
         let now = RenewalTiming { now_ms: NOW_MS, lifetime: CERT_LIFETIME, jitter_factor: 1.0 };
         assert_eq!(renewal_urgency(&issue_node_certificate(&old, CERT_LIFETIME), &record(&new), now), RenewalDue::Soon);

@@ -2,14 +2,14 @@
 //! member, and reports the members that it waits for.
 
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
-use super::message::{MemberRequest, MemberResponse, RotationBlocker, TrustState};
-use crate::cluster::ca::{CaRecord, Generation, RotationStage};
+use super::message::{CaRequest, CaResponse, RotationBlocker, TrustState};
+use crate::cluster::ca::{CaGeneration, CaRecord, RotationStage};
 use crate::telemetry::chain;
 use crate::tls::{CertInfo, fingerprint};
 
 /// A member's certificate data, or the reason why it did not report them.
 #[derive(Debug, Clone)]
-struct MemberTrust {
+struct MemberTrustReport {
     node_id: u64,
     name: String,
     state: Result<TrustState, String>,
@@ -63,23 +63,23 @@ impl ClusterCa {
         Ok(())
     }
 
-    async fn poll_members(&self) -> Vec<MemberTrust> {
+    async fn poll_members(&self) -> Vec<MemberTrustReport> {
         let members = self.consensus().status().members;
         let requested = members.iter().map(|member| async {
-            let state = match self.call(&member.peer, &MemberRequest::GetTrustState).await {
-                Ok(MemberResponse::TrustState(state)) => Ok(state),
-                Ok(MemberResponse::Refused { why }) => Err(why),
+            let state = match self.call(&member.peer, &CaRequest::GetTrustState).await {
+                Ok(CaResponse::TrustState(state)) => Ok(state),
+                Ok(CaResponse::Refused { why }) => Err(why),
                 Ok(other) => Err(format!("it answered {other:?}")),
                 Err(error) => Err(chain(&error)),
             };
             let (node_id, name) = (member.peer.id, member.peer.info.name.clone());
-            MemberTrust { node_id, name, state }
+            MemberTrustReport { node_id, name, state }
         });
         futures_util::future::join_all(requested).await
     }
 }
 
-fn next_step(record: &CaRecord, members: &[MemberTrust]) -> Step {
+fn next_step(record: &CaRecord, members: &[MemberTrustReport]) -> Step {
     if let Some(next) = record.in_stage(RotationStage::Next) {
         let heard = members.iter().all(|seen| seen.state.is_ok());
         let held = members.iter().any(|seen| seen.has_key_of(next));
@@ -99,8 +99,8 @@ fn next_step(record: &CaRecord, members: &[MemberTrust]) -> Step {
 }
 
 fn step_if_all_ready(
-    members: &[MemberTrust],
-    lacks: impl Fn(&MemberTrust, &TrustState) -> Option<String>,
+    members: &[MemberTrustReport],
+    lacks: impl Fn(&MemberTrustReport, &TrustState) -> Option<String>,
     step: Step,
 ) -> Step {
     let waiting = members.iter().filter_map(|seen| {
@@ -114,22 +114,22 @@ fn step_if_all_ready(
     if waiting.is_empty() { step } else { Step::Wait(waiting) }
 }
 
-fn why_not_on_active_ca(shown: &TrustState, active: &Generation) -> Option<String> {
+fn why_not_on_active_ca(shown: &TrustState, active: &CaGeneration) -> Option<String> {
     let key = CertInfo::parse(&active.certificate).ok().and_then(|facts| facts.key_id);
     (key.as_deref() != Some(shown.issuer_key_id.as_slice()))
         .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
 
-impl MemberTrust {
-    fn has_key_of(&self, generation: &Generation) -> bool {
-        self.state.as_ref().is_ok_and(|shown| shown.sealing_keys.contains(&generation.sealing_key))
+impl MemberTrustReport {
+    fn has_key_of(&self, generation: &CaGeneration) -> bool {
+        self.state.as_ref().is_ok_and(|shown| shown.sealing_key_ids.contains(&generation.sealing_key_id))
     }
 
-    fn why_not_ready_for(&self, shown: &TrustState, next: &Generation) -> Option<String> {
+    fn why_not_ready_for(&self, shown: &TrustState, next: &CaGeneration) -> Option<String> {
         if !shown.root_fingerprints.contains(&fingerprint(&next.certificate)) {
             return Some(format!("it does not trust CA {} yet", next.number));
         }
-        (!self.has_key_of(next)).then(|| format!("it lacks sealing key {}", next.sealing_key))
+        (!self.has_key_of(next)).then(|| format!("it lacks sealing key {}", next.sealing_key_id))
     }
 }
 
@@ -157,19 +157,19 @@ mod tests {
     }
 
     /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
-    fn responding_member(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrust {
+    fn responding_member(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> MemberTrustReport {
         let key_id = CertInfo::parse(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
         let shown = TrustState {
             issuer_key_id: key_id,
             not_after_ms: 0,
             root_fingerprints: record.roots().iter().map(fingerprint).collect(),
-            sealing_keys: keys.iter().map(|key| key.id()).collect(),
+            sealing_key_ids: keys.iter().map(|key| key.id()).collect(),
         };
-        MemberTrust { node_id, name: format!("n{node_id}"), state: Ok(shown) }
+        MemberTrustReport { node_id, name: format!("n{node_id}"), state: Ok(shown) }
     }
 
-    fn silent_member(node_id: u64) -> MemberTrust {
-        MemberTrust { node_id, name: format!("n{node_id}"), state: Err("it is down".to_owned()) }
+    fn silent_member(node_id: u64) -> MemberTrustReport {
+        MemberTrustReport { node_id, name: format!("n{node_id}"), state: Err("it is down".to_owned()) }
     }
 
     fn blockers_of(step: &Step) -> Vec<(u64, &str)> {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_ca_signs_when_all_trust_it_and_can_sign_with_it() {
+    fn the_next_ca_becomes_the_signer_when_all_members_trust_it_and_can_sign_with_it() {
         let RotationFixture { record_before, record_with_next, old_sealing_key, new } = rotation();
         assert_eq!(
             next_step(&record_before, &[responding_member(1, &record_before, 0, &[&old_sealing_key])]),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ca_without_its_key_is_given_up_only_if_all_members_confirm_it() {
+    fn a_rotation_is_aborted_only_if_all_members_confirm_that_they_lack_the_key_of_the_next_ca() {
         let RotationFixture { record_with_next, old_sealing_key, .. } = rotation();
         let without = |id| responding_member(id, &record_with_next, 0, &[&old_sealing_key]);
         assert_eq!(next_step(&record_with_next, &[without(2), without(3)]), Step::Abort);

@@ -18,7 +18,7 @@ const SEAL_ATTEMPTS_MAX: usize = 5;
 struct DataKey {
     /// Sequence number, from 1. Each sealed secret contains the number of its key.
     number: u64,
-    sealing_key: SealingKeyId,
+    sealing_key_id: SealingKeyId,
     sealed_key: Vec<u8>,
 }
 
@@ -58,21 +58,21 @@ impl SecretSealer {
     }
 
     /// Opens the result of [`SecretSealer::seal`].
-    pub fn open(&self, sealed: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
-        self.open_with(&self.read_data_keys()?, self.cluster_id(), sealed, purpose)
+    pub fn unseal(&self, sealed: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
+        self.unseal_with(&self.read_data_keys()?, self.cluster_id(), sealed, purpose)
     }
 
     /// Opens a secret from an archived state, also of another cluster. This node needs the sealing key that was in use then.
-    pub fn open_archived(
+    pub fn unseal_archived(
         &self,
         (archive, cluster_id): (&View, [u8; 16]),
         sealed: &[u8],
         purpose: &[u8],
     ) -> Result<Vec<u8>, ClusterCaError> {
-        self.open_with(&data_keys_in(archive)?, cluster_id, sealed, purpose)
+        self.unseal_with(&data_keys_in(archive)?, cluster_id, sealed, purpose)
     }
 
-    fn open_with(
+    fn unseal_with(
         &self,
         known: &DataKeys,
         cluster_id: [u8; 16],
@@ -88,20 +88,20 @@ impl SecretSealer {
 
     /// Returns the ids of the sealing keys that the data keys are sealed with. Members need them.
     pub(super) fn required_sealing_key_ids(&self) -> Result<Vec<SealingKeyId>, ClusterCaError> {
-        Ok(self.read_data_keys()?.keys.iter().map(|key| key.sealing_key).collect())
+        Ok(self.read_data_keys()?.keys.iter().map(|key| key.sealing_key_id).collect())
     }
 
     /// Seals the data keys again after the CA's sealing key has changed. Runs on the leader.
     pub async fn reseal_if_rotated(&self) -> Result<(), ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.0.read_record()? else { return Ok(()) };
         let known = self.read_data_keys()?;
-        let Some(newest) = known.keys.last().filter(|key| key.sealing_key != record.active().sealing_key) else {
+        let Some(newest) = known.keys.last().filter(|key| key.sealing_key_id != record.active().sealing_key_id) else {
             return Ok(());
         };
         match self.reseal_and_add_data_key(&known).await {
             // The state was restored from a cluster whose sealing key is lost. The old secrets can no longer be decrypted.
             Err(ClusterCaError::NoSealingKey { id, .. })
-                if record.generations().iter().all(|generation| generation.sealing_key != id) =>
+                if record.generations().iter().all(|generation| generation.sealing_key_id != id) =>
             {
                 tracing::warn!(key = %id, "a sealing key is lost, so the secrets of existing access tokens cannot be \
                                            displayed");
@@ -121,7 +121,7 @@ impl SecretSealer {
                 &self.unseal_data_key(key, self.cluster_id())?.to_bytes(),
                 &associated_data(self.cluster_id(), key.number),
             )?;
-            keys.push(DataKey { number: key.number, sealing_key: under.id(), sealed_key });
+            keys.push(DataKey { number: key.number, sealing_key_id: under.id(), sealed_key });
         }
         keys.push(self.new_data_key(known.keys.last().map_or(0, |key| key.number) + 1, &under)?);
         self.write_data_keys(keys, known.index).await
@@ -129,17 +129,19 @@ impl SecretSealer {
 
     fn new_data_key(&self, number: u64, under: &SealingKey) -> Result<DataKey, SealingError> {
         let sealed_key = under.seal(&SealingKey::create()?.to_bytes(), &associated_data(self.cluster_id(), number))?;
-        Ok(DataKey { number, sealing_key: under.id(), sealed_key })
+        Ok(DataKey { number, sealing_key_id: under.id(), sealed_key })
     }
 
     fn active_sealing_key(&self) -> Result<SealingKey, ClusterCaError> {
         let StoredCa { record, .. } = self.0.read_record()?.ok_or(ClusterCaError::NoCa)?;
-        self.0.sealing_key(record.active().sealing_key)
+        self.0.sealing_key(record.active().sealing_key_id)
     }
 
     fn unseal_data_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, ClusterCaError> {
-        let opened =
-            self.0.sealing_key(key.sealing_key)?.unseal(&key.sealed_key, &associated_data(cluster_id, key.number))?;
+        let opened = self
+            .0
+            .sealing_key(key.sealing_key_id)?
+            .unseal(&key.sealed_key, &associated_data(cluster_id, key.number))?;
         let bytes = opened.try_into().map_err(|_| DecodeError::Invalid { what: "data key" })?;
         Ok(SealingKey::from_bytes(bytes))
     }
@@ -180,7 +182,7 @@ fn data_keys_in(view: &View) -> Result<DataKeys, ClusterCaError> {
     Ok(DataKeys { keys: decode(value)?, index: index.get() })
 }
 
-fields!(DataKey { number, sealing_key, sealed_key });
+fields!(DataKey { number, sealing_key_id, sealed_key });
 
 fn decode(record: &[u8]) -> Result<Vec<DataKey>, DecodeError> {
     decode_versioned(RECORD_VERSION, "record of the data keys", record)
@@ -193,7 +195,7 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_version_1_stays_readable() {
-        let key = |number| DataKey { number, sealing_key: SealingKeyId([5; 8]), sealed_key: vec![6; 3] };
+        let key = |number| DataKey { number, sealing_key_id: SealingKeyId([5; 8]), sealed_key: vec![6; 3] };
         let all = vec![key(1), key(2)];
         assert_eq!(decode(&encode_versioned(RECORD_VERSION, &all)), Ok(all.clone()));
         let first: Vec<u8> = [[1, 1, 1].as_slice(), &[5; 8], &[3, 6, 6, 6]].concat();

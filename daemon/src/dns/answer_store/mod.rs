@@ -3,19 +3,19 @@
 //! A server sends each change of the answers to repeated questions (see `subscription`), so most queries need no server. The replies to forwarded
 //! queries are stored in the same entries, and replace the servers in an outage.
 
-mod message_reply;
+mod reply_parser;
 #[cfg(test)]
 mod tests;
 
 use super::cache::initial_entry_order;
-use super::message::{self, Request, Transport};
+use super::message::{self, Request, TransportLimits};
 use super::records::Reply;
 use super::subscription::{QUESTIONS_MAX, ServerFreshness, put_query};
 use crate::upstream::{Connectivity, Freshness};
 use hickory_proto::op::{Query, ResponseCode};
-use message_reply::{is_truncated, parse_reply};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use reply_parser::{is_truncated, parse_reply};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -25,15 +25,15 @@ const ENTRIES_MAX: usize = 2 * QUESTIONS_MAX;
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an answer is still used while the questions are sent again. Otherwise a server that restarts would make all its hosts forward
 /// all their queries, just when the other servers have to accept them.
-const RESUBSCRIBE_WINDOW: Duration = Duration::from_secs(3);
+const RESUBSCRIBE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The view that this host has of its cluster at one time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UpstreamStatus {
     pub(super) now: Instant,
-    pub(super) reach: Connectivity,
-    /// Whether every server has failed. `reach` shows an outage earlier, while only the server in use hangs.
-    pub(super) have_all_failed: bool,
+    pub(super) connectivity: Connectivity,
+    /// Whether every server has failed. `connectivity` shows an outage earlier, while only the server in use hangs.
+    pub(super) have_all_servers_failed: bool,
     /// The time since a server with a leader last answered.
     pub(super) since_leader_contact: Option<Duration>,
     /// Changes whenever the permissions may have changed on which the answer depends.
@@ -52,7 +52,7 @@ pub(super) struct UpstreamReply {
 pub(super) struct AnswerStore {
     entries: HashMap<Query, QuestionEntry>,
     /// The limits for replies over UDP.
-    udp_limits: Transport,
+    udp_limits: TransportLimits,
     /// No older answer is used.
     max_stale: Option<Duration>,
     /// [`UpstreamStatus::acl_version`] when the followed questions were sent.
@@ -68,11 +68,11 @@ struct QuestionEntry {
     is_repeated: bool,
     /// Whether it is among the questions that were sent to a server last.
     is_in_last_subscription: bool,
-    answer: Option<Answer>,
+    answer: Option<StoredAnswer>,
     subscription: SubscriptionState,
 }
 
-struct Answer {
+struct StoredAnswer {
     content: AnswerContent,
     freshness: Freshness,
     acl_version: u64,
@@ -131,38 +131,39 @@ impl QuestionEntry {
         now.saturating_duration_since(self.last_asked) >= IDLE_TIMEOUT
     }
 
-    fn is_followed(&self) -> bool {
+    fn is_subscribed(&self) -> bool {
         matches!(self.subscription, SubscriptionState::On | SubscriptionState::ServerBehind(_))
     }
 
     /// Returns whether a server reports the changes of the answer, or did so and is asked to continue. Other answers may have any age.
-    fn receives_updates(&self) -> bool {
-        self.is_followed() || (self.is_in_last_subscription && matches!(self.subscription, SubscriptionState::Ended(_)))
+    fn is_subscribed_or_resubscribing(&self) -> bool {
+        self.is_subscribed()
+            || (self.is_in_last_subscription && matches!(self.subscription, SubscriptionState::Ended(_)))
     }
 
     /// Drops an answer that had been unused for too long when a server last responded. So none expires during an outage.
     fn expire_if_unused(&mut self, status: &UpstreamStatus) {
         let heard = status.since_leader_contact.and_then(|silence| status.now.checked_sub(silence));
-        if !self.receives_updates() && heard.is_some_and(|heard| self.is_unused(heard)) {
+        if !self.is_subscribed_or_resubscribing() && heard.is_some_and(|heard| self.is_unused(heard)) {
             self.answer = None;
         }
     }
 
     /// Returns the answer, unless clients may have lost the permission to read it.
-    fn answer(&mut self, acl_version: u64) -> Option<&mut Answer> {
+    fn answer(&mut self, acl_version: u64) -> Option<&mut StoredAnswer> {
         self.answer.as_mut().filter(|answer| answer.acl_version == acl_version)
     }
 
     fn age(&self, status: &UpstreamStatus) -> Option<Duration> {
         let freshness = self.answer.as_ref()?.freshness;
         let silence = status.since_leader_contact.filter(|_| matches!(self.subscription, SubscriptionState::On));
-        Some(freshness.while_watched(status.now, silence).age(status.now))
+        Some(freshness.renewed_by_leader_contact(status.now, silence).age(status.now))
     }
 }
 
 impl AnswerStore {
     /// Creates an empty store with the limits of this host. They apply until a server reports those that result from both configurations.
-    pub(super) fn new(udp_limits: Transport, max_stale: Option<Duration>) -> AnswerStore {
+    pub(super) fn new(udp_limits: TransportLimits, max_stale: Option<Duration>) -> AnswerStore {
         let random = SmallRng::from_rng(&mut rand::rng());
         AnswerStore { entries: HashMap::new(), udp_limits, max_stale, acl_version: 0, random }
     }
@@ -215,25 +216,34 @@ impl AnswerStore {
         is_tcp: bool,
         status: &UpstreamStatus,
     ) -> Option<Vec<u8>> {
-        let is_outage = matches!(status.reach, Connectivity::Starting | Connectivity::NoServer);
+        let is_outage = matches!(status.connectivity, Connectivity::Starting | Connectivity::NoServer);
         let is_enough = match self.entries.get(&request.question)?.subscription {
             SubscriptionState::On | SubscriptionState::ServerBehind(_) => true,
-            SubscriptionState::Ended(at) => is_outage || status.now.saturating_duration_since(at) < RESUBSCRIBE_WINDOW,
+            SubscriptionState::Ended(at) => {
+                is_outage || status.now.saturating_duration_since(at) < RESUBSCRIBE_GRACE_PERIOD
+            }
             SubscriptionState::Off => is_outage,
         };
-        is_enough.then(|| self.last_reply(request, is_tcp, status))?
+        is_enough.then(|| self.reply_from_stored_answer(request, is_tcp, status))?
     }
 
     /// Returns whether there is an answer that may only be used when all servers have failed.
     pub(super) fn has_fallback(&self, question: &Query) -> bool {
-        self.entries.get(question).is_some_and(|entry| entry.answer.is_some() && !entry.receives_updates())
+        self.entries
+            .get(question)
+            .is_some_and(|entry| entry.answer.is_some() && !entry.is_subscribed_or_resubscribing())
     }
 
     /// Returns the reply from the last answer, unless that is too old. That a name does not exist only counts while a server would report it.
     /// Otherwise clients would take an outage for a missing service.
-    pub(super) fn last_reply(&mut self, request: &Request, is_tcp: bool, status: &UpstreamStatus) -> Option<Vec<u8>> {
+    pub(super) fn reply_from_stored_answer(
+        &mut self,
+        request: &Request,
+        is_tcp: bool,
+        status: &UpstreamStatus,
+    ) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&request.question)?;
-        if !entry.receives_updates() && !status.have_all_failed {
+        if !entry.is_subscribed_or_resubscribing() && !status.have_all_servers_failed {
             return None;
         }
         if let Some(max_stale) = self.max_stale
@@ -241,9 +251,9 @@ impl AnswerStore {
         {
             return None;
         }
-        let is_followed = entry.is_followed();
+        let is_followed = entry.is_subscribed();
         let (reply, order) = entry.answer(status.acl_version)?.content.reply(&request.question)?;
-        let transport = if is_tcp { Transport::Tcp } else { self.udp_limits };
+        let transport = if is_tcp { TransportLimits::Tcp } else { self.udp_limits };
         (is_followed || reply.code != ResponseCode::NXDomain).then(|| {
             let mut out = Vec::new();
             message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
@@ -252,7 +262,7 @@ impl AnswerStore {
     }
 
     /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known.
-    pub(super) fn newest_reply(
+    pub(super) fn newer_of_stored_and_forwarded(
         &mut self,
         request: &Request,
         is_tcp: bool,
@@ -265,12 +275,12 @@ impl AnswerStore {
             return Some(message);
         };
         // A followed answer is not replaced: the server only sends one that differs from the last one that it has sent.
-        let is_followed = entry.is_followed();
+        let is_followed = entry.is_subscribed();
         if let Some(known) = entry.answer(acl_version) {
             let is_known = !matches!(known.content, AnswerContent::Outdated);
             if is_followed && is_known || freshness.is_behind(&known.freshness) {
                 let (reply, order) = known.content.reply(&request.question)?;
-                let transport = if is_tcp { Transport::Tcp } else { self.udp_limits };
+                let transport = if is_tcp { TransportLimits::Tcp } else { self.udp_limits };
                 let mut out = Vec::new();
                 message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
                 return Some(out);
@@ -282,7 +292,7 @@ impl AnswerStore {
             }
         }
         entry.answer =
-            Some(Answer { content: AnswerContent::UnparsedForwarded(message.clone()), freshness, acl_version });
+            Some(StoredAnswer { content: AnswerContent::UnparsedForwarded(message.clone()), freshness, acl_version });
         entry.subscription = SubscriptionState::Off;
         Some(message)
     }
@@ -290,7 +300,7 @@ impl AnswerStore {
     fn freshness(&mut self, source: Option<ServerFreshness>, status: &UpstreamStatus) -> Freshness {
         let received_at = status.now;
         let Some(ServerFreshness { state_index, has_leader, since_leader_ms, max_stale_ms }) = source else {
-            let has_leader = status.reach == Connectivity::ServerWithLeader;
+            let has_leader = status.connectivity == Connectivity::ServerWithLeader;
             let leader_contact_age = status.since_leader_contact.filter(|_| !has_leader).unwrap_or_default();
             return Freshness { state_index: None, has_leader, leader_contact_age, received_at };
         };
@@ -329,7 +339,7 @@ impl AnswerStore {
     }
 
     /// Sets the limits for replies over UDP.
-    pub(super) fn set_udp_limits(&mut self, udp: Transport) {
+    pub(super) fn set_udp_limits(&mut self, udp: TransportLimits) {
         self.udp_limits = udp;
     }
 
@@ -356,7 +366,7 @@ impl AnswerStore {
         if entry.answer(acl_version).is_some_and(|known| freshness.is_behind(&known.freshness)) {
             entry.subscription = SubscriptionState::ServerBehind(Box::new(reply));
         } else {
-            entry.answer = Some(Answer { content: AnswerContent::subscribed(reply), freshness, acl_version });
+            entry.answer = Some(StoredAnswer { content: AnswerContent::subscribed(reply), freshness, acl_version });
             entry.subscription = SubscriptionState::On;
         }
     }
@@ -364,7 +374,7 @@ impl AnswerStore {
     /// Records that the server has sent all changes up to this state.
     pub(super) fn confirm_up_to_date(&mut self, source: ServerFreshness, status: &UpstreamStatus) {
         let confirmed = self.freshness(Some(source), status);
-        for entry in self.entries.values_mut().filter(|entry| entry.is_followed()) {
+        for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
             let Some(known) = entry.answer.as_mut().filter(|known| !confirmed.is_behind(&known.freshness)) else {
                 continue;
             };
@@ -381,9 +391,9 @@ impl AnswerStore {
 
     /// Records that no server reports changes for now.
     pub(super) fn unsubscribe(&mut self, status: &UpstreamStatus) {
-        for entry in self.entries.values_mut().filter(|entry| entry.is_followed()) {
+        for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
             if let (SubscriptionState::On, Some(answer)) = (&entry.subscription, &mut entry.answer) {
-                answer.freshness = answer.freshness.while_watched(status.now, status.since_leader_contact);
+                answer.freshness = answer.freshness.renewed_by_leader_contact(status.now, status.since_leader_contact);
             }
             entry.subscription = SubscriptionState::Ended(status.now);
         }

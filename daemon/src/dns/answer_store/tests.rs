@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use std::net::Ipv4Addr;
 
 const SECOND: Duration = Duration::from_secs(1);
-const UDP: Transport = Transport::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
+const UDP: TransportLimits = TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
 const WEB: &str = "web.service.consul.";
 
 fn query(name: &str) -> Vec<u8> {
@@ -41,7 +41,7 @@ fn answer(state: u64) -> Reply {
     }
 }
 
-fn written(reply: &Reply, transport: Transport) -> Vec<u8> {
+fn written(reply: &Reply, transport: TransportLimits) -> Vec<u8> {
     let mut out = Vec::new();
     message::write_reply(&mut out, &request(WEB), reply, &mut initial_entry_order(reply), transport, &mut rand::rng());
     out
@@ -68,8 +68,8 @@ impl Agent {
     fn new() -> Agent {
         let status = UpstreamStatus {
             now: Instant::now(),
-            reach: Connectivity::ServerWithLeader,
-            have_all_failed: false,
+            connectivity: Connectivity::ServerWithLeader,
+            have_all_servers_failed: false,
             since_leader_contact: Some(Duration::ZERO),
             acl_version: 0,
         };
@@ -90,7 +90,7 @@ impl Agent {
         self.count(WEB);
         let message = written(&answer(source.state_index.get()), UDP);
         let forwarded = UpstreamReply { message, source: Some(source), acl_version: self.status.acl_version };
-        self.store.newest_reply(&request(WEB), false, forwarded, &self.status).map(state_of)
+        self.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &self.status).map(state_of)
     }
 
     fn learn(&mut self, source: ServerFreshness) {
@@ -105,13 +105,13 @@ impl Agent {
     }
 
     /// Lets time pass in which no server with a leader answers.
-    fn wait(&mut self, reach: Connectivity, time: Duration) {
+    fn wait(&mut self, connectivity: Connectivity, time: Duration) {
         let since_leader_contact =
             self.status.since_leader_contact.map(|since_leader_contact| since_leader_contact + time);
         self.status = UpstreamStatus {
             now: self.status.now + time,
-            reach,
-            have_all_failed: reach == Connectivity::NoServer,
+            connectivity,
+            have_all_servers_failed: connectivity == Connectivity::NoServer,
             since_leader_contact,
             ..self.status
         };
@@ -124,7 +124,7 @@ impl Agent {
 }
 
 #[test]
-fn an_outage_brings_back_no_earlier_answer() {
+fn an_outage_does_not_cause_a_superseded_answer_to_be_served() {
     for (last, expected) in [(Some(2), Some(2)), (Some(5), None), (None, None)] {
         let mut agent = Agent::new();
         assert_eq!(agent.forward(source(1)), Some(1));
@@ -145,7 +145,7 @@ fn an_outage_brings_back_no_earlier_answer() {
 }
 
 #[test]
-fn an_answer_that_is_not_followed_is_only_used_when_all_servers_have_failed() {
+fn an_answer_without_a_subscription_is_served_only_when_all_servers_have_failed() {
     for is_followed in [false, true] {
         let mut agent = Agent::new();
         agent.forward(source(1));
@@ -153,10 +153,10 @@ fn an_answer_that_is_not_followed_is_only_used_when_all_servers_have_failed() {
             agent.learn(source(1));
         }
         agent.lose_servers();
-        agent.status.have_all_failed = false;
+        agent.status.have_all_servers_failed = false;
         assert_eq!(agent.ask().is_some(), is_followed);
-        assert_eq!(agent.store.last_reply(&request(WEB), false, &agent.status).is_some(), is_followed);
-        agent.status.have_all_failed = true;
+        assert_eq!(agent.store.reply_from_stored_answer(&request(WEB), false, &agent.status).is_some(), is_followed);
+        agent.status.have_all_servers_failed = true;
         assert_eq!(agent.ask(), Some(1));
     }
 }
@@ -173,7 +173,7 @@ fn an_unused_answer_expires_while_the_cluster_works() {
 }
 
 #[test]
-fn a_server_without_a_leader_is_asked_and_wins_unless_it_is_behind() {
+fn the_answer_of_a_leaderless_server_is_used_unless_the_stored_answer_is_newer() {
     let mut agent = Agent::new();
     agent.forward(source(7));
     agent.wait(Connectivity::NoLeader, 60 * SECOND);
@@ -184,12 +184,12 @@ fn a_server_without_a_leader_is_asked_and_wins_unless_it_is_behind() {
 }
 
 #[test]
-fn an_answer_is_used_for_a_short_time_while_the_questions_are_sent_again() {
+fn a_stored_answer_is_served_for_a_limited_time_during_resubscription() {
     let mut agent = Agent::new();
     agent.learn(source(1));
     agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), Some(1));
-    agent.wait(Connectivity::ServerWithLeader, RESUBSCRIBE_WINDOW);
+    agent.wait(Connectivity::ServerWithLeader, RESUBSCRIBE_GRACE_PERIOD);
     agent.store.unsubscribe(&agent.status);
     assert_eq!(agent.ask(), None, "a second attempt does not prolong it");
 }
@@ -207,7 +207,7 @@ fn the_answer_of_a_lagging_server_applies_once_it_has_caught_up() {
 }
 
 #[test]
-fn max_stale_counts_from_the_leader() {
+fn max_stale_is_measured_from_the_last_contact_with_a_leader() {
     let limited = ServerFreshness { max_stale_ms: Some(20_000), ..source(1) };
     let mut agent = Agent::new();
     agent.forward(ServerFreshness { has_leader: false, since_leader_ms: 12_000, ..limited });
@@ -241,7 +241,7 @@ fn an_answer_from_before_a_loss_of_permissions_is_not_used() {
 }
 
 #[test]
-fn only_repeated_questions_are_followed_and_new_ones_replace_the_oldest() {
+fn only_repeated_questions_are_subscribed_to_and_new_ones_evict_the_oldest() {
     let mut agent = Agent::new();
     for number in 0..QUESTIONS_MAX {
         agent.status.now += SECOND / 100;
@@ -261,14 +261,14 @@ fn only_repeated_questions_are_followed_and_new_ones_replace_the_oldest() {
 }
 
 #[test]
-fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
+fn a_stored_reply_is_encoded_for_the_size_limit_of_each_query() {
     let entries = (1..=10).map(|number| Records::from_record(record(OwnerName::Question, address(number)))).collect();
     let reply = Reply { entries, ..Reply::empty(ResponseCode::NoError) };
     let mut agent = Agent::new();
     agent.count(WEB);
-    for transport in [Transport::Tcp, UDP] {
+    for transport in [TransportLimits::Tcp, UDP] {
         let forwarded = UpstreamReply { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
-        agent.store.newest_reply(&request(WEB), false, forwarded, &agent.status);
+        agent.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &agent.status);
     }
     agent.lose_servers();
     for (is_tcp, expected) in [(false, (3, true)), (true, (10, false))] {
@@ -279,7 +279,7 @@ fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
 }
 
 #[test]
-fn a_message_has_the_answer_from_which_it_was_written() {
+fn a_reply_round_trips_through_a_dns_message() {
     let host = Name::from_ascii("n1.node.consul.").unwrap();
     let of_host = |data| record(OwnerName::name(&host), data);
     let alias = Records::from_record(record(OwnerName::Question, RData::CNAME(CNAME(host.clone()))));
@@ -298,7 +298,7 @@ fn a_message_has_the_answer_from_which_it_was_written() {
         answer(5),
         Reply::non_authoritative(ResponseCode::Refused),
     ] {
-        let parsed = parse_reply(&written(&reply, Transport::Tcp), &request(WEB).question);
+        let parsed = parse_reply(&written(&reply, TransportLimits::Tcp), &request(WEB).question);
         assert_eq!(parsed, Some(Reply { is_ordered: false, ..reply }));
     }
 }
@@ -330,14 +330,14 @@ impl Model {
                 server.state_index.max(Index::new(self.state.saturating_sub(random.random_range(0..3))));
         }
         let server = servers[self.used];
-        agent.status.reach = match (self.is_answering, server.has_leader) {
+        agent.status.connectivity = match (self.is_answering, server.has_leader) {
             (true, true) => Connectivity::ServerWithLeader,
             (true, false) => Connectivity::NoLeader,
             // The agent does not notice it at once.
-            (false, _) if random.random_bool(0.8) => agent.status.reach,
+            (false, _) if random.random_bool(0.8) => agent.status.connectivity,
             (false, _) => Connectivity::NoServer,
         };
-        agent.status.have_all_failed = !self.is_answering;
+        agent.status.have_all_servers_failed = !self.is_answering;
         match random.random_range(0..20) {
             0 => self.is_answering = !self.is_answering,
             1 => {
@@ -362,7 +362,7 @@ impl Model {
             _ => {
                 let reply = agent.ask();
                 if reply.is_none() && !self.is_answering {
-                    return agent.store.last_reply(&request(WEB), false, &agent.status).map(state_of);
+                    return agent.store.reply_from_stored_answer(&request(WEB), false, &agent.status).map(state_of);
                 }
                 // Queries time out before the next ones can pile up.
                 self.replies.retain(|sent| sent.state_index.get() + 4 > self.state);

@@ -80,7 +80,7 @@ impl JsonType<'_> for Nanos {
     fn read(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
         if value.kind() == Kind::Number {
             let nanos = i64::read(value, field)?;
-            if field.name_matching == NameMatching::FileDefinition && nanos != 0 && nanos < PLAUSIBLE_FILE_NANOS_MIN {
+            if field.name_matching == NameMatching::DefinitionInFile && nanos != 0 && nanos < PLAUSIBLE_FILE_NANOS_MIN {
                 let text = format!("`{}` is {nanos} without a unit; write a duration such as \"10s\"", field.name);
                 return Err(JsonError::invalid(value, text));
             }
@@ -96,7 +96,7 @@ impl JsonType<'_> for Nanos {
 }
 
 /// Reads a duration that may be an empty text, which counts as zero.
-pub(crate) fn nanos_or_empty(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
+pub(crate) fn parse_nanos_or_empty(value: Value<'_>, field: FieldContext) -> Result<Nanos, JsonError> {
     if value.text() == br#""""# { Ok(Nanos(0)) } else { Nanos::read(value, field) }
 }
 

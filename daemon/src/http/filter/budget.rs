@@ -20,7 +20,7 @@ pub(crate) struct BudgetExceeded;
 
 impl From<BudgetExceeded> for ApiError {
     fn from(error: BudgetExceeded) -> ApiError {
-        ApiError::refused_500(error.to_string())
+        ApiError::refused_with_500(error.to_string())
     }
 }
 

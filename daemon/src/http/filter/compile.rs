@@ -1,6 +1,6 @@
 //! Compiles an expression: checks it against the fields of the elements, and parses its values.
 
-use super::fields::{Field, Kind};
+use super::fields::{Field, FieldType};
 use super::parser::{Expression, Operator, ParsedComparison};
 use crate::go_format::regexp::{Compiler, Pattern};
 use crate::http::protocol::query::{parse_bool, quoted};
@@ -23,7 +23,7 @@ pub(super) enum Predicate {
 #[derive(Debug)]
 pub(super) struct Comparison {
     pub(super) field_path: Vec<FieldPathStep>,
-    pub(super) kind: &'static Kind,
+    pub(super) kind: &'static FieldType,
     pub(super) operator: Operator,
     pub(super) operand: Operand,
 }
@@ -39,7 +39,7 @@ pub(super) struct FieldPathStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ContainerKind {
     Record,
-    Records,
+    RecordList,
     Map,
 }
 
@@ -108,9 +108,11 @@ fn compile_comparison(
     };
     let operand = match kind {
         _ if takes_pattern(operator) => Operand::Pattern(Box::new(compile_pattern(&value, patterns)?)),
-        Kind::Number => Operand::Number(value.parse().map_err(|_| failed("ParseInt"))?),
-        Kind::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| failed("ParseBool"))?),
-        Kind::Text | Kind::Texts | Kind::Map(_) | Kind::Record(_) | Kind::Records(_) => Operand::Text(value),
+        FieldType::Number => Operand::Number(value.parse().map_err(|_| failed("ParseInt"))?),
+        FieldType::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| failed("ParseBool"))?),
+        FieldType::Text | FieldType::TextList | FieldType::Map(_) | FieldType::Record(_) | FieldType::RecordList(_) => {
+            Operand::Text(value)
+        }
     };
     Ok(Comparison { field_path, kind, operator, operand })
 }
@@ -119,18 +121,20 @@ fn compile_comparison(
 fn resolve_selector(
     selector: &[String],
     fields: &'static [Field],
-) -> Result<(Vec<FieldPathStep>, &'static Kind), String> {
+) -> Result<(Vec<FieldPathStep>, &'static FieldType), String> {
     let mut steps = Vec::with_capacity(selector.len());
-    let mut kind: Option<&'static Kind> = None;
+    let mut kind: Option<&'static FieldType> = None;
     for (at, name) in selector.iter().enumerate() {
         let field =
             |fields: &'static [Field]| fields.iter().find(|(known, _)| *known == name.as_str()).map(|(_, kind)| kind);
         let (container, found) = match kind {
             None => (ContainerKind::Record, field(fields)),
-            Some(Kind::Record(fields)) => (ContainerKind::Record, field(fields)),
-            Some(Kind::Records(fields)) => (ContainerKind::Records, field(fields)),
-            Some(Kind::Map(values)) => (ContainerKind::Map, Some(*values)),
-            Some(Kind::Text | Kind::Number | Kind::Flag | Kind::Texts) => (ContainerKind::Record, None),
+            Some(FieldType::Record(fields)) => (ContainerKind::Record, field(fields)),
+            Some(FieldType::RecordList(fields)) => (ContainerKind::RecordList, field(fields)),
+            Some(FieldType::Map(values)) => (ContainerKind::Map, Some(*values)),
+            Some(FieldType::Text | FieldType::Number | FieldType::Flag | FieldType::TextList) => {
+                (ContainerKind::Record, None)
+            }
         };
         let Some(found) = found else {
             return Err(format!("Selector {} is not valid", quoted(selector[..=at].join(".").as_bytes())));
@@ -141,14 +145,14 @@ fn resolve_selector(
     Ok((steps, kind.expect("a selector has a name")))
 }
 
-fn is_supported(kind: &Kind, operator: Operator) -> bool {
+fn is_supported(kind: &FieldType, operator: Operator) -> bool {
     use Operator::{Equal, In, IsEmpty, IsNotEmpty, Matches, NotEqual, NotIn, NotMatches};
     match kind {
-        Kind::Text => matches!(operator, Equal | NotEqual | In | NotIn | Matches | NotMatches),
-        Kind::Number | Kind::Flag => matches!(operator, Equal | NotEqual),
-        Kind::Texts | Kind::Map(_) => matches!(operator, In | NotIn | IsEmpty | IsNotEmpty),
-        Kind::Records(_) => matches!(operator, IsEmpty | IsNotEmpty),
-        Kind::Record(_) => false,
+        FieldType::Text => matches!(operator, Equal | NotEqual | In | NotIn | Matches | NotMatches),
+        FieldType::Number | FieldType::Flag => matches!(operator, Equal | NotEqual),
+        FieldType::TextList | FieldType::Map(_) => matches!(operator, In | NotIn | IsEmpty | IsNotEmpty),
+        FieldType::RecordList(_) => matches!(operator, IsEmpty | IsNotEmpty),
+        FieldType::Record(_) => false,
     }
 }
 

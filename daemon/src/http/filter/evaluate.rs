@@ -2,7 +2,7 @@
 
 use super::budget::{BudgetExceeded, RegexTimeBudget};
 use super::compile::{Comparison, ContainerKind, FieldPathStep, Operand, Predicate};
-use super::fields::Kind;
+use super::fields::FieldType;
 use super::parser::Operator;
 use crate::go_format::json::{self, Kind as Json, Value};
 use crate::http::protocol::query::parse_nanos;
@@ -41,7 +41,7 @@ impl Comparison {
     ) -> Result<bool, BudgetExceeded> {
         let Some((step, rest)) = steps.split_first() else { return self.evaluate_value(value, budget) };
         match step.container {
-            ContainerKind::Records => try_any(
+            ContainerKind::RecordList => try_any(
                 array_elements(value)
                     .map(|element| self.evaluate(object_field(Some(element), &step.name), rest, budget)),
             ),
@@ -86,8 +86,10 @@ impl Comparison {
     fn contains_operand(&self, value: Option<Value<'_>>) -> bool {
         let Operand::Text(text) = &self.operand else { return false };
         match self.kind {
-            Kind::Texts => array_elements(value).any(|element| *string_or_empty(Some(element)) == *text.as_bytes()),
-            Kind::Map(_) => object_field(value, text).is_some(),
+            FieldType::TextList => {
+                array_elements(value).any(|element| *string_or_empty(Some(element)) == *text.as_bytes())
+            }
+            FieldType::Map(_) => object_field(value, text).is_some(),
             _ => String::from_utf8_lossy(&string_or_empty(value)).contains(text.as_str()),
         }
     }

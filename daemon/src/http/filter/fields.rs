@@ -1,23 +1,23 @@
 //! The fields of the elements in responses, by their JSON names.
 
-use Kind::{Flag, Map, Number, Record, Records, Text, Texts};
+use FieldType::{Flag, Map, Number, Record, RecordList, Text, TextList};
 
 /// The name and the kind of a field.
-pub(crate) type Field = (&'static str, Kind);
+pub(crate) type Field = (&'static str, FieldType);
 
 /// The type of a field's value.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FieldType {
     Text,
     /// A number, or a duration, which is text in JSON and is compared in nanoseconds.
     Number,
     Flag,
-    Texts,
+    TextList,
     /// A map from arbitrary names to values of this kind.
-    Map(&'static Kind),
+    Map(&'static FieldType),
     Record(&'static [Field]),
     /// A list of records. A comparison of a field in it holds if it holds for any of them.
-    Records(&'static [Field]),
+    RecordList(&'static [Field]),
 }
 
 /// A host.
@@ -30,17 +30,17 @@ pub(crate) const NODE_FIELDS: &[Field] = &[
     ("Meta", Map(&Text)),
 ];
 
-const ADDRESS_RECORD: Kind = Record(&[("Address", Text), ("Port", Number)]);
-const WEIGHTS_RECORD: Kind = Record(&[("Passing", Number), ("Warning", Number)]);
-const CONNECT_RECORD: Kind = Record(&[("Native", Flag)]);
-const PROXY_RECORD: Kind = Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text)]);
+const ADDRESS_RECORD: FieldType = Record(&[("Address", Text), ("Port", Number)]);
+const WEIGHTS_RECORD: FieldType = Record(&[("Passing", Number), ("Warning", Number)]);
+const CONNECT_RECORD: FieldType = Record(&[("Native", Flag)]);
+const PROXY_RECORD: FieldType = Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text)]);
 
 /// A service, in responses of the agent and of the catalog.
 pub(crate) const SERVICE_FIELDS: &[Field] = &[
     ("Kind", Text),
     ("ID", Text),
     ("Service", Text),
-    ("Tags", Texts),
+    ("Tags", TextList),
     ("Address", Text),
     ("TaggedAddresses", Map(&ADDRESS_RECORD)),
     ("Meta", Map(&Text)),
@@ -62,7 +62,7 @@ pub(crate) const CATALOG_SERVICE_FIELDS: &[Field] = &[
     ("ServiceKind", Text),
     ("ServiceID", Text),
     ("ServiceName", Text),
-    ("ServiceTags", Texts),
+    ("ServiceTags", TextList),
     ("ServiceAddress", Text),
     ("ServiceTaggedAddresses", Map(&ADDRESS_RECORD)),
     ("ServiceWeights", WEIGHTS_RECORD),
@@ -83,7 +83,7 @@ pub(crate) const CHECK_FIELDS: &[Field] = &[
     ("Output", Text),
     ("ServiceID", Text),
     ("ServiceName", Text),
-    ("ServiceTags", Texts),
+    ("ServiceTags", TextList),
     ("Type", Text),
     ("Definition", Record(CHECK_DEFINITION_FIELDS)),
 ];
@@ -91,7 +91,7 @@ pub(crate) const CHECK_FIELDS: &[Field] = &[
 const CHECK_DEFINITION_FIELDS: &[Field] = &[
     ("HTTP", Text),
     ("TLSSkipVerify", Flag),
-    ("Header", Map(&Texts)),
+    ("Header", Map(&TextList)),
     ("Method", Text),
     ("Body", Text),
     ("TCP", Text),
@@ -99,7 +99,7 @@ const CHECK_DEFINITION_FIELDS: &[Field] = &[
     ("OutputMaxSize", Number),
     ("Timeout", Number),
     ("DeregisterCriticalServiceAfter", Number),
-    ("ScriptArgs", Texts),
+    ("ScriptArgs", TextList),
     ("DockerContainerID", Text),
     ("Shell", Text),
     ("GRPC", Text),
@@ -110,7 +110,7 @@ const CHECK_DEFINITION_FIELDS: &[Field] = &[
 ];
 
 /// A client that logs in: its claims, under the names that the auth method gives them.
-pub(crate) const LOGIN_CLAIM_FIELDS: &[Field] = &[("value", Map(&Text)), ("list", Map(&Texts))];
+pub(crate) const LOGIN_CLAIM_FIELDS: &[Field] = &[("value", Map(&Text)), ("list", Map(&TextList))];
 
 /// A member of the cluster, in responses of the agent.
 pub(crate) const MEMBER_FIELDS: &[Field] =
@@ -118,4 +118,4 @@ pub(crate) const MEMBER_FIELDS: &[Field] =
 
 /// An instance with its host and the checks of both.
 pub(crate) const SERVICE_HEALTH_FIELDS: &[Field] =
-    &[("Node", Record(NODE_FIELDS)), ("Service", Record(SERVICE_FIELDS)), ("Checks", Records(CHECK_FIELDS))];
+    &[("Node", Record(NODE_FIELDS)), ("Service", Record(SERVICE_FIELDS)), ("Checks", RecordList(CHECK_FIELDS))];

@@ -53,7 +53,7 @@ impl Filter {
         let filter = Filter::new(&String::from_utf8_lossy(text), fields);
         filter
             .map(Some)
-            .map_err(|why| ApiError::refused_500(format!("Failed to create boolean expression evaluator: {why}")))
+            .map_err(|why| ApiError::refused_with_500(format!("Failed to create boolean expression evaluator: {why}")))
     }
 
     pub(crate) fn new(text: &str, fields: &'static [Field]) -> Result<Filter, String> {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_choose_elements() {
+    fn filter_expressions_select_the_matching_elements() {
         for text in [
             "Service.Port == 8080",
             "Service.Port != 80 and Service.Service == web",

@@ -198,7 +198,7 @@ impl<'t> Parser<'t> {
         let start = self.offset;
         if let Some(selector) = self.selector()? {
             let after = self.offset;
-            if let Some(operator) = self.operator_with_value()
+            if let Some(operator) = self.binary_operator()
                 && let Some(value) = self.value()?
             {
                 return Ok(Some(Expression::Compare(ParsedComparison { selector, operator, value })));
@@ -231,7 +231,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses an operator between a selector and a value, with the blanks around it.
-    fn operator_with_value(&mut self) -> Option<Operator> {
+    fn binary_operator(&mut self) -> Option<Operator> {
         let start = self.offset;
         for (sign, operator) in [("==", Operator::Equal), ("!=", Operator::NotEqual)] {
             self.offset = start;
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn and_binds_closer_than_or_and_not_closer_than_both() {
+    fn negation_binds_tighter_than_conjunction_and_conjunction_tighter_than_disjunction() {
         let is = |name: &str| comparison_of(&[name], Operator::IsEmpty, "");
         let expected = Expression::Any(vec![
             Expression::All(vec![Expression::Not(Box::new(is("a"))), is("b")]),

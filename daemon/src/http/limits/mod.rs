@@ -130,7 +130,7 @@ impl LiveLimits {
     }
 
     /// Counts the response to a change. It is never refused, because the change was already made.
-    pub(crate) fn force_reserve(&self, response: Bytes) -> Bytes {
+    pub(crate) fn force_reserve_response(&self, response: Bytes) -> Bytes {
         if response.len() <= UNBUDGETED_BYTES_MAX {
             return response;
         }

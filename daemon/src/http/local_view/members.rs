@@ -1,9 +1,9 @@
 //! This node and the other members, in the form in which Consul describes its gossip pool.
 
+use crate::http::agent_api::PEER_ADDRESS_TAG;
 use crate::http::config::HostContext;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
-use crate::http::servers::PEER_ADDRESS_TAG;
 use crate::leader::CONSUL_VERSION;
 use crate::raft::{Consistency, Role, node_uuid};
 use crate::raft_types::NodeInfo;
@@ -58,7 +58,7 @@ fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMem
 }
 
 /// Describes this host as Consul's agent describes itself. `node`: its row in the catalog.
-pub(crate) fn agent_self(
+pub(crate) fn assemble_agent_self(
     host: &HostContext,
     is_server: bool,
     member: AgentMember,
@@ -89,7 +89,13 @@ pub(super) fn describe_self(context: &MemberContext) -> Result<AgentSelf, ApiErr
     let member = describe_server(context, consensus.identity().node_id, &consensus.status().node.info);
     let view = consensus.state().view()?;
     let node = view.node(&context.host.node_name)?.map(|row| row.value).unwrap_or_default();
-    Ok(agent_self(&context.host, true, with_catalog_address(member, &view)?, consul_info_stats(context)?, &node))
+    Ok(assemble_agent_self(
+        &context.host,
+        true,
+        with_catalog_address(member, &view)?,
+        consul_info_stats(context)?,
+        &node,
+    ))
 }
 
 /// Counts the services and checks that are registered on this host.
@@ -188,12 +194,12 @@ pub(super) async fn list_servers_and_agents(context: &MemberContext) -> Result<V
 
 /// Returns an error unless the host with this name has failed. A living member would be announced again, and a living agent would lose its
 /// services.
-pub(crate) fn require_failed(members: &[AgentMember], name: &str) -> Result<(), ApiError> {
+pub(crate) fn require_failed_host(members: &[AgentMember], name: &str) -> Result<(), ApiError> {
     match members.iter().find(|member| member.name == name) {
         Some(member) if member.status == STATUS_FAILED => Ok(()),
-        Some(_) => {
-            Err(ApiError::refused_500(format!("agent: node '{name}' is alive; send PUT /v1/agent/leave to that node")))
-        }
-        None => Err(ApiError::refused_500(format!("agent: No node found with name '{name}'"))),
+        Some(_) => Err(ApiError::refused_with_500(format!(
+            "agent: node '{name}' is alive; send PUT /v1/agent/leave to that node"
+        ))),
+        None => Err(ApiError::refused_with_500(format!("agent: No node found with name '{name}'"))),
     }
 }

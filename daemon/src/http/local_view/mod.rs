@@ -3,12 +3,12 @@
 pub(crate) mod members;
 pub(crate) mod permissions;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
+use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::own_node;
 use crate::http::routes::cluster::membership;
-use crate::http::servers::{AgentContext, ApiFuture, HostChange, ServerApi, ServiceOrCheck};
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, StateError, View};
@@ -16,18 +16,18 @@ use permissions::PermissionChecker;
 
 impl MemberContext {
     /// Returns the parts for handlers of requests about this host.
-    pub(crate) fn agent_context(&self) -> AgentContext<'_> {
+    pub(crate) fn agent_api_context(&self) -> AgentApiContext<'_> {
         let MemberContext { host, host_checks, large_reader, stop, .. } = self;
-        AgentContext { host, host_checks, servers: self, workers: &large_reader.large_responses.workers, stop }
+        AgentApiContext { host, host_checks, servers: self, workers: &large_reader.large_responses.workers, stop }
     }
 }
 
 impl ServerApi for MemberContext {
-    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard> {
         Box::pin(async move { self.acl_guard(request) })
     }
 
-    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard> {
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard> {
         Box::pin(self.fresh_acl_guard(request))
     }
 
@@ -76,7 +76,7 @@ impl ServerApi for MemberContext {
             let consensus = &self.cluster.consensus;
             let (op, node) = match member {
                 Some(name) => {
-                    members::require_failed(&members::list_servers_and_agents(self).await?, name)?;
+                    members::require_failed_host(&members::list_servers_and_agents(self).await?, name)?;
                     let members = consensus.status().members;
                     let Some(known) = members.iter().find(|known| known.peer.info.name == name) else {
                         return membership::remove_agent(self, request, name).await;
@@ -99,7 +99,7 @@ impl ServerApi for MemberContext {
 
 impl ServiceOrCheck<'_> {
     /// Returns whether it was registered with the agent of this host, and the client has the permission to know that.
-    fn is_on_host(self, view: &View, host: &str, guard: &Guard) -> Result<bool, StateError> {
+    fn is_on_host(self, view: &View, host: &str, guard: &AclGuard) -> Result<bool, StateError> {
         Ok(match self {
             ServiceOrCheck::Service(id) => view.service(host, id)?.is_some_and(|row| {
                 row.value.origin == RegistrationOrigin::Agent

@@ -1,16 +1,16 @@
 //! The permissions that a client needs to change services and checks of this host.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::checks::{CheckDefinition, Probe, ServiceDefinition};
+use crate::http::agent_api::HostChange;
 use crate::http::change::RequestedChange;
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions::{self, RegisteredRows};
-use crate::http::servers::HostChange;
 use konsul_state::{Level, Resource};
 
 /// Checks whether a client may change services and checks of this host.
 pub(crate) struct PermissionChecker<'c, R> {
-    pub(crate) guard: Guard,
+    pub(crate) guard: AclGuard,
     /// What is registered on this host.
     pub(crate) host_registrations: R,
     pub(crate) host: &'c str,

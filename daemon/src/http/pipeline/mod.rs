@@ -26,10 +26,10 @@ use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::read::large::{PIECE_BYTES, Workers};
 use crate::http::route::{
-    DC, ErrorFormat, Handler, Method as RouteMethod, ReadParams, RequiredPermission, Route, WritesState,
+    DC, ErrorFormat, Handler, Method as RouteMethod, ReadParamSupport, RequiredPermission, Route, WritesState,
 };
 use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
-use crate::http::routes::cluster::entry;
+use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::raft::LeaderContact;
 use crate::telemetry::trace;
@@ -104,7 +104,7 @@ async fn handle_parts(
             }
         },
     };
-    let response = reserve_memory(host, (&parts.method, route), response);
+    let response = reserve_response_memory(host, (&parts.method, route), response);
     metrics.record_response(route, response.status().as_u16(), begun.elapsed());
     response
 }
@@ -119,7 +119,11 @@ fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
 
 /// Counts a response that was written for this request alone in the memory for responses. While that memory is full, reads are refused.
 /// Changes are not refused: they were already made, and their clients need the result.
-fn reserve_memory(host: &HostContext, requested: (&Method, Option<usize>), response: Response<Body>) -> Response<Body> {
+fn reserve_response_memory(
+    host: &HostContext,
+    requested: (&Method, Option<usize>),
+    response: Response<Body>,
+) -> Response<Body> {
     let (head, body) = response.into_parts();
     let (method, route) = requested;
     let body = match body {
@@ -129,10 +133,10 @@ fn reserve_memory(host: &HostContext, requested: (&Method, Option<usize>), respo
                 host.refusal_metrics().memory_limit.inc();
                 let is_json = route.is_some_and(|at| ROUTES[at].error_format == ErrorFormat::Json);
                 let refusal = ApiError::MemoryFull(full).to_response(is_json);
-                return reserve_memory(host, (&Method::PUT, route), refusal);
+                return reserve_response_memory(host, (&Method::PUT, route), refusal);
             }
         },
-        Body::FullUnbudgeted(reply) => Body::Full(host.limits.force_reserve(reply)),
+        Body::FullUnbudgeted(reply) => Body::Full(host.limits.force_reserve_response(reply)),
         body @ (Body::Full(_) | Body::Stream(_)) => body,
     };
     Response::from_parts(head, body)
@@ -188,7 +192,7 @@ async fn route_request(
         return (None, ApiError::UnknownPath.to_response(false));
     }
     let (at, mut response) = match QueryString::parse(parts.uri.query()) {
-        Ok(query) => respond_on_route(node, client, parts, query, found, body).await,
+        Ok(query) => handle_route_match(node, client, parts, query, found, body).await,
         Err(error) => (None, error.to_response(false)),
     };
     response.headers_mut().insert(VARY, value::VARY_ACCEPT_ENCODING);
@@ -216,7 +220,7 @@ async fn compress(workers: &Workers, response: &mut Response<Body>, bytes: Bytes
     }
 }
 
-async fn respond_on_route(
+async fn handle_route_match(
     node: NodeState<'_>,
     client: &Client,
     parts: &Parts,
@@ -238,7 +242,7 @@ async fn respond_on_route(
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
             let answered = dispatch_by_node_state(node, route, &mut request, body).await;
             let mut response = answered.unwrap_or_else(|error| {
-                count_refused(node, client, &request, &error);
+                record_refused_request(node, client, &request, &error);
                 error.to_response(route.error_format == ErrorFormat::Json)
             });
             if route.reports_consistency
@@ -276,7 +280,7 @@ async fn dispatch_by_node_state(
 ) -> Result<Response<Body>, ApiError> {
     // The protocols of other servers have their own parameters.
     if route.template().starts_with("/v1/") {
-        scope::require_default(&request.query, request.headers)?;
+        scope::require_default_scope(&request.query, request.headers)?;
     }
     match node {
         NodeState::NotYetMember(waiting, context) => {
@@ -291,7 +295,7 @@ async fn dispatch_by_node_state(
 }
 
 /// Counts a refused request, and records the permission that its client lacks.
-fn count_refused(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
+fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
     match error {
         ApiError::SlowBody { .. } => node.host().refusal_metrics().slow_body.inc(),
         ApiError::MemoryFull(_) => node.host().refusal_metrics().memory_limit.inc(),
@@ -351,7 +355,7 @@ async fn handle_before_join(
     match route.handler {
         Handler::AboutProcess(response) => return response(NodeState::NotYetMember(waiting, context), request),
         Handler::OnAnyNode { before_join: response, .. } => return response(waiting, request, body).await,
-        Handler::StateQuery(_) | Handler::OnMember(_) | Handler::AboutHost(_) | Handler::QueueableChange => {}
+        Handler::StateQuery(_) | Handler::OnMember(_) | Handler::AgentApi(_) | Handler::QueueableChange => {}
     }
     match waiting.wait_for_membership(context).await {
         Some(context) => handle_on_member(context, route, request, body).await,
@@ -366,7 +370,7 @@ async fn handle_on_member(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     if let Some(host) = request.client.agent() {
-        context.cluster.liveness.heard(&host.name);
+        context.cluster.liveness.record_request(&host.name);
     }
     // If the body decides whether a request writes, the handler performs the checks that depend on it.
     if route.writes_state == WritesState::Yes
@@ -375,12 +379,13 @@ async fn handle_on_member(
         return Ok(elsewhere);
     }
     parse_common_parameters(route, request)?;
-    request.caller = context.cluster.acl.with_address(request.caller, request.client.address());
+    request.caller = context.cluster.acl.add_address_in_watch_mode(request.caller, request.client.address());
     let response = pin!(authorize_and_run(context, route, request, body));
     if request.client.agent().is_none() {
         return response.await;
     }
-    outpaced::respond_to_agent(context, outpaced::is_retryable_fresh_read(context, route, request), response).await
+    outpaced::respond_unless_outpaced(context, outpaced::is_retryable_fresh_read(context, route, request), response)
+        .await
 }
 
 /// Checks the permissions of the client, and runs the handler.
@@ -395,10 +400,10 @@ async fn authorize_and_run(
         Handler::StateQuery(query) => query::handle(context, request, query(request)?).await,
         Handler::OnMember(reply) | Handler::OnAnyNode { on_member: reply, .. } => reply(context, request, body).await,
         // These requests are about the host that answers them, which is not that of the client.
-        Handler::AboutHost(_) | Handler::QueueableChange if request.client.agent().is_some() => {
+        Handler::AgentApi(_) | Handler::QueueableChange if request.client.agent().is_some() => {
             Err(ApiError::forbidden("only the host itself answers requests about it"))
         }
-        Handler::AboutHost(reply) => reply(context.agent_context(), request, body).await,
+        Handler::AgentApi(reply) => reply(context.agent_api_context(), request, body).await,
         Handler::QueueableChange => Box::pin(postpone::apply_or_queue(context, request, body)).await,
         Handler::AboutProcess(reply) => reply(NodeState::Member(context), request),
     }?;
@@ -424,10 +429,10 @@ async fn handle_on_agent(
     // All but `forward` are on the heap, so that a blocking query stays small.
     match route.handler {
         Handler::AboutProcess(response) => response(NodeState::Agent(agent), request),
-        Handler::AboutHost(response) => {
+        Handler::AgentApi(response) => {
             parse_common_parameters(route, request)?;
             Box::pin(agent.admit_to_route(route, request)).await?;
-            response(agent.agent_context(), request, body).await
+            response(agent.agent_api_context(), request, body).await
         }
         Handler::QueueableChange => Box::pin(postpone::apply_or_queue(agent, request, body)).await,
         // A server would leave the cluster itself.
@@ -435,14 +440,14 @@ async fn handle_on_agent(
             Box::pin(agent.admit_to_route(route, request)).await?;
             Box::pin(agent.leave(request, body)).await
         }
-        Handler::OnMember(_) if issuer::receives_secret(route) && request.client.sends_clear_text() => {
+        Handler::OnMember(_) if issuer::is_token_endpoint(route) && request.client.sends_clear_text() => {
             Ok(issuer::refuse_clear_text())
         }
         // These form or join a cluster.
         Handler::OnAnyNode { .. } if route.template() == JOIN_PATH => {
-            Box::pin(entry::join_from_agent(agent, route, request, body)).await
+            Box::pin(init_or_join::join_from_agent(agent, route, request, body)).await
         }
-        Handler::OnAnyNode { .. } if route.method != RouteMethod::Get => Err(entry::already_joined_error()),
+        Handler::OnAnyNode { .. } if route.method != RouteMethod::Get => Err(init_or_join::already_joined_error()),
         Handler::StateQuery(_) | Handler::OnMember(_) | Handler::OnAnyNode { .. } => {
             forward(agent, route, request, body).await
         }
@@ -451,7 +456,7 @@ async fn handle_on_agent(
 
 /// Checks the parameters that several routes have.
 fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
-    if route.read_params != ReadParams::Ignored && route.writes_state != WritesState::DependsOnBody {
+    if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
     if let Some(named) = request.query.first(DC.name).filter(|_| route.has_param(DC)) {
@@ -544,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_keys_that_are_named_literally_are_not_cleaned() {
+    fn paths_with_escaped_ids_or_the_literal_parameter_are_not_normalized() {
         let status = |strict, uri| {
             let parts = request_parts("GET", uri);
             let decoded = path::unescape(parts.uri.path().as_bytes(), false).unwrap();

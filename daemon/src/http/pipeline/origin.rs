@@ -81,14 +81,14 @@ pub(crate) fn tenant_for_host_header(node: &NodeState<'_>, headers: &HeaderMap) 
     if is_safe_from_dns_rebinding(strip_port(host)) {
         return None;
     }
-    let tenants = context.cluster.issuer.records().tenants().ok()?;
+    let tenants = context.cluster.issuer.tenant_store().tenants().ok()?;
     tenants.find_by_domain(host).map(|tenant| tenant.name.clone())
 }
 
 /// Returns whether this is the host name of a tenant. A proxy on this host forwards the name that verifiers use for the tenant.
 fn is_issuer_host(node: &NodeState<'_>, name: &str) -> bool {
     let NodeState::Member(context) = node else { return false };
-    let tenants = context.cluster.issuer.records().tenants();
+    let tenants = context.cluster.issuer.tenant_store().tenants();
     tenants.is_ok_and(|tenants| tenants.list.iter().any(|tenant| tenant.issuer_host().eq_ignore_ascii_case(name)))
 }
 
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_public_dns_can_be_rebound() {
+    fn ip_addresses_localhost_and_single_label_names_are_safe_from_dns_rebinding() {
         let safe = ["127.0.0.1", "10.1.2.3", "[::1]", "[fe80::1%25eth0]", "127.1", "0x7f.0x1", "2130706433"];
         for name in safe.iter().chain(&["localhost", "konsul.localhost", "ip6-localhost", "n1", ""]) {
             assert!(is_safe_from_dns_rebinding(name), "{name}");
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_the_hosts_file_are_known() {
+    fn names_in_the_hosts_file_are_recognized_except_in_comments_and_invalid_lines() {
         let hosts = "127.0.0.1 localhost\n# 127.0.0.1 off.example\n127.0.1.1\tn1.example.net n1 # spare.example\nbad b.example\n";
         assert!(hosts_file_defines(hosts, "N1.example.net"));
         for name in ["off.example", "spare.example", "b.example", "127.0.1.1", "example.net"] {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pages_of_other_origins_are_foreign() {
+    fn only_browser_requests_from_other_origins_that_are_not_allowed_count_as_foreign() {
         let allowed = ["portal.example".to_owned()];
         let (host, proxied) = (("host", "localhost:8500"), ("host", "konsul.example"));
         let table: [(&HeaderPairs, Option<&str>); 16] = [

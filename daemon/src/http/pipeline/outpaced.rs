@@ -3,7 +3,7 @@
 //! For an agent, such a server has no leader. The agent then changes to the first server that has one. If it reaches no other server, it
 //! stays, and its writes and stale reads continue. Agents of earlier versions do the same.
 
-use super::query::accepts_local_state;
+use super::query::accepts_stale_read;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{name, value};
@@ -15,11 +15,11 @@ use std::pin::Pin;
 pub(super) fn is_retryable_fresh_read(context: &MemberContext, route: &Route, request: &ApiRequest<'_>) -> bool {
     route.method == Method::Get
         && route.permission != RequiredPermission::AgentConnection
-        && !accepts_local_state(context, request)
+        && !accepts_stale_read(context, request)
 }
 
 /// Returns the response for an agent. A current read does not wait for a server that is outpaced or cannot store entries.
-pub(super) async fn respond_to_agent(
+pub(super) async fn respond_unless_outpaced(
     context: &MemberContext,
     is_current_read: bool,
     response: Pin<&mut impl Future<Output = ApiResult>>,

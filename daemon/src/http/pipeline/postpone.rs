@@ -3,6 +3,7 @@
 
 use crate::acl::Caller;
 use crate::clock::Timestamp;
+use crate::http::agent_api::{AgentApiContext, ApiFuture, HostChange};
 use crate::http::change::RequestedChange;
 use crate::http::context::{AgentNode, ApiRequest, MemberContext};
 use crate::http::local_view::permissions::PermissionChecker;
@@ -15,7 +16,6 @@ use crate::http::protocol::upload::Upload;
 use crate::http::proxy::pending::{EnqueueError, PendingChange, PendingChanges};
 use crate::http::proxy::relay::has_leader;
 use crate::http::routes::agent::change;
-use crate::http::servers::{AgentContext, ApiFuture, HostChange};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::upstream::{self, Connectivity};
@@ -36,13 +36,13 @@ const CHECK_UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The steps that differ between a server and an agent.
-pub(crate) trait ChangeBackend: Sync {
-    fn context(&self) -> AgentContext<'_>;
+pub(crate) trait HostChangeBackend: Sync {
+    fn context(&self) -> AgentApiContext<'_>;
 
     fn pending_changes(&self) -> &PendingChanges;
 
     /// Returns whether it is worth trying a change while its client waits.
-    fn may_write_now(&self) -> bool;
+    fn should_try_write_now(&self) -> bool;
 
     /// Returns whether the stored changes can be made now.
     fn reaches_leader(&self) -> BoxFuture<'_, bool>;
@@ -51,16 +51,16 @@ pub(crate) trait ChangeBackend: Sync {
     fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> ApiFuture<'a, bool>;
 }
 
-impl ChangeBackend for AgentNode {
-    fn context(&self) -> AgentContext<'_> {
-        self.agent_context()
+impl HostChangeBackend for AgentNode {
+    fn context(&self) -> AgentApiContext<'_> {
+        self.agent_api_context()
     }
 
     fn pending_changes(&self) -> &PendingChanges {
         &self.pending_changes
     }
 
-    fn may_write_now(&self) -> bool {
+    fn should_try_write_now(&self) -> bool {
         expects_leader(self) && self.upstream.confirmed_not_cloned().initialized()
     }
 
@@ -73,16 +73,16 @@ impl ChangeBackend for AgentNode {
     }
 }
 
-impl ChangeBackend for MemberContext {
-    fn context(&self) -> AgentContext<'_> {
-        self.agent_context()
+impl HostChangeBackend for MemberContext {
+    fn context(&self) -> AgentApiContext<'_> {
+        self.agent_api_context()
     }
 
     fn pending_changes(&self) -> &PendingChanges {
         &self.cluster.pending_changes
     }
 
-    fn may_write_now(&self) -> bool {
+    fn should_try_write_now(&self) -> bool {
         let contact = self.leader_contact();
         let uptime = || self.host.clock.now().since(Timestamp::from_start(Duration::ZERO));
         contact.is_leader_known || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX
@@ -107,12 +107,12 @@ impl ChangeBackend for MemberContext {
 }
 
 /// Makes the changes that a request describes. If no server can take them, they wait.
-pub(super) async fn apply_or_queue(node: &impl ChangeBackend, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let changes = change::parse_changes(request, body).await?;
     // Older changes of the same service come first.
     let others_wait = !node.pending_changes().is_empty();
     let now = || change::apply(node.context(), request, &changes);
-    let answered = if !others_wait && node.may_write_now() {
+    let answered = if !others_wait && node.should_try_write_now() {
         Some(now().await)
     } else if let [RequestedChange::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.
@@ -155,7 +155,7 @@ fn expects_leader(agent: &AgentNode) -> bool {
 }
 
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
-pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
+pub(crate) async fn replay_pending(node: &impl HostChangeBackend) {
     loop {
         let mut changes = node.pending_changes().next_batch().await;
         let count = changes.len();
@@ -178,7 +178,7 @@ pub(crate) async fn replay_pending(node: &impl ChangeBackend) {
 }
 
 /// Makes a change. Returns `false` if it has to be repeated, because no server has decided on it.
-async fn try_replay(node: &impl ChangeBackend, pending: &PendingChange) -> bool {
+async fn try_replay(node: &impl HostChangeBackend, pending: &PendingChange) -> bool {
     match replay_change(node, pending).await {
         Ok(_) => true,
         Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
@@ -199,7 +199,7 @@ async fn try_replay(node: &impl ChangeBackend, pending: &PendingChange) -> bool 
 async fn reaches_server(agent: &AgentNode) -> bool {
     let request = upstream::build_request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
     let Ok(request) = request else { return false };
-    let response = agent.upstream.with_wait(Duration::ZERO).send_internal(request).await;
+    let response = agent.upstream.with_server_wait_timeout(Duration::ZERO).send_own_request(request).await;
     let is_found = response.is_ok_and(|response| has_leader(&response.into_parts().0));
     if is_found {
         agent.upstream.record_leader_contact();
@@ -208,7 +208,7 @@ async fn reaches_server(agent: &AgentNode) -> bool {
 }
 
 /// Makes a change as if its client requested it now.
-async fn replay_change(node: &impl ChangeBackend, pending: &PendingChange) -> ApiResult {
+async fn replay_change(node: &impl HostChangeBackend, pending: &PendingChange) -> ApiResult {
     let client = if pending.is_local {
         Client::AdminSocket(ProcessCredentials { uid: 0, gid: 0, pid: None })
     } else {

@@ -7,7 +7,7 @@ use crate::http::protocol::gzip;
 use crate::http::protocol::headers::{self, value};
 use crate::http::read::blocking::with_jitter;
 use crate::http::read::reader::{CacheLookup, FinishedRead};
-use crate::http::read::{CallerQuery, Query, QueryResponse};
+use crate::http::read::{Query, QueryResponse, QueryWithCaller};
 use crate::http::validity::CacheValidity;
 use crate::raft::{Consistency, ReadPermit};
 use hyper::Response;
@@ -21,7 +21,7 @@ pub(super) async fn handle(
     query: Arc<dyn Query>,
 ) -> Result<Response<Body>, ApiError> {
     let tells_contact = query.reports_last_contact();
-    let caller_query = CallerQuery { query, caller: request.caller, acl: context.cluster.acl.clone() };
+    let caller_query = QueryWithCaller { query, caller: request.caller, acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
     let is_of_agent = request.client.agent().is_some();
     let began = Instant::now();
@@ -48,7 +48,7 @@ pub(super) async fn handle(
             let answered = tokio::select! {
                 biased;
                 answered = Box::pin(context.blocking_queries.wait_for_change(caller_query, &permit, seen, wait)) => answered?,
-                error = until_outdated(context, request), if has_age_limit(request) || !accepts_local_state(context, request) => return Err(error),
+                error = until_state_too_stale(context, request), if has_age_limit(request) || !accepts_stale_read(context, request) => return Err(error),
             };
             if has_age_limit(request) {
                 // The state may have become too old during the wait.
@@ -74,16 +74,16 @@ fn has_age_limit(request: &ApiRequest<'_>) -> bool {
 }
 
 /// Whether the client accepts the state that this node has now.
-pub(super) fn accepts_local_state(context: &MemberContext, request: &ApiRequest<'_>) -> bool {
+pub(super) fn accepts_stale_read(context: &MemberContext, request: &ApiRequest<'_>) -> bool {
     request.options.consistency(context.host.config.default_consistency, || context.leader_contact())
         == Consistency::Stale
 }
 
 /// Returns the error for a waiting client when this node misses changes, and the client does not accept that.
-async fn until_outdated(context: &MemberContext, request: &ApiRequest<'_>) -> ApiError {
+async fn until_state_too_stale(context: &MemberContext, request: &ApiRequest<'_>) -> ApiError {
     loop {
         let error = context.blocking_queries.until_leaderless().await;
-        if !accepts_local_state(context, request) {
+        if !accepts_stale_read(context, request) {
             return error;
         }
     }
@@ -99,7 +99,7 @@ enum InlineReadOutcome {
 
 fn try_inline_read(
     context: &MemberContext,
-    caller_query: &CallerQuery,
+    caller_query: &QueryWithCaller,
     permit: &ReadPermit,
 ) -> Result<InlineReadOutcome, ApiError> {
     let view = context.cluster.consensus.view(permit)?;
@@ -127,7 +127,7 @@ fn respond(
     Ok(match reply {
         QueryResponse::Absent => headers::response(status::STATUS_ABSENT, Body::EMPTY),
         QueryResponse::Json(body) => headers::ok_response(value::MIME_JSON, Body::Full(body)),
-        QueryResponse::InvalidQuery(why) => ApiError::refused_500(String::from(why)).to_response(false),
+        QueryResponse::InvalidQuery(why) => ApiError::refused_with_500(String::from(why)).to_response(false),
         QueryResponse::Raw(body) => {
             let mut response = headers::response(status::OK, Body::Full(body));
             // The type of the value is unknown. A browser must neither guess it nor execute the value.

@@ -13,7 +13,7 @@ const SCOPE_HEADERS: [(&str, &str); 2] =
     [("x-consul-namespace", "X-Consul-Namespace"), ("x-consul-partition", "X-Consul-Partition")];
 
 /// Refuses every part except `default`.
-pub(super) fn require_default(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn require_default_scope(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), ApiError> {
     let parameters = SCOPE_PARAMETERS
         .iter()
         .flat_map(|name| query.all_values(name).map(move |part| ("query parameter", *name, part)));
@@ -47,10 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scope_but_the_default_one_is_refused() {
+    fn a_non_default_namespace_partition_or_peer_is_refused() {
         let refused = |raw: &str, lines: &[(&'static str, &'static str)]| {
             let headers = lines.iter().map(|(name, part)| (name.parse().unwrap(), part.parse().unwrap())).collect();
-            require_default(&QueryString::parse(Some(raw)).unwrap(), &headers).err().map(|error| error.to_string())
+            require_default_scope(&QueryString::parse(Some(raw)).unwrap(), &headers)
+                .err()
+                .map(|error| error.to_string())
         };
         for raw in ["", "recurse&ns=", "ns=default&partition=default&peer=", "segment=_all", "nsx=a"] {
             assert_eq!(refused(raw, &[("x-consul-namespace", "default"), ("x-consul-token", "a")]), None, "{raw}");

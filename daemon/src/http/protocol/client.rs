@@ -23,7 +23,7 @@ pub(crate) struct AgentClient {
     pub(crate) address: SocketAddr,
     pub(crate) name: Arc<str>,
     /// Whether the host has shown that it is alive since the response to its request was polled last.
-    pub(crate) was_heard_since_poll: AtomicBool,
+    pub(crate) has_new_heartbeat: AtomicBool,
 }
 
 /// The routes that a port serves.

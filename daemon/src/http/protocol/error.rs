@@ -166,7 +166,7 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> ApiError {
         match error {
             ProposeError::NotCommitted(error) => error.into(),
-            ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused_500(text),
+            ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused_with_500(text),
             ProposeError::NotApplied(NotApplied::UnexpectedOutcome(outcome)) => {
                 ApiError::Unexpected { what: format!("outcome {outcome:?}") }
             }
@@ -228,7 +228,7 @@ impl ApiError {
     }
 
     /// A semantic error of Consul's endpoints: 500, regardless of the cause.
-    pub(crate) fn refused_500(text: impl Into<Cow<'static, str>>) -> ApiError {
+    pub(crate) fn refused_with_500(text: impl Into<Cow<'static, str>>) -> ApiError {
         ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text: text.into() }
     }
 
@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_outcome_is_named_and_a_missing_leader_has_the_text_of_consul() {
+    fn an_unknown_outcome_returns_504_and_a_missing_leader_returns_500_with_consuls_text() {
         let unknown = ApiError::from(NotCommitted::OutcomeUnknown { waited_ms: 5 });
         assert_eq!(unknown.status(), StatusCode::GATEWAY_TIMEOUT);
         assert!(unknown.to_string().contains("outcome unknown"));

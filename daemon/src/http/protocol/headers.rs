@@ -26,7 +26,7 @@ pub(crate) mod name {
     /// Marks a list from which elements are missing because the client lacks the permissions for them.
     pub(crate) const FILTERED_BY_ACLS: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// The number of refusals that are missing from a list.
-    pub(crate) const DROPPED_REFUSALS: HeaderName = HeaderName::from_static("x-konsul-forgotten");
+    pub(crate) const DROPPED_REFUSAL_COUNT: HeaderName = HeaderName::from_static("x-konsul-forgotten");
     /// The members whose refusals are missing from a list.
     pub(crate) const UNREACHED_MEMBERS: HeaderName = HeaderName::from_static("x-konsul-unreached");
     /// The beginning of the period that a list of refusals covers.
@@ -192,7 +192,7 @@ mod tests {
             (name::LEADER_URL, api::LEADER_URL),
             (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
             (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
-            (name::DROPPED_REFUSALS, api::DROPPED_DENIAL_COUNT),
+            (name::DROPPED_REFUSAL_COUNT, api::DROPPED_DENIAL_COUNT),
             (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),
             (name::REFUSALS_RECORDED_SINCE, api::DENIALS_RECORDED_SINCE),
             (name::ARCHIVE_INFO, konsul_api::archive::ARCHIVE_INFO_HEADER),

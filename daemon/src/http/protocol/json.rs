@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_bytes_are_written_whole() {
+    fn numbers_are_written_in_decimal_and_bytes_as_base64_or_null() {
         for n in [0, 9, 10, 12345, u64::MAX] {
             let mut out = Vec::new();
             write_number(&mut out, n);

@@ -26,7 +26,7 @@ type DecodedBytes<'r> = Cow<'r, [u8]>;
 /// The consistency that a request asks for, and whether it waits for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadOptions {
-    requested_mode: RequestedConsistency,
+    requested_consistency: RequestedConsistency,
     /// `?index=N`, N > 0: respond when the query's index is greater.
     pub(crate) seen_index: Option<u64>,
     /// How long to wait for a greater index, without the random addition.
@@ -38,7 +38,7 @@ pub(crate) struct ReadOptions {
 impl Default for ReadOptions {
     fn default() -> ReadOptions {
         ReadOptions {
-            requested_mode: RequestedConsistency::Unspecified,
+            requested_consistency: RequestedConsistency::Unspecified,
             seen_index: None,
             wait: QUERY_WAIT_DEFAULT,
             age_max: None,
@@ -105,7 +105,7 @@ impl<'r> QueryString<'r> {
     /// Returns the parameter as an unsigned number. If it is present but not a number, returns an error with Go's text.
     pub(crate) fn uint(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.first(name) else { return Ok(None) };
-        parse_uint(text).map(Some).map_err(ApiError::refused_500)
+        parse_uint(text).map(Some).map_err(ApiError::refused_with_500)
     }
 
     /// Fails if more than one of these parameters is present. The error text contains the whole query, sorted and encoded again.
@@ -129,7 +129,7 @@ impl<'r> QueryString<'r> {
 
     /// Returns the parameters for consistency and waiting, checked in Consul's order.
     pub(crate) fn read_options(&self, headers: &HeaderMap) -> Result<ReadOptions, ApiError> {
-        let requested_mode = self.requested_mode()?;
+        let requested_consistency = self.requested_consistency()?;
         let age_max = cache_control_age_max(headers)?.filter(|_| self.has("cached"));
         let wait = match self.non_empty("wait") {
             None => 0,
@@ -139,10 +139,15 @@ impl<'r> QueryString<'r> {
             None => 0,
             Some(text) => parse_uint(text).map_err(|_| ApiError::bad_request("Invalid index"))?,
         };
-        Ok(ReadOptions { requested_mode, seen_index: (seen > 0).then_some(seen), wait: clamp_wait(wait), age_max })
+        Ok(ReadOptions {
+            requested_consistency,
+            seen_index: (seen > 0).then_some(seen),
+            wait: clamp_wait(wait),
+            age_max,
+        })
     }
 
-    fn requested_mode(&self) -> Result<RequestedConsistency, ApiError> {
+    fn requested_consistency(&self) -> Result<RequestedConsistency, ApiError> {
         if self.pairs.is_empty() {
             return Ok(RequestedConsistency::Unspecified);
         }
@@ -190,7 +195,7 @@ impl<'r> QueryString<'r> {
 impl ReadOptions {
     /// Returns the consistency to request from the gate.
     pub(crate) fn consistency(&self, default: Consistency, contact: impl FnOnce() -> LeaderContact) -> Consistency {
-        match self.requested_mode {
+        match self.requested_consistency {
             RequestedConsistency::Unspecified => default,
             RequestedConsistency::Exactly(consistency) => consistency,
             RequestedConsistency::StaleWithin(max) => {
@@ -239,7 +244,7 @@ pub(crate) fn check_datacenter(named: &[u8], ours: &str) -> Result<(), ApiError>
     if named.is_empty() || named == ours.as_bytes() {
         Ok(())
     } else {
-        Err(ApiError::refused_500("No path to datacenter"))
+        Err(ApiError::refused_with_500("No path to datacenter"))
     }
 }
 
@@ -276,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_decoded_and_the_first_counts() {
+    fn parameters_are_decoded_and_the_first_of_repeated_ones_is_used() {
         let query = query("a=1&a=2;b&&c=x%26+y&recurse=false");
         assert_eq!(query.first("a"), Some(&b"1"[..]));
         assert_eq!(query.first("b"), Some(&b""[..]));
@@ -327,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_has_a_default_and_a_cap_and_exact_error_texts() {
+    fn the_wait_parameter_has_a_default_a_cap_and_exact_error_texts() {
         let options_of = |raw| options(raw).unwrap();
         assert_eq!(options_of("index=5").wait, Duration::from_secs(300));
         assert_eq!(options_of("index=5&wait=1h").wait, Duration::from_secs(600));
@@ -396,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_flags_show_the_query_sorted() {
+    fn the_conflicting_flags_error_lists_the_query_parameters_in_sorted_order() {
         let error = |raw, names: &[&str]| query(raw).check_exclusive(names).unwrap_err().to_string();
         assert_eq!(error("recurse&cas=3", &["recurse", "cas"]), "Conflicting flags: cas=3&recurse=");
         let names = ["cas", "acquire", "release"];

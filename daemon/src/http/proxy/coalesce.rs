@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_that_join_a_blocking_query_get_the_response_to_a_later_request() {
+    async fn clients_that_join_a_blocking_query_get_the_response_to_a_request_sent_after_they_joined() {
         let coalescer = new_coalescer();
         let (response, waiting) = oneshot::channel();
         let own = subscribe_first(&coalescer, waiting);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_query_ends_with_its_last_client() {
+    async fn a_shared_query_is_cancelled_when_its_last_client_leaves() {
         let coalescer = new_coalescer();
         let (mut response, waiting) = oneshot::channel();
         let own = subscribe_first(&coalescer, waiting);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_query_waits_while_the_host_stops() {
+    async fn shutdown_ends_the_wait_of_all_coalesced_queries() {
         let coalescer = new_coalescer();
         let (_response, waiting) = oneshot::channel();
         let own = subscribe_first(&coalescer, waiting);

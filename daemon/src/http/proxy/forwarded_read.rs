@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_does_not_wait_has_all_other_parameters() {
+    fn the_non_blocking_form_of_a_read_drops_only_the_index_and_wait_parameters() {
         for (uri, expected) in [
             ("/v1/kv/a", "/v1/kv/a"),
             ("/v1/kv/a?index=7&wait=5m", "/v1/kv/a"),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_response_is_requested_with_the_same_parameters() {
+    fn a_follow_up_blocking_query_replaces_index_and_wait_and_keeps_the_other_parameters() {
         for (uri, expected) in [
             ("/v1/kv/a?index=7", "/v1/kv/a?index=9&wait=60s"),
             ("/v1/kv/a?stale&index=7&raw", "/v1/kv/a?stale&raw&index=9&wait=60s"),

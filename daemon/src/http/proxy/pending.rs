@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 /// The file in the data directory.
 const FILE_NAME: &str = "pending.json";
 /// The name of a file that could not be read.
-const DAMAGED_FILE: &str = "pending.json.damaged";
+const DAMAGED_FILE_NAME: &str = "pending.json.damaged";
 /// The most changes that wait, and the largest size of the file. One client may use half of both.
 const PENDING_CHANGES_MAX: usize = 2_000;
 const FILE_BYTES_MAX: usize = 1 << 20;
@@ -151,7 +151,7 @@ impl RequestedChange {
     }
 
     /// Returns whether the result is the same if this change is made before a later one instead of after it.
-    fn may_precede(&self, later: &RequestedChange) -> bool {
+    fn commutes_with_later(&self, later: &RequestedChange) -> bool {
         let needs_this = match later {
             RequestedChange::Report { .. } => !self.is_check_update(),
             RequestedChange::RegisterCheck(_) => matches!(self, RequestedChange::RegisterService { .. }),
@@ -193,7 +193,7 @@ impl PendingChange {
     }
 
     /// Returns whether both count for the same share.
-    fn has_same_quota(&self, other: &PendingChange) -> bool {
+    fn shares_quota_with(&self, other: &PendingChange) -> bool {
         self.is_judged == other.is_judged && (!self.is_judged || self.has_same_client(other))
     }
 }
@@ -227,7 +227,7 @@ fn add_replacing_superseded(changes: &mut Vec<PendingChange>, mut new: PendingCh
     let is_removed_since = later.iter().any(|later| {
         matches!(later.change, RequestedChange::DeregisterService(_)) && later.change.subject() == subject
     });
-    let stays = later.iter().all(|later| new.change.may_precede(&later.change));
+    let stays = later.iter().all(|later| new.change.commutes_with_later(&later.change));
     let before = changes.remove(at);
     if !is_removed_since {
         new.change.merge_earlier(before.change);
@@ -255,7 +255,7 @@ impl PendingChanges {
             Err(error) => Err(error),
         };
         let stored = read.unwrap_or_else(|error| {
-            let moved = durable::rename(&path, &data_dir.join(DAMAGED_FILE));
+            let moved = durable::rename(&path, &data_dir.join(DAMAGED_FILE_NAME));
             tracing::error!(
                 path = %path.display(),
                 %error,
@@ -285,11 +285,11 @@ impl PendingChanges {
         *file = FileState::Deleted;
         self.0.changes.send_replace(Vec::new());
         durable::remove(&self.0.path)?;
-        durable::remove(&self.0.path.with_file_name(DAMAGED_FILE)).map(drop)
+        durable::remove(&self.0.path.with_file_name(DAMAGED_FILE_NAME)).map(drop)
     }
 
     /// Deletes the changes that this host has copied from another one. Those that programs have requested here since are for this host.
-    pub fn discard_from_original_host(&self) -> Result<(), DurableError> {
+    pub fn discard_cloned_changes(&self) -> Result<(), DurableError> {
         self.0.remove_applied(&self.0.loaded_at_start)
     }
 
@@ -354,7 +354,7 @@ impl PersistentQueue {
         if changes == before {
             return Ok(());
         }
-        let own: Vec<&PendingChange> = changes.iter().filter(|known| known.has_same_quota(&client)).collect();
+        let own: Vec<&PendingChange> = changes.iter().filter(|known| known.shares_quota_with(&client)).collect();
         if changes.len() > PENDING_CHANGES_MAX || own.len() > PENDING_CHANGES_MAX / 2 {
             return Err(EnqueueError::QueueFull);
         }

@@ -68,7 +68,7 @@ pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, cloc
         }
         let list = serde_json::to_vec(&taken).expect("a refusal is JSON");
         let Ok(request) = upstream::build_request(Method::POST, "/v1/internal/agent/refusals", list) else { continue };
-        if upstream.send_internal(request).await.is_err() {
+        if upstream.send_own_request(request).await.is_err() {
             refusals.merge(&taken, None, clock.wall().as_millis());
         }
         sleep(REFUSAL_REPORT_INTERVAL).await;
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permissions_from_before_a_loss_of_permissions_are_not_used() {
+    fn permissions_cached_before_a_revocation_are_not_used() {
         let (known, who) = (PermissionCache::default(), Principal::Anonymous);
         known.insert(who, Arc::default(), Index::new(5));
         assert!(known.get(who, Index::new(5), 0).is_some());

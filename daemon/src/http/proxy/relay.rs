@@ -68,7 +68,7 @@ pub(crate) struct Relay {
 
 /// The reason why there is no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoResponse {
+pub(crate) enum RelayError {
     /// This many requests of the same kind wait for a response.
     TooManyInFlight(usize),
     /// No server has processed the request.
@@ -89,11 +89,11 @@ impl Relay {
         self,
         read: ForwardedRead,
         cache_key: Option<ReadDigest>,
-    ) -> Result<Response<Body>, NoResponse> {
-        match self.send_blocking(read.request(), cache_key).await {
-            None | Some(Err(NoResponse::ConnectionLost)) => self.read_without_blocking(&read, cache_key).await,
+    ) -> Result<Response<Body>, RelayError> {
+        match self.send_until_server_switch(read.request(), cache_key).await {
+            None | Some(Err(RelayError::ConnectionLost)) => self.read_without_blocking(&read, cache_key).await,
             // An older server has a low limit. The queries beyond it poll.
-            Some(Err(NoResponse::TooManyInFlight(_))) if self.upstream.lacks_http2() => {
+            Some(Err(RelayError::TooManyInFlight(_))) if self.upstream.lacks_http2() => {
                 self.read_without_blocking(&read, cache_key).await
             }
             Some(response) => response,
@@ -105,10 +105,10 @@ impl Relay {
         &self,
         read: &ForwardedRead,
         cache_key: Option<ReadDigest>,
-    ) -> Result<Response<Body>, NoResponse> {
+    ) -> Result<Response<Body>, RelayError> {
         let relay = if self.upstream.lacks_http2() { self.clone() } else { self.for_blocking_queries() };
         // On the heap, so that a query stays small while it waits.
-        Box::pin(relay.exchange(read.non_blocking().request(), RESPONSE_BYTES_MAX, cache_key)).await
+        Box::pin(relay.send_without_queueing(read.non_blocking().request(), RESPONSE_BYTES_MAX, cache_key)).await
     }
 
     fn for_blocking_queries(&self) -> Relay {
@@ -116,13 +116,13 @@ impl Relay {
     }
 
     /// Sends a read that waits for a change. Returns `None` if this host uses another server before the response arrives.
-    async fn send_blocking(
+    async fn send_until_server_switch(
         &self,
         waiting: Request<upstream::Body>,
         cache_key: Option<ReadDigest>,
-    ) -> Option<Result<Response<Body>, NoResponse>> {
+    ) -> Option<Result<Response<Body>, RelayError>> {
         let watching = self.for_blocking_queries();
-        let exchanged = Box::pin(watching.exchange(waiting, RESPONSE_BYTES_MAX, cache_key));
+        let exchanged = Box::pin(watching.send_without_queueing(waiting, RESPONSE_BYTES_MAX, cache_key));
         self.upstream.server_switch_token().run_until_cancelled(exchanged).await
     }
 
@@ -130,7 +130,7 @@ impl Relay {
     pub(crate) async fn keep_response_current(self, read: ForwardedRead, mut refresher: Refresher) {
         while let Some(waiting) = read.blocking_after_index(refresher.seen_index) {
             let response = tokio::select! {
-                response = timeout(REFRESH_TIMEOUT, self.send_blocking(waiting.request(), None)) => response.ok().flatten(),
+                response = timeout(REFRESH_TIMEOUT, self.send_until_server_switch(waiting.request(), None)) => response.ok().flatten(),
                 _ = &mut refresher.entry_removed => break,
             };
             let Some(Ok(response)) = response else { break };
@@ -146,17 +146,17 @@ impl Relay {
         request: Request<upstream::Body>,
         whole_max: usize,
         cache_key: Option<ReadDigest>,
-    ) -> Result<Response<Body>, NoResponse> {
-        let _turn = self.queues.acquire(&request).await.ok_or(NoResponse::TooManyInFlight(IN_FLIGHT_PER_CLIENT_MAX))?;
-        Box::pin(self.exchange(request, whole_max, cache_key)).await
+    ) -> Result<Response<Body>, RelayError> {
+        let _turn = self.queues.acquire(&request).await.ok_or(RelayError::TooManyInFlight(IN_FLIGHT_PER_CLIENT_MAX))?;
+        Box::pin(self.send_without_queueing(request, whole_max, cache_key)).await
     }
 
-    async fn exchange(
+    async fn send_without_queueing(
         &self,
         mut request: Request<upstream::Body>,
         whole_max: usize,
         cache_key: Option<ReadDigest>,
-    ) -> Result<Response<Body>, NoResponse> {
+    ) -> Result<Response<Body>, RelayError> {
         let received = std::mem::take(request.headers_mut());
         *request.headers_mut() = strip_hop_by_hop(received);
         let is_read = request.method() == Method::GET;
@@ -186,7 +186,7 @@ impl Relay {
             let counted = Arc::clone(&self.streaming_slots).try_acquire_owned().ok();
             // A write was already made, and its client needs the result.
             if counted.is_none() && is_read {
-                return Err(NoResponse::TooManyInFlight(STREAMED_RESPONSES_MAX));
+                return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
             }
             let (sender, receiver) = mpsc::channel(1);
             self.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
@@ -199,13 +199,15 @@ impl Relay {
             response.extensions_mut().insert(validity);
         }
         Ok(match cache_key {
-            Some(read) => self.cache.store_newest(read, response, self.upstream.revocation_index(), Instant::now()),
+            Some(read) => {
+                self.cache.store_and_return_newer(read, response, self.upstream.revocation_index(), Instant::now())
+            }
             None => response,
         })
     }
 
     /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.
-    async fn send_with_failover(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
+    async fn send_with_failover(&self, mut request: Request<upstream::Body>) -> Result<Response<Incoming>, RelayError> {
         for _ in 1..SERVER_ATTEMPTS_MAX {
             let copy = clone_if_buffered(&request);
             let server = self.upstream.current_server();
@@ -216,19 +218,19 @@ impl Relay {
             }
             // Other requests may have left it already.
             if let Some(server) = server {
-                self.upstream.skip_server(&server);
+                self.upstream.switch_away_from(&server);
             }
         }
         Ok(self.upstream.send(request).await?)
     }
 }
 
-impl From<UpstreamError> for NoResponse {
-    fn from(error: UpstreamError) -> NoResponse {
+impl From<UpstreamError> for RelayError {
+    fn from(error: UpstreamError) -> RelayError {
         match error {
-            UpstreamError::TooManyRequests { max } => NoResponse::TooManyInFlight(max),
-            UpstreamError::LostAfterSend => NoResponse::ConnectionLost,
-            UpstreamError::NoServer { .. } => NoResponse::NoServer,
+            UpstreamError::TooManyRequests { max } => RelayError::TooManyInFlight(max),
+            UpstreamError::LostAfterSend => RelayError::ConnectionLost,
+            UpstreamError::NoServer { .. } => RelayError::NoServer,
         }
     }
 }
@@ -241,10 +243,10 @@ pub(crate) fn has_leader(response: &Parts) -> bool {
 }
 
 /// Receives a body until it is longer than `bytes_max`. Returns whether it is complete.
-async fn receive_body_up_to(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, NoResponse> {
+async fn receive_body_up_to(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, RelayError> {
     while received.len() <= bytes_max {
         match next_chunk(body).await {
-            Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| NoResponse::ConnectionLost)?),
+            Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| RelayError::ConnectionLost)?),
             None => return Ok(true),
         }
     }

@@ -13,9 +13,9 @@
 //! This module does not depend on requests or headers.
 
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::{QueryThrottle, SharedView};
-use crate::http::read::query::{CallerQuery, QueryResponse, ReadResult};
-use crate::http::read::reader::{FinishedRead, LargeReader};
+use crate::http::read::large::{QueryThrottle, SharedListView};
+use crate::http::read::query::{QueryResponse, QueryWithCaller, ReadResult};
+use crate::http::read::reader::{FinishedRead, LargeQueryReader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::{LastChangeTracker, Watch};
@@ -53,7 +53,7 @@ pub(crate) struct BlockingQueries {
     metrics: HttpMetrics,
     waiting_clients: AtomicUsize,
     response_permits: Semaphore,
-    groups: Mutex<HashMap<CallerQuery, Arc<EqualQueryGroup>>>,
+    groups: Mutex<HashMap<QueryWithCaller, Arc<EqualQueryGroup>>>,
     /// Notified while this node has had no leader, or has been outpaced, for too long.
     leaderless_signal: Arc<Notify>,
     /// Owns the tasks of the groups.
@@ -65,16 +65,16 @@ pub(crate) struct BlockingQueries {
 /// Reads the state on behalf of a group. Cheap to clone.
 #[derive(Clone)]
 struct GroupReader {
-    reader: LargeReader,
+    reader: LargeQueryReader,
     /// The cost of large responses by query, as long as one is written or the query is throttled.
     throttles: Arc<Mutex<ThrottleByQuery>>,
 }
 
-type ThrottleByQuery = HashMap<CallerQuery, Arc<QueryThrottle>>;
+type ThrottleByQuery = HashMap<QueryWithCaller, Arc<QueryThrottle>>;
 
 /// All clients with equal queries.
 struct EqualQueryGroup {
-    query: CallerQuery,
+    query: QueryWithCaller,
     /// Only changed while the lock of `groups` is held.
     client_count: AtomicUsize,
     last_change: LastChangeTracker,
@@ -104,21 +104,21 @@ struct IndexedResult {
 struct LastLargeResponse {
     state_index: Index,
     index: Index,
-    view: Weak<SharedView>,
+    view: Weak<SharedListView>,
 }
 
 /// The slot of one waiting client, until it is dropped.
-struct WaitingSlot<'b>(&'b BlockingQueries);
+struct BlockingQuerySlot<'b>(&'b BlockingQueries);
 
 /// One client of a group. The group ends when its last member is dropped.
 struct GroupClient<'b> {
-    slot: WaitingSlot<'b>,
+    slot: BlockingQuerySlot<'b>,
     group: Arc<EqualQueryGroup>,
 }
 
 impl BlockingQueries {
     pub(crate) fn new(
-        reader: LargeReader,
+        reader: LargeQueryReader,
         metrics: HttpMetrics,
         tasks: TaskTracker,
         stop: CancellationToken,
@@ -155,7 +155,7 @@ impl BlockingQueries {
     /// One permit is enough: every later state of this node was committed after the permit was given, and so while the query was open.
     pub(crate) async fn wait_for_change(
         &self,
-        query: CallerQuery,
+        query: QueryWithCaller,
         permit: &ReadPermit,
         seen: u64,
         wait: Duration,
@@ -234,7 +234,7 @@ impl BlockingQueries {
     }
 
     /// Counts one more waiting client, or refuses it if all clients together have reached the limit.
-    fn acquire_slot(&self) -> Result<WaitingSlot<'_>, ApiError> {
+    fn acquire_slot(&self) -> Result<BlockingQuerySlot<'_>, ApiError> {
         let waiting = self.waiting_clients.fetch_add(1, Ordering::Relaxed);
         let max = self.reader.reader.limits.current().watches_max;
         if waiting >= max {
@@ -242,15 +242,15 @@ impl BlockingQueries {
             return Err(ApiError::TooManyBlockingQueries { waiting, max });
         }
         self.metrics.blocking_queries.inc();
-        Ok(WaitingSlot(self))
+        Ok(BlockingQuerySlot(self))
     }
 
-    fn admit_to_group(&self, query: CallerQuery) -> Result<GroupClient<'_>, ApiError> {
+    fn admit_to_group(&self, query: QueryWithCaller) -> Result<GroupClient<'_>, ApiError> {
         let slot = self.acquire_slot()?;
         Ok(GroupClient { slot, group: self.join_or_start_group(query) })
     }
 
-    fn join_or_start_group(&self, query: CallerQuery) -> Arc<EqualQueryGroup> {
+    fn join_or_start_group(&self, query: QueryWithCaller) -> Arc<EqualQueryGroup> {
         let mut groups = lock(&self.groups);
         if let Some(group) = groups.get(&query) {
             group.client_count.fetch_add(1, Ordering::Relaxed);
@@ -307,7 +307,7 @@ impl GroupReader {
     async fn open_large_response(&self, group: &EqualQueryGroup, since: Index) -> Result<FinishedRead, ApiError> {
         let mut last = group.last_large_response.lock().await;
         if let Some(LastLargeResponse { state_index, index, view }) = last.as_ref()
-            && group.is_unchanged(*state_index, since)
+            && group.is_unchanged_between(*state_index, since)
             && let Some(view) = view.upgrade()
         {
             return Ok(FinishedRead { state_index: *state_index, index: *index, response: QueryResponse::Large(view) });
@@ -329,7 +329,7 @@ impl GroupReader {
     }
 
     /// Returns the total cost of responses to this query.
-    fn throttle_for(&self, query: &CallerQuery) -> Arc<QueryThrottle> {
+    fn throttle_for(&self, query: &QueryWithCaller) -> Arc<QueryThrottle> {
         let mut costs = lock(&self.throttles);
         // Keeps the cost of queries that rest, and of those whose response is still being written.
         costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.throttled_until() > std::time::Instant::now());
@@ -337,7 +337,7 @@ impl GroupReader {
     }
 
     /// Returns the time until which a query is throttled, if its last response was expensive.
-    fn throttled_until(&self, query: &CallerQuery) -> Option<Instant> {
+    fn throttled_until(&self, query: &QueryWithCaller) -> Option<Instant> {
         let rested = Instant::from_std(lock(&self.throttles).get(query)?.throttled_until());
         (rested > Instant::now()).then_some(rested)
     }
@@ -372,7 +372,7 @@ impl EqualQueryGroup {
     }
 
     /// Returns whether the data that was read at `read_at` is unchanged at `since`, an index that was published before this call.
-    fn is_unchanged(&self, read_at: Index, since: Index) -> bool {
+    fn is_unchanged_between(&self, read_at: Index, since: Index) -> bool {
         read_at >= since || self.last_change.index() <= read_at
     }
 }
@@ -423,7 +423,7 @@ impl GroupClient<'_> {
         // The permit covers at least this index.
         let since = group_reader.consensus().watches().applied_index();
         if let Some(latest) =
-            self.group.latest_result.get().filter(|latest| self.group.is_unchanged(latest.state_index, since))
+            self.group.latest_result.get().filter(|latest| self.group.is_unchanged_between(latest.state_index, since))
         {
             return Ok(IndexedResult { state_index: latest.state_index.max(since), ..latest });
         }
@@ -445,7 +445,7 @@ impl Drop for GroupClient<'_> {
     }
 }
 
-impl Drop for WaitingSlot<'_> {
+impl Drop for BlockingQuerySlot<'_> {
     fn drop(&mut self) {
         self.0.waiting_clients.fetch_sub(1, Ordering::Relaxed);
         self.0.metrics.blocking_queries.dec();
@@ -477,7 +477,7 @@ mod tests {
     use futures_util::FutureExt as _;
 
     #[test]
-    fn a_change_wakes_the_group_although_a_joining_client_reads_it_first() {
+    fn a_change_wakes_all_waiting_clients_even_if_a_new_client_reads_it_first() {
         let seen = |at, index| IndexedResult {
             state_index: Index::new(at),
             result: ReadResult { index: Index::new(index), response: None },
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jitter_is_at_most_a_sixteenth() {
+    fn the_jitter_is_at_most_a_sixteenth_of_the_wait_time() {
         for wait in [Duration::ZERO, Duration::from_nanos(3), Duration::from_secs(300)] {
             for _ in 0..100 {
                 assert!((wait..=wait + wait / 16).contains(&with_jitter(wait)));

@@ -6,4 +6,4 @@ pub(crate) mod query;
 pub(crate) mod query_cache;
 pub(crate) mod reader;
 
-pub(crate) use query::{CallerQuery, Query, QueryResponse};
+pub(crate) use query::{Query, QueryResponse, QueryWithCaller};

@@ -2,11 +2,11 @@
 //!
 //! The thread that serves the request encodes a small response itself. [`super::reader`] reads and encodes a large one.
 
-use crate::acl::{AccessError, AclResolver, Caller, Guard};
+use crate::acl::{AccessError, AclGuard, AclResolver, Caller};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
-use crate::http::read::large::{ListDocument, SharedView};
+use crate::http::read::large::{ListDocument, SharedListView};
 use crate::watch::Topic;
 use bytes::Bytes;
 use konsul_state::{Index, ListIndexScan, View};
@@ -19,15 +19,15 @@ use std::sync::Arc;
 /// A query and the client that sends it. Clients share a response only if both are equal, because a response contains what its client may
 /// see.
 #[derive(Clone)]
-pub(crate) struct CallerQuery {
+pub(crate) struct QueryWithCaller {
     pub(crate) query: Arc<dyn Query>,
     pub(crate) caller: Caller,
     pub(crate) acl: AclResolver,
 }
 
-impl CallerQuery {
+impl QueryWithCaller {
     /// Returns the current permissions of the client.
-    pub(crate) fn acl_guard(&self, view: &View) -> Result<Guard, AccessError> {
+    pub(crate) fn acl_guard(&self, view: &View) -> Result<AclGuard, AccessError> {
         self.acl.guard_for(self.query.effective_caller(self.caller, view), view)
     }
 
@@ -36,7 +36,7 @@ impl CallerQuery {
     pub(crate) fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -44,15 +44,15 @@ impl CallerQuery {
     }
 }
 
-impl PartialEq for CallerQuery {
-    fn eq(&self, other: &CallerQuery) -> bool {
+impl PartialEq for QueryWithCaller {
+    fn eq(&self, other: &QueryWithCaller) -> bool {
         self.caller == other.caller && *self.query == *other.query
     }
 }
 
-impl Eq for CallerQuery {}
+impl Eq for QueryWithCaller {}
 
-impl Hash for CallerQuery {
+impl Hash for QueryWithCaller {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.caller.hash(state);
         self.query.hash(state);
@@ -60,7 +60,7 @@ impl Hash for CallerQuery {
 }
 
 /// A read of replicated state that can wait for a change. Clients with equal queries share one response, so the query contains everything
-/// that the response depends on, except the permissions of the client ([`CallerQuery`]).
+/// that the response depends on, except the permissions of the client ([`QueryWithCaller`]).
 pub(crate) trait Query: DynEqHash + fmt::Debug + Send + Sync {
     /// Returns the topics that the query depends on. Other changes wake no client.
     fn topics(&self) -> Vec<Topic>;
@@ -86,13 +86,13 @@ pub(crate) trait Query: DynEqHash + fmt::Debug + Send + Sync {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError>;
 
     /// Begins to read a response for which `read_inline` returned `None`. Runs on a thread for large responses.
-    fn read_large(&self, _view: &View, _guard: &Guard, _limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, _view: &View, _guard: &AclGuard, _limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         Err(ApiError::Unexpected { what: format!("{self:?} has no large answers") })
     }
 }
@@ -139,7 +139,7 @@ pub(crate) enum QueryResponse {
     /// Consul's error text for an invalid query. It has an index, like every response.
     InvalidQuery(Box<str>),
     /// JSON that is written while it is sent.
-    Large(Arc<SharedView>),
+    Large(Arc<SharedListView>),
     /// A small response from which elements are missing because the client lacks the permissions for them. It is not cached.
     FilteredByAcls(Box<QueryResponse>),
 }
@@ -188,7 +188,7 @@ impl ReadResult {
     }
 
     /// Marks the response if the guard has hidden elements.
-    pub(crate) fn mark_filtered(self, guard: &Guard) -> ReadResult {
+    pub(crate) fn mark_filtered(self, guard: &AclGuard) -> ReadResult {
         if !guard.has_filtered_results() {
             return self;
         }
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_encoded_for_a_client_that_has_seen_it() {
+    fn a_response_is_encoded_only_if_its_index_is_newer_than_the_clients() {
         let look =
             |index, seen| ReadResult::encode_if_newer(Index::new(index), seen, || Ok(QueryResponse::Absent)).unwrap();
         assert!(look(5, 5).response.is_none());
@@ -240,7 +240,7 @@ mod tests {
                 Vec::new()
             }
 
-            fn read_inline(&self, _: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+            fn read_inline(&self, _: &View, _: &AclGuard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
                 ReadResult::encode_if_newer(Index::new(1), seen, || Ok(QueryResponse::Absent)).map(Some)
             }
         })+};

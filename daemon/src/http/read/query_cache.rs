@@ -1,7 +1,7 @@
 //! Caches recent responses. Many clients repeat the query for the same service, which rarely changes. Then the cached
 //! response is sent again.
 
-use crate::http::read::query::CallerQuery;
+use crate::http::read::query::QueryWithCaller;
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_state::Index;
@@ -32,13 +32,13 @@ pub(crate) struct QueryCache {
 
 #[derive(Default)]
 struct CacheEntries {
-    responses: HashMap<CallerQuery, (CacheVersion, Bytes)>,
+    responses: HashMap<QueryWithCaller, (CacheVersion, Bytes)>,
     used_bytes: usize,
 }
 
 impl QueryCache {
     /// Returns the cached response if it has this stamp.
-    pub(crate) fn get(&self, query: &CallerQuery, stamp: CacheVersion) -> Option<Bytes> {
+    pub(crate) fn get(&self, query: &QueryWithCaller, stamp: CacheVersion) -> Option<Bytes> {
         let entries = lock(&self.entries);
         entries
             .responses
@@ -48,7 +48,7 @@ impl QueryCache {
     }
 
     /// Caches a response. `memory_max` is the memory for bodies and responses.
-    pub(crate) fn insert(&self, query: CallerQuery, stamp: CacheVersion, response: Bytes, memory_max: usize) {
+    pub(crate) fn insert(&self, query: QueryWithCaller, stamp: CacheVersion, response: Bytes, memory_max: usize) {
         let size = response.len() + ENTRY_OVERHEAD_BYTES;
         let bytes_max = BYTES_MAX.min(memory_max / BUDGET_SHARE_DIVISOR);
         if size > bytes_max / 2 {
@@ -68,7 +68,7 @@ impl QueryCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::{AclResolver, Caller, Guard, Principal};
+    use crate::acl::{AclGuard, AclResolver, Caller, Principal};
     use crate::clock::Clock;
     use crate::http::limits::LiveLimits;
     use crate::http::protocol::error::ApiError;
@@ -85,14 +85,14 @@ mod tests {
             Vec::new()
         }
 
-        fn read_inline(&self, _: &View, _: &Guard, _: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        fn read_inline(&self, _: &View, _: &AclGuard, _: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
             Ok(None)
         }
     }
 
-    fn caller_query(n: usize, who: Principal) -> CallerQuery {
+    fn caller_query(n: usize, who: Principal) -> QueryWithCaller {
         let acl = AclResolver::new("dc1", Clock::start());
-        CallerQuery { query: Arc::new(StubQuery(n)), caller: Caller::without_address(who), acl }
+        QueryWithCaller { query: Arc::new(StubQuery(n)), caller: Caller::without_address(who), acl }
     }
 
     fn cache_version(index: u64, permissions: u64) -> CacheVersion {

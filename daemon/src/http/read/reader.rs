@@ -1,10 +1,10 @@
 //! Performs reads that are too large for the threads that serve requests.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::{LargeResponseSender, ListDocument, QueryThrottle, SharedView};
-use crate::http::read::query::{CallerQuery, LargeRead, QueryResponse};
+use crate::http::read::large::{LargeResponseSender, ListDocument, QueryThrottle, SharedListView};
+use crate::http::read::query::{LargeRead, QueryResponse, QueryWithCaller};
 use crate::http::read::query_cache::{CacheVersion, QueryCache};
 use crate::raft::{Consensus, ReadPermit};
 use konsul_state::{Index, ListIndexScan, View};
@@ -15,7 +15,7 @@ const RECORDS_PER_STEP: usize = 4_096;
 
 /// Reads on the threads for large responses. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LargeReader {
+pub(crate) struct LargeQueryReader {
     pub(crate) consensus: Consensus,
     pub(crate) limits: LiveLimits,
     pub(crate) large_responses: LargeResponseSender,
@@ -41,9 +41,9 @@ pub(crate) struct FinishedRead {
 
 /// A read that is performed in steps.
 struct IncrementalRead {
-    reader: LargeReader,
+    reader: LargeQueryReader,
     permit: ReadPermit,
-    query: CallerQuery,
+    query: QueryWithCaller,
     throttle: Arc<QueryThrottle>,
     /// The list that the previous step has begun.
     list_in_progress: Option<Box<ListInProgress>>,
@@ -58,9 +58,14 @@ struct ListInProgress {
     is_hidden_by_acls: bool,
 }
 
-impl LargeReader {
+impl LargeQueryReader {
     /// Returns the cached response if it is valid for this view.
-    pub(crate) fn cached(&self, query: &CallerQuery, view: &View, guard: &Guard) -> Result<CacheLookup, ApiError> {
+    pub(crate) fn cached(
+        &self,
+        query: &QueryWithCaller,
+        view: &View,
+        guard: &AclGuard,
+    ) -> Result<CacheLookup, ApiError> {
         let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions_index: guard.index() });
         let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
         Ok(recent.map_or(CacheLookup::Miss(known), |(index, response)| {
@@ -68,8 +73,13 @@ impl LargeReader {
         }))
     }
 
-    /// Caches a response for equal queries. `known` is the stamp that [`LargeReader::cached`] returned.
-    pub(crate) fn store_in_cache(&self, query: &CallerQuery, known: Option<CacheVersion>, response: &QueryResponse) {
+    /// Caches a response for equal queries. `known` is the stamp that [`LargeQueryReader::cached`] returned.
+    pub(crate) fn store_in_cache(
+        &self,
+        query: &QueryWithCaller,
+        known: Option<CacheVersion>,
+        response: &QueryResponse,
+    ) {
         if let (Some(known), QueryResponse::Json(bytes)) = (known, response) {
             self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_bytes_max());
         }
@@ -78,7 +88,7 @@ impl LargeReader {
     /// Returns the response for a state that is newer than the permit. The time that the read takes is added to `cost`.
     pub(crate) async fn read_in_steps(
         &self,
-        query: CallerQuery,
+        query: QueryWithCaller,
         permit: ReadPermit,
         cost: Arc<QueryThrottle>,
     ) -> Result<FinishedRead, ApiError> {
@@ -129,13 +139,13 @@ impl IncrementalRead {
         let response = if list.index.is_empty() && list.is_absent_if_empty {
             QueryResponse::Absent
         } else {
-            QueryResponse::Large(Arc::new(SharedView::new(list.view, list.document, self.throttle.clone())))
+            QueryResponse::Large(Arc::new(SharedListView::new(list.view, list.document, self.throttle.clone())))
         };
         Ok(Some(FinishedRead { state_index: list.state_index, index, response }))
     }
 
     fn begin(&self) -> Result<FirstStepOutcome, ApiError> {
-        let LargeReader { consensus, limits, .. } = &self.reader;
+        let LargeQueryReader { consensus, limits, .. } = &self.reader;
         let view = consensus.view(&self.permit)?;
         let state_index = view.applied_index()?;
         let guard = self.query.acl_guard(&view)?;

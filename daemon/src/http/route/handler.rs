@@ -1,11 +1,11 @@
 //! The functions that handle requests.
 
+use crate::http::agent_api::AgentApiContext;
 use crate::http::config::WaitingNode;
 use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::read::Query;
-use crate::http::servers::AgentContext;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(crate) fn ready_future<'a>(response: ApiResult) -> HandlerFuture<'a> {
 
 type MemberHandler = for<'a> fn(&'a MemberContext, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
 type WaitingNodeHandler = for<'a> fn(&'a WaitingNode, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
-pub(crate) type AgentHandler = for<'a> fn(AgentContext<'a>, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
+pub(crate) type AgentApiHandler = for<'a> fn(AgentApiContext<'a>, &'a ApiRequest<'a>, Upload) -> HandlerFuture<'a>;
 type ProcessHandler = fn(NodeState<'_>, &ApiRequest<'_>) -> ApiResult;
 
 /// The function that handles a route.
@@ -31,7 +31,7 @@ pub(crate) enum Handler {
     /// Handles requests on a member of a cluster.
     OnMember(MemberHandler),
     /// Handles requests about a host that belongs to a cluster. Cannot access the log, except through the catalog of the agent.
-    AboutHost(AgentHandler),
+    AgentApi(AgentApiHandler),
     /// Makes the [`QueueableChange`](crate::http::change::Change) that the request describes. An agent stores it while no server can
     /// take it.
     QueueableChange,

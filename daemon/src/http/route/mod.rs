@@ -20,7 +20,7 @@ pub struct Route {
     /// Whether it changes replicated state. Such a request may be sent to the leader.
     pub writes_state: WritesState,
     /// The parameters for consistency and waiting that it supports.
-    pub read_params: ReadParams,
+    pub read_params: ReadParamSupport,
     /// Whether responses name the consistency that they were read with. Consul only does so for the catalog.
     pub(crate) reports_consistency: bool,
     /// The permission that the client's token needs if access control is on.
@@ -51,7 +51,7 @@ pub enum Method {
 pub struct PathPattern {
     template: &'static str,
     /// The length of the part before the variable.
-    fixed: usize,
+    fixed_prefix_len: usize,
 }
 
 /// Whether a route changes replicated state.
@@ -67,7 +67,7 @@ pub enum WritesState {
 
 /// How a route handles `?stale`, `?consistent`, `?leader`, `?consistency=`, `?max_stale=`, `?index=` and `?wait=`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadParams {
+pub enum ReadParamSupport {
     /// Ignores them, because it reads no replicated state, or deliberately that of this node.
     Ignored,
     /// Rejects invalid ones, as Consul does, and otherwise ignores them.
@@ -146,7 +146,7 @@ impl RouteBuilder {
             // Never called: `RouteBuilder::handler` replaces it, and nothing else returns the route.
             handler: Handler::AboutProcess(|_, _| Err(ApiError::UnknownPath)),
             writes_state: WritesState::No,
-            read_params: ReadParams::Ignored,
+            read_params: ReadParamSupport::Ignored,
             reports_consistency: false,
             permission: RequiredPermission::Public,
             error_format: ErrorFormat::Text,
@@ -166,7 +166,7 @@ impl RouteBuilder {
     }
 
     /// Begins one of Konsul's own routes about the cluster: for operators, with errors in JSON.
-    pub(crate) const fn cluster(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    pub(crate) const fn cluster_api(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
         let acl = match method {
             Method::Get => RequiredPermission::Read(Resource::Operator),
             Method::Put | Method::Post | Method::Delete => RequiredPermission::Write(Resource::Operator),
@@ -175,14 +175,18 @@ impl RouteBuilder {
     }
 
     /// Begins such a route that changes replicated state.
-    pub(crate) const fn cluster_write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
-        RouteBuilder::cluster(method, template, summary).writes_state(WritesState::Yes)
+    pub(crate) const fn cluster_api_write(
+        method: Method,
+        template: &'static str,
+        summary: &'static str,
+    ) -> RouteBuilder {
+        RouteBuilder::cluster_api(method, template, summary).writes_state(WritesState::Yes)
     }
 
     /// Begins a read of the catalog, whose responses name their consistency.
     pub(crate) const fn catalog_read(template: &'static str, summary: &'static str) -> RouteBuilder {
         let route = RouteBuilder::get(template, summary)
-            .read_params(ReadParams::Blocking)
+            .read_params(ReadParamSupport::Blocking)
             .permission(RequiredPermission::CatalogRead);
         RouteBuilder(Route { reports_consistency: true, ..route.0 })
     }
@@ -191,7 +195,7 @@ impl RouteBuilder {
         RouteBuilder(Route { writes_state: writes, ..self.0 })
     }
 
-    pub(crate) const fn read_params(self, reads: ReadParams) -> RouteBuilder {
+    pub(crate) const fn read_params(self, reads: ReadParamSupport) -> RouteBuilder {
         RouteBuilder(Route { read_params: reads, ..self.0 })
     }
 
@@ -247,29 +251,29 @@ const UNVERSIONED_PATH_PREFIX: &[u8] = b"/cluster/";
 impl PathPattern {
     pub(crate) const fn new(template: &'static str) -> PathPattern {
         let bytes = template.as_bytes();
-        let mut fixed = 0;
-        while fixed < bytes.len() && bytes[fixed] != b'{' {
-            fixed += 1;
+        let mut fixed_prefix_len = 0;
+        while fixed_prefix_len < bytes.len() && bytes[fixed_prefix_len] != b'{' {
+            fixed_prefix_len += 1;
         }
-        PathPattern { template, fixed }
+        PathPattern { template, fixed_prefix_len }
     }
 
     /// Returns the part before the variable, or the whole path.
-    pub(crate) fn fixed(&self) -> &'static str {
-        &self.template[..self.fixed]
+    pub(crate) fn fixed_prefix(&self) -> &'static str {
+        &self.template[..self.fixed_prefix_len]
     }
 
     /// Returns the name of the variable, if there is one.
     pub(crate) fn variable_name(&self) -> Option<&'static str> {
-        self.template[self.fixed..].strip_prefix('{')?.strip_suffix('}')
+        self.template[self.fixed_prefix_len..].strip_prefix('{')?.strip_suffix('}')
     }
 
     /// Returns the value of the variable if `path` matches; empty if the pattern has no variable.
     pub(crate) fn match_suffix<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
-        let fixed = self.fixed().as_bytes();
+        let fixed = self.fixed_prefix().as_bytes();
         let short = || fixed.strip_prefix(b"/v1").filter(|short| short.starts_with(UNVERSIONED_PATH_PREFIX));
         let rest = path.strip_prefix(fixed).or_else(|| path.strip_prefix(short()?))?;
-        (rest.is_empty() || self.fixed < self.template.len()).then_some(rest)
+        (rest.is_empty() || self.fixed_prefix_len < self.template.len()).then_some(rest)
     }
 }
 
@@ -278,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_is_one_path_or_everything_below_it() {
+    fn a_path_pattern_matches_exactly_or_by_prefix_if_it_has_a_variable() {
         let table: [(&str, &str, Option<&str>); 10] = [
             ("/v1/kv/{key}", "/v1/kv/a/b", Some("a/b")),
             ("/v1/kv/{key}", "/v1/kv/", Some("")),

@@ -6,7 +6,7 @@ mod openapi;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{ErrorFormat, Handler, Method, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{ErrorFormat, Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
     overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
@@ -46,7 +46,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     cluster::sessions::ROUTES,
     cluster::upgrade::ROUTES,
     cluster::ca::ROUTES,
-    cluster::entry::ROUTES,
+    cluster::init_or_join::ROUTES,
     cluster::membership::ROUTES,
     operator::raft::ROUTES,
     operator::autopilot::ROUTES,
@@ -132,7 +132,8 @@ pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> RouteMatch<'p> {
     }
     let Some(first) = others.first() else {
         let slash = ROUTES.iter().any(|route| {
-            route.pattern.variable_name().is_some() && route.pattern.fixed().as_bytes().strip_suffix(b"/") == Some(path)
+            route.pattern.variable_name().is_some()
+                && route.pattern.fixed_prefix().as_bytes().strip_suffix(b"/") == Some(path)
         });
         return if slash { RouteMatch::MissingTrailingSlash } else { RouteMatch::UnknownPath };
     };
@@ -172,7 +173,7 @@ pub(crate) fn path_param_kind(path: &[u8]) -> PathParamKind {
 pub(crate) fn supports_blocking_query(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default().as_bytes();
     let waits = |route: &Route| {
-        (route.read_params == ReadParams::Blocking || route.permission == RequiredPermission::AgentConnection)
+        (route.read_params == ReadParamSupport::Blocking || route.permission == RequiredPermission::AgentConnection)
             && route.method == Method::Get
     };
     ROUTES.iter().any(|route| waits(route) && route.pattern.match_suffix(path).is_some())

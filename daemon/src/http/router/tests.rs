@@ -13,7 +13,7 @@ fn example(route: &Route) -> String {
 }
 
 #[test]
-fn no_two_routes_answer_the_same_request() {
+fn no_two_routes_match_the_same_request() {
     for (at, route) in ROUTES.iter().enumerate() {
         let path = example(route);
         let matching: Vec<usize> = (0..ROUTES.len())
@@ -63,12 +63,12 @@ fn every_route_except_get_declares_whether_it_writes() {
 #[test]
 fn agent_routes_have_no_member_handlers() {
     for route in ROUTES.iter().filter(|route| route.template().starts_with("/v1/agent/")) {
-        assert!(matches!(route.handler, Handler::AboutHost(_) | Handler::QueueableChange), "{}", route.template());
+        assert!(matches!(route.handler, Handler::AgentApi(_) | Handler::QueueableChange), "{}", route.template());
     }
 }
 
 #[test]
-fn keys_are_whatever_follows_the_prefix() {
+fn the_kv_route_takes_the_rest_of_the_path_as_the_key() {
     assert_eq!(find_route("GET", "/v1/kv/a/b"), RouteMatch::Matched { index: 0, suffix: b"a/b" });
     assert_eq!(find_route("GET", "/v1/kv/"), RouteMatch::Matched { index: 0, suffix: b"" });
     assert_eq!(find_route("PUT", "/v1/kv"), RouteMatch::MissingTrailingSlash);
@@ -88,7 +88,7 @@ fn a_fixed_path_takes_precedence_over_a_variable() {
 }
 
 #[test]
-fn a_wrong_method_gets_the_allowed_ones_in_order() {
+fn a_wrong_method_yields_the_allowed_methods_in_order() {
     let allow = || "OPTIONS,GET,PUT,DELETE".to_owned();
     for method in ["POST", "PATCH", "HEAD"] {
         assert_eq!(
@@ -102,7 +102,7 @@ fn a_wrong_method_gets_the_allowed_ones_in_order() {
 }
 
 #[test]
-fn head_works_wherever_get_does_outside_of_the_api() {
+fn get_routes_outside_the_api_also_accept_head() {
     for path in ["/", "/ui/", "/ui/0123456789abcdef/app.js", "/health/ready", "/metrics"] {
         assert!(matches!(find_route("GET", path), RouteMatch::Matched { .. }), "{path}");
         assert_eq!(find_route("HEAD", path), find_route("GET", path));
@@ -126,7 +126,7 @@ fn cluster_routes_match_with_and_without_the_version_prefix() {
 }
 
 #[test]
-fn the_variable_of_a_path_is_the_first_parameter() {
+fn a_route_declares_its_path_variable_as_its_first_parameter() {
     for route in &ROUTES {
         if let Some(variable) = route.pattern.variable_name() {
             assert_eq!(route.params.first().map(|param| param.name), Some(variable), "{}", route.template());
@@ -135,7 +135,7 @@ fn the_variable_of_a_path_is_the_first_parameter() {
 }
 
 #[test]
-fn only_reads_of_replicated_state_may_wait_for_a_change() {
+fn only_reads_of_replicated_state_support_blocking_queries() {
     for (path, expected) in [
         ("/v1/kv/a?index=7", true),
         ("/v1/health/service/web", true),

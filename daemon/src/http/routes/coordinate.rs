@@ -1,6 +1,6 @@
 //! `/v1/coordinate/*`: valid responses without coordinates. Consul estimates distances between hosts by gossip, which Konsul does not have.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
@@ -10,7 +10,8 @@ use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::query::{Query, QueryResponse, ReadResult};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+    ready_future,
 };
 use crate::watch::Topic;
 use hyper::Response;
@@ -24,7 +25,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|_, request, _| ready_future(Ok(list_datacenters(request))))),
     RouteBuilder::get("/v1/coordinate/nodes", "Always an empty list, because hosts have no coordinates")
         .permission(RequiredPermission::CatalogRead)
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .params(&[DC, PRETTY])
         .handler(Handler::StateQuery(|request| Ok(Arc::new(NoCoordinatesQuery { pretty: request.wants_pretty() })))),
     RouteBuilder::get("/v1/coordinate/node/{node}", "Always 404, because hosts have no coordinates")
@@ -77,7 +78,13 @@ impl Query for NoCoordinatesQuery {
         Vec::new()
     }
 
-    fn read_inline(&self, _: &View, _: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        _: &View,
+        _: &AclGuard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         ReadResult::encode_if_newer(Index::new(1), seen, || QueryResponse::json(b"[]".to_vec(), self.pretty, limits))
             .map(Some)
     }

@@ -3,7 +3,7 @@
 //! Consul spreads events by gossip, without an order, and needs no leader. In Konsul, events are in the log: every node has them in
 //! the same order, and firing an event needs a leader.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::go_format::regexp::{Compiler, RegexpError};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
@@ -11,7 +11,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, WatchKind};
@@ -28,7 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|context, request, body| Box::pin(fire(context, request, body)))),
     RouteBuilder::get("/v1/event/list", "List the newest 256 events")
         .permission(RequiredPermission::Read(Resource::Event))
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .params(&[NAME_FILTER, DC, PRETTY])
         .handler(Handler::StateQuery(|request| Ok(Arc::new(EventListQuery::from_request(request))))),
 ];
@@ -56,7 +56,8 @@ async fn fire(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -
         service_filter: &service,
         tag_filter: &tag,
     };
-    let may_fire = |guard: &Guard, _: &View| Ok(guard.require(Resource::Event, event.name.as_bytes(), Level::Write)?);
+    let may_fire =
+        |guard: &AclGuard, _: &View| Ok(guard.require(Resource::Event, event.name.as_bytes(), Level::Write)?);
     let fired = context.client_proposer(request).propose(&event, may_fire).await?;
     Ok(request.respond_json(&konsul_api::event::Event { l_time: 0, ..to_api(&event, fired.index) }))
 }
@@ -69,11 +70,11 @@ fn random_bytes() -> [u8; 8] {
 
 fn check_filters(node: &str, service: &str, tag: &str) -> Result<(), ApiError> {
     if !tag.is_empty() && service.is_empty() {
-        return Err(ApiError::refused_500("Cannot provide tag filter without service filter"));
+        return Err(ApiError::refused_with_500("Cannot provide tag filter without service filter"));
     }
     for (what, filter) in [("node", node), ("service", service), ("tag", tag)] {
         if let Err(error) = compile_filter(filter) {
-            return Err(ApiError::refused_500(format!("Invalid {what} filter: {error}")));
+            return Err(ApiError::refused_with_500(format!("Invalid {what} filter: {error}")));
         }
     }
     Ok(())
@@ -102,7 +103,7 @@ impl EventListQuery {
     }
 
     /// The index is that of the newest event in the list.
-    fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
+    fn read(&self, view: &View, guard: &AclGuard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
         let (mut newest, mut events) = (Index::new(1), Vec::new());
         for row in view.events()? {
             if guard.may_see_event(row.value.name) && self.includes(&row.value, view)? {
@@ -148,7 +149,7 @@ impl Query for EventListQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -159,7 +160,7 @@ impl Query for EventListQuery {
         self.read(view, guard, seen, limits).map(Some)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         self.read(view, guard, 0, limits).map(LargeRead::Complete)
     }
 }
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_are_checked_before_the_event_is_fired() {
+    fn filters_are_validated_before_the_event_is_fired() {
         let refused = |node, service, tag| check_filters(node, service, tag).map_err(|error| error.to_string());
         assert_eq!(refused("n.*", "web", "v1"), Ok(()));
         assert_eq!(refused("", "", ""), Ok(()));

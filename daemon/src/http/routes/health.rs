@@ -18,13 +18,13 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::StateQuery(service_health_query)),
     RouteBuilder::catalog_read("/v1/health/checks/{service}", "List the checks of a service")
         .params(&[SERVICE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::StateQuery(service_checks)),
+        .handler(Handler::StateQuery(service_checks_query)),
     RouteBuilder::catalog_read("/v1/health/node/{node}", "List the checks of a host")
         .params(&[NODE, FILTER, DC, PRETTY])
-        .handler(Handler::StateQuery(node_checks)),
+        .handler(Handler::StateQuery(node_checks_query)),
     RouteBuilder::catalog_read("/v1/health/state/{state}", "List the checks with a status")
         .params(&[STATE, NODE_META, NEAR, FILTER, DC, PRETTY])
-        .handler(Handler::StateQuery(checks_in_state)),
+        .handler(Handler::StateQuery(checks_in_state_query)),
 ];
 
 const SERVICE: Param = Param::new("service", "Name of the service.");
@@ -42,7 +42,7 @@ fn service_health_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiE
     )
 }
 
-fn service_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn service_checks_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     catalog_query(
         request,
         LookupKind::ChecksOfService { name: request.name_in_path("Missing service name")? },
@@ -50,11 +50,11 @@ fn service_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> 
     )
 }
 
-fn node_checks(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn node_checks_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     catalog_query(request, LookupKind::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK_FIELDS)
 }
 
-fn checks_in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn checks_in_state_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?;
     let status = CheckStatus::from_api_name(&state);
     catalog_query(request, LookupKind::ChecksInState { status, is_any_status: state == "any" }, CHECK_FIELDS)

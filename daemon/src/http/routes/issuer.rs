@@ -81,7 +81,7 @@ struct IssuerMetadata<'t> {
 }
 
 fn find_tenant(context: &MemberContext, name: &[u8]) -> Result<Tenant, ApiError> {
-    let tenants = context.cluster.issuer.records().tenants()?;
+    let tenants = context.cluster.issuer.tenant_store().tenants()?;
     let tenant = std::str::from_utf8(name).ok().and_then(|name| tenants.find_by_name(name));
     tenant.cloned().ok_or_else(unknown_tenant_error)
 }
@@ -96,7 +96,7 @@ fn serve_public_document(context: &MemberContext, request: &ApiRequest<'_>) -> A
     match document {
         b"/jwks.json" => {
             let name = find_tenant(context, name)?.name;
-            Ok(public_response(request, context.cluster.issuer.records().keys(&name)?.to_jwks().into_bytes()))
+            Ok(response_with_etag(request, context.cluster.issuer.tenant_store().keys(&name)?.to_jwks().into_bytes()))
         }
         b"/.well-known/openid-configuration" | b"/.well-known/oauth-authorization-server" => {
             serve_metadata(context, request, name)
@@ -117,11 +117,11 @@ fn serve_metadata(context: &MemberContext, request: &ApiRequest<'_>, name: &[u8]
         subject_types_supported: ["public"],
         id_token_signing_alg_values_supported: ["RS256"],
     };
-    Ok(public_response(request, serde_json::to_vec(&description).expect("texts only")))
+    Ok(response_with_etag(request, serde_json::to_vec(&description).expect("texts only")))
 }
 
 /// Returns a public document. Its bytes are the same on every node, and so is its entity tag.
-fn public_response(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
+fn response_with_etag(request: &ApiRequest<'_>, text: Vec<u8>) -> Response<Body> {
     let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(&Sha256::digest(&text)[..16]));
     let known = request.headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok()).unwrap_or_default();
     let is_known = known.split(',').any(|known| known.trim().trim_start_matches("W/") == tag);
@@ -181,7 +181,7 @@ async fn issue_token(context: &MemberContext, request: &ApiRequest<'_>, body: Up
     let grant = match parse_token_request(request, name, &body) {
         Ok(grant) => grant,
         Err(refused) => {
-            context.host.metrics.issuer.token_requests(IssuerMetric::Request);
+            context.host.metrics.issuer.count_token_request(IssuerMetric::Request);
             return Ok(oauth_error_response(&refused));
         }
     };
@@ -223,7 +223,7 @@ fn clear_text_error() -> OauthError {
 }
 
 /// Returns whether clients send their secret to this route.
-pub(crate) fn receives_secret(route: &Route) -> bool {
+pub(crate) fn is_token_endpoint(route: &Route) -> bool {
     route.method == Method::Post && route.template() == "/t/{path}"
 }
 

@@ -3,19 +3,21 @@
 //! The hosts coordinate the move from Consul through internal records: one with its state, and one report for each host. `konsulctl`
 //! defines their content. They are not keys, because the move replaces all keys, and because clients must not be able to change them.
 
-use crate::backup::{self, ArchiveOrigin, Chunker, KeyEntry};
+use crate::backup::{self, ArchiveOrigin, ChunkSender, OwnedKvEntry};
 use crate::checks::{ChecksError, Job};
 use crate::cluster::audit::event;
+use crate::http::agent_api::AgentApiContext;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::http::route::{Handler, Method, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{
+    Handler, Method, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
 use crate::http::routes::snapshot::consul::spool_upload;
 use crate::http::routes::{acl, agent, prepared_query, session};
-use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
 use konsul_api::acl::rollback_token_description;
 use konsul_api::kv::KvEntry;
@@ -30,7 +32,7 @@ use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/migration/state", "Read the state of the move from Consul")
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_state(context, request)))),
     route(Method::Put, "/v1/internal/migration/state", "Replace the state of the move")
         .params(&[CAS])
@@ -44,7 +46,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/migration/token", "Read the token for the services of this host in Consul")
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_rollback_token(context, request)))),
     route(Method::Put, "/v1/internal/migration/keys", "Replace all keys by those of Consul")
-        .params(&[ENTRY_COUNT, BEYOND_INDEX])
+        .params(&[ENTRY_COUNT, CONTINUE_BEYOND_INDEX])
         .body(RequestBody::Bytes { description: "One entry of `/v1/kv` in each line." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(replace_keys(context, request, body)))),
     route(Method::Put, "/v1/internal/migration/session/{id}", "Create a session with the id that it has in Consul")
@@ -68,12 +70,12 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/internal/migration/definitions",
         "Read the definitions of the services and checks of this host",
     )
-    .handler(Handler::AboutHost(|context, request, _| Box::pin(list_definitions(context, request)))),
+    .handler(Handler::AgentApi(|context, request, _| Box::pin(list_definitions(context, request)))),
 ];
 
 const CAS: Param = Param::new("cas", "The index of the state that is replaced; 0: there is none.");
 const ENTRY_COUNT: Param = Param::new("count", "The number of entries in the body.");
-const BEYOND_INDEX: Param =
+const CONTINUE_BEYOND_INDEX: Param =
     Param::new("beyond", "The log continues beyond this index, and so do the indexes of all keys.");
 const ID: Param = Param::new("id", "A UUID.");
 const JSON_BODY: RequestBody = RequestBody::Bytes { description: "An object in JSON." };
@@ -87,7 +89,7 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
 }
 
 /// Refuses the administrator of an agent, whose permissions end at that host.
-fn require_server(context: &MemberContext, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+fn require_server_admin(context: &MemberContext, request: &ApiRequest<'_>) -> Result<(), ApiError> {
     match request.client {
         Client::AdminSocket(_) => Ok(()),
         Client::Agent(_) | Client::PlainTcp(_) | Client::Tls(..) => {
@@ -97,7 +99,7 @@ fn require_server(context: &MemberContext, request: &ApiRequest<'_>) -> Result<(
 }
 
 fn id(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
-    require_server(context, request)?;
+    require_server_admin(context, request)?;
     Uuid::try_parse_ascii(request.path_suffix).map_err(|_| ApiError::bad_request("the id is not a UUID"))
 }
 
@@ -142,7 +144,7 @@ async fn cas_record(
 }
 
 async fn set_state(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    require_server(context, request)?;
+    require_server_admin(context, request)?;
     cas_record(context, request, (STATE_KEY, request.query.uint(CAS.name)?.unwrap_or(0)), body).await
 }
 
@@ -153,7 +155,7 @@ async fn store_report(context: &MemberContext, request: &ApiRequest<'_>, body: U
 }
 
 async fn list_reports(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    require_server(context, request)?;
+    require_server_admin(context, request)?;
     let view = context.view(Consistency::Leader).await?;
     let mut reports = Map::new();
     for record in view.cluster_records_under(REPORT_KEY_PREFIX.as_bytes())? {
@@ -172,12 +174,13 @@ async fn read_rollback_token(context: &MemberContext, request: &ApiRequest<'_>) 
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.
 async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    require_server(context, request)?;
+    require_server_admin(context, request)?;
     let count = request.query.uint(ENTRY_COUNT.name)?.ok_or_else(|| ApiError::bad_request("Missing count"))?;
-    let origin = ArchiveOrigin { cluster_id: None, index: request.query.uint(BEYOND_INDEX.name)?.unwrap_or(0) };
+    let origin =
+        ArchiveOrigin { cluster_id: None, index: request.query.uint(CONTINUE_BEYOND_INDEX.name)?.unwrap_or(0) };
     let limits = context.host.limits.current_owned();
     let lines = spool_upload(body, &context.host.work_dir, limits.restore_bytes_max).await?;
-    let (mut chunker, chunks) = Chunker::channel();
+    let (mut chunker, chunks) = ChunkSender::channel();
     // The task ends when its entries are no longer received.
     drop(context.tasks.spawn_blocking(move || {
         let read = read_entries(lines, limits.value_bytes_max, &mut chunker);
@@ -194,14 +197,14 @@ async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: U
     Ok(request.respond_json(&replacing.await??.index.get()))
 }
 
-fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Result<(), String> {
+fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut ChunkSender) -> Result<(), String> {
     lines.rewind().map_err(|error| error.to_string())?;
     for entry in serde_json::Deserializer::from_reader(BufReader::new(lines)).into_iter() {
         let KvEntry { key, value, flags, lock_index, create_index, .. } = entry.map_err(|error| error.to_string())?;
         if to_u64(value.len()) > value_bytes_max {
             return Err(format!("the value of {key:?} has {} bytes; raise `http.value_bytes_max`", value.len()));
         }
-        if to.put(KeyEntry { key: key.into_bytes(), value, flags, lock_index, create_index }).is_err() {
+        if to.put(OwnedKvEntry { key: key.into_bytes(), value, flags, lock_index, create_index }).is_err() {
             break;
         }
     }
@@ -209,8 +212,8 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
 }
 
 /// Lists what is needed to register the services and checks of this agent of Consul. It may contain secrets.
-async fn list_definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let own = context.host_checks.agent_rows().await?;
+async fn list_definitions(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let own = context.host_checks.agent_managed_rows().await?;
     let list = move || {
         let is_in_file = |origin| origin == konsul_state::RegistrationOrigin::ConfigFile;
         let services = own.services()?;

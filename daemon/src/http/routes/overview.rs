@@ -1,9 +1,9 @@
 //! `/v1/cluster/services` and `/v1/cluster/nodes`: the health of everything in the catalog, summarized for operators.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
-use crate::http::route::{Handler, Method, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::leader::last_heard_in_output;
@@ -15,13 +15,17 @@ use konsul_state::{
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/services", "List all services with the health of their instances")
+    RouteBuilder::cluster_api(
+        Method::Get,
+        "/v1/cluster/services",
+        "List all services with the health of their instances",
+    )
+    .permission(RequiredPermission::CatalogRead)
+    .read_params(ReadParamSupport::Blocking)
+    .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Services, request)))),
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/nodes", "List all hosts of the catalog with their health")
         .permission(RequiredPermission::CatalogRead)
-        .read_params(ReadParams::Blocking)
-        .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Services, request)))),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/nodes", "List all hosts of the catalog with their health")
-        .permission(RequiredPermission::CatalogRead)
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Nodes, request)))),
 ];
 
@@ -44,7 +48,7 @@ impl Lookup for OverviewLookup {
         newest_index(view)
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.node_count()? + view.total_instance_count()? + view.check_count()?)?;
         let summary = view.catalog_summary()?;
         let sees_all = guard.allows(Resource::Operator, b"", Level::Read);

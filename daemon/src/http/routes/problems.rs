@@ -1,15 +1,15 @@
 //! `/v1/cluster/problems`: everything that fails now, in one response. The rules are in [`crate::problems`].
 
-use crate::acl::Guard;
-use crate::backup::LastReports;
+use crate::acl::AclGuard;
+use crate::backup::LastBackupRuns;
 use crate::cluster::datacenter;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::read::blocking::with_jitter;
-use crate::http::read::query::{self, CallerQuery, Query, ReadResult};
-use crate::http::route::{Handler, Method, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::read::query::{self, Query, QueryWithCaller, ReadResult};
+use crate::http::route::{Handler, Method, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::http::routes::cluster::describe_cluster;
 use crate::http::routes::kv::changes;
@@ -25,20 +25,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
     Method::Get,
     "/v1/cluster/problems",
     "List everything that fails now, and describe the condition of the cluster",
 )
 .permission(RequiredPermission::CatalogRead)
-.read_params(ReadParams::Blocking)
+.read_params(ReadParamSupport::Blocking)
 .params(&[LIST_ALL])
 .handler(Handler::OnMember(|context, request, _| Box::pin(list_problems(context, request))))];
 
 const LIST_ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
 
 /// Limits the work that scrapes cause, which need no token.
-const COUNT_INTERVAL: Duration = Duration::from_secs(3);
+const PROBLEM_COUNT_INTERVAL: Duration = Duration::from_secs(3);
 
 struct VisibleProblems {
     index: Index,
@@ -51,12 +51,12 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
     let permit = context.permit(request.options).await?;
     let (caller, access) = (request.caller, context.cluster.acl.clone());
     if let Some(seen) = request.options.seen_index {
-        let question = CallerQuery { query: Arc::new(CatalogChangeQuery), caller, acl: access.clone() };
+        let question = QueryWithCaller { query: Arc::new(CatalogChangeQuery), caller, acl: access.clone() };
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking_queries.wait_for_change(question, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
-    let facts = collect_facts(context, request.datacenter, problems_max).await;
+    let facts = collect_problem_inputs(context, request.datacenter, problems_max).await;
     let consensus = context.cluster.consensus.clone();
     let workers = &context.large_reader.large_responses.workers;
     let read = move || {
@@ -73,11 +73,14 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
     Ok(if found.is_filtered { headers::mark_filtered(response) } else { response })
 }
 
-async fn collect_facts(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
+async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
     let member_disks = context.cluster.consensus.member_disks();
-    let datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
-    let (status, disk_faults_by_member, datacenters) =
-        tokio::join!(Box::pin(describe_cluster(context)), Box::pin(member_disks.faults_by_member()), datacenters);
+    let member_datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
+    let (status, disk_faults_by_member, member_datacenters) = tokio::join!(
+        Box::pin(describe_cluster(context)),
+        Box::pin(member_disks.faults_by_member()),
+        member_datacenters
+    );
     ProblemInputs {
         permanent_learner_ids: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
@@ -85,7 +88,7 @@ async fn collect_facts(context: &MemberContext, datacenter: &str, problems_max: 
         state_full_message: member_disks.state_full_message(),
         cert_expiries: CertificateExpiries::from_status(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),
-        datacenters,
+        member_datacenters,
         now_ms: context.host.clock.wall().as_millis(),
         problems_max,
     }
@@ -103,7 +106,7 @@ pub(crate) async fn run_problem_counter(context: &MemberContext) {
                 metrics.reset();
             }
         }
-        tokio::time::sleep(COUNT_INTERVAL).await;
+        tokio::time::sleep(PROBLEM_COUNT_INTERVAL).await;
     }
 }
 
@@ -112,7 +115,7 @@ async fn problem_reasons_if_leader(context: &MemberContext) -> Result<Vec<Proble
     if consensus.leading_term().is_none() {
         return Ok(Vec::new());
     }
-    let facts = collect_facts(context, &context.host.datacenter.name(), usize::MAX).await;
+    let facts = collect_problem_inputs(context, &context.host.datacenter.name(), usize::MAX).await;
     let workers = &context.large_reader.large_responses.workers;
     let read = move || consensus.state().view().and_then(|view| problem_reasons(&view, &facts));
     Ok(workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
@@ -133,8 +136,8 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
     ids
 }
 
-fn find_visible_problems(view: &View, guard: &Guard, facts: &ProblemInputs) -> Result<VisibleProblems, StateError> {
-    let mut problems = visible_problems(view, guard, facts, &LastReports::read(view)?)?;
+fn find_visible_problems(view: &View, guard: &AclGuard, facts: &ProblemInputs) -> Result<VisibleProblems, StateError> {
+    let mut problems = visible_problems(view, guard, facts, &LastBackupRuns::read(view)?)?;
     problems.changes = changes::newest_visible_changes(view, guard)?;
     let cache_validity =
         CacheValidity { state_index: view.applied_index()?, token_ttl: guard.remaining_validity(facts.now_ms) };
@@ -155,7 +158,13 @@ impl Query for CatalogChangeQuery {
         all_topics()
     }
 
-    fn read_inline(&self, view: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+    fn read_inline(
+        &self,
+        view: &View,
+        _: &AclGuard,
+        seen: u64,
+        _: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
         ReadResult::encode_if_newer(newest_index(view)?, seen, || Ok(query::QueryResponse::Absent)).map(Some)
     }
 }

@@ -1,16 +1,16 @@
 //! `GET /v1/prometheus/targets`: the services in the format of Prometheus' HTTP service discovery. The labels are those of its Consul
 //! discovery, so existing relabelling rules work unchanged.
 
-use crate::acl::{Guard, Visibility};
+use crate::acl::{AclGuard, Visibility};
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json::write_string;
 use crate::http::read::Query;
-use crate::http::route::{DC, Handler, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{DC, Handler, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{newest_index, service_topics};
-use crate::http::routes::catalog::selection::{NODE_META, Selection, TAG};
+use crate::http::routes::catalog::selection::{CatalogSelector, NODE_META, TAG};
 use crate::http::routes::health::{PASSING, wants_only_passing};
 use crate::watch::Topic;
 use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
@@ -23,7 +23,7 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::get(
     "List the instances of services for Prometheus' HTTP service discovery (http_sd_configs)",
 )
 .permission(RequiredPermission::CatalogRead)
-.read_params(ReadParams::Blocking)
+.read_params(ReadParamSupport::Blocking)
 .params(&[SERVICE, TAG, NODE_META, PASSING, DC, PRETTY])
 .handler(Handler::StateQuery(targets_query))];
 
@@ -32,7 +32,7 @@ const SERVICE: Param = Param::new("service", "Only this service; may be repeated
 fn targets_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let lookup = TargetsLookup {
         services: request.query.all_texts("service").filter(|name| !name.is_empty()).collect(),
-        selection: Selection::from_request(request),
+        selection: CatalogSelector::from_request(request),
         only_passing: wants_only_passing(request)?,
         datacenter: request.datacenter.into(),
     };
@@ -43,7 +43,7 @@ fn targets_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct TargetsLookup {
     services: BTreeSet<String>,
-    selection: Selection,
+    selection: CatalogSelector,
     only_passing: bool,
     datacenter: Box<str>,
 }
@@ -67,7 +67,7 @@ impl Lookup for TargetsLookup {
         Ok(index)
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         // Prometheus forgets all targets when it gets an empty list, and keeps them after an error.
         if guard.visibility(Resource::Service) == Visibility::Nothing {
             guard.require(Resource::Service, b"", Level::Read).map_err(LookupError::Denied)?;
@@ -93,7 +93,7 @@ impl TargetsLookup {
         &self,
         name: &str,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         for_each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {

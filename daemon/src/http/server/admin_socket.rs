@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_that_was_left_behind_is_replaced_and_one_in_use_is_not() {
+    fn a_stale_socket_is_replaced_and_a_socket_in_use_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");
         drop(bind(&path).unwrap());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_may_be_longer_than_the_address_of_a_socket() {
+    fn the_admin_socket_path_may_exceed_the_length_limit_of_a_socket_address() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d".repeat(120)).join("admin.sock");
         fs::create_dir(path.parent().unwrap()).unwrap();

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
 
 /// This fraction (1/n) of a client's connections is closed at once, so that the next clients find a slot without a search.
-const EVICTION_DIVISOR: usize = 16;
+const EVICTED_SHARE_DIVISOR: usize = 16;
 /// The pause after a search that found no idle connection, because a search visits every connection.
 const IDLE_SEARCH_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,7 @@ struct OpenConnections {
     /// The number of connections that were accepted so far. It numbers them in their order.
     accepted_count: u64,
     connections_by_client: HashMap<IpAddr, BTreeMap<u64, Arc<ConnectionActivity>>>,
-    last_failed_search: Option<Instant>,
+    idle_search_failed_at: Option<Instant>,
 }
 
 /// The slot of one open connection, which becomes free on drop.
@@ -155,7 +155,7 @@ impl OpenConnections {
     /// Closes the oldest idle connections of the client that has the most connections, or of the next client if it has no idle ones.
     /// Returns how many were closed.
     fn close_idle(&mut self) -> usize {
-        if self.last_failed_search.is_some_and(|at| at.elapsed() < IDLE_SEARCH_BACKOFF) {
+        if self.idle_search_failed_at.is_some_and(|at| at.elapsed() < IDLE_SEARCH_BACKOFF) {
             return 0;
         }
         let mut clients: Vec<(usize, IpAddr)> =
@@ -163,7 +163,7 @@ impl OpenConnections {
         clients.sort_unstable_by(|a, b| b.cmp(a));
         for (_, client) in clients {
             let Some(connections) = self.connections_by_client.get(&client) else { continue };
-            let most = connections.len().div_ceil(EVICTION_DIVISOR);
+            let most = connections.len().div_ceil(EVICTED_SHARE_DIVISOR);
             let idle = connections.iter().filter(|(_, activity)| activity.close_if_idle());
             let closed: Vec<u64> = idle.take(most).map(|(number, _)| *number).collect();
             closed.iter().for_each(|number| self.release(client, *number));
@@ -171,7 +171,7 @@ impl OpenConnections {
                 return closed.len();
             }
         }
-        self.last_failed_search = Some(Instant::now());
+        self.idle_search_failed_at = Some(Instant::now());
         0
     }
 
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_addresses_of_one_ipv6_network_are_one_client_and_mapped_ones_are_ipv4() {
+    fn an_ipv6_network_counts_as_one_client_and_mapped_addresses_count_as_ipv4() {
         let (admission, _) = new_limiter(9, 1);
         for (one, other) in [("2001:db8::1", "2001:db8::2"), ("10.0.0.1", "::ffff:10.0.0.1")] {
             let _place = admission.acquire(one.parse().unwrap()).unwrap();
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_closes_the_oldest_idle_connections_of_the_client_with_the_most() {
+    fn at_the_limit_the_client_with_the_most_connections_loses_its_oldest_idle_ones() {
         let (admission, _) = new_limiter(36, 0);
         let monitoring = admission.acquire(client(1)).unwrap();
         let working = open_busy_connection(&admission, client(2)).unwrap();
@@ -277,7 +277,7 @@ mod tests {
         assert!(monitoring.activity.try_begin_request() && newcomer.activity.try_begin_request());
         assert!(working.activity.try_begin_request(), "the next request on a connection that works");
         let closed = idle.iter().take_while(|slot| !slot.activity.try_begin_request()).count();
-        assert_eq!(closed, 35_usize.div_ceil(EVICTION_DIVISOR), "a request that comes now is not carried out");
+        assert_eq!(closed, 35_usize.div_ceil(EVICTED_SHARE_DIVISOR), "a request that comes now is not carried out");
         assert!(idle[closed..].iter().all(|slot| slot.activity.try_begin_request()));
         assert_eq!(admission.idle_closed_total.get(), u64::try_from(closed).unwrap());
         drop((monitoring, working, idle, newcomer));

@@ -1,10 +1,10 @@
 //! Serves agents. Their connections come from the port for other nodes, which has verified that the client holds its key.
 
 use super::tls_port::serve_stream;
-use super::{Backend, Server, agent_streams};
+use super::{ServedNode, Server, agent_streams};
 use crate::checks::subscribe;
 use crate::clock::slots::ClientSlots;
-use crate::http::agent_contacts::CONNECTIONS_PER_HOST_MAX;
+use crate::http::cluster_info::CONNECTIONS_PER_HOST_MAX;
 use crate::http::context::MemberContext;
 use crate::http::protocol::client::{AgentClient, Client};
 use crate::http::protocol::error::ApiError;
@@ -34,16 +34,16 @@ use tokio_util::task::TaskTracker;
 /// The most connections of all agents, for each protocol.
 const CONNECTIONS_MAX: usize = 16_384;
 /// The most HTTP/2 connections of one host. It uses one, but former ones may still complete their requests.
-const HTTP2_PER_HOST_MAX: usize = 16;
+const HTTP2_CONNECTIONS_PER_HOST_MAX: usize = 16;
 /// How long a host that the cluster does not know may take for its request, which is refused.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+const UNKNOWN_AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between the removal of a host and the end of its connections. The response to the request that removed it is sent before.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key of their host.
     let places = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
-    let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_PER_HOST_MAX);
+    let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_CONNECTIONS_PER_HOST_MAX);
     while let Some(connection) = agents.recv().await {
         let is_reserved = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
@@ -67,22 +67,24 @@ fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
 /// Serves one connection until it ends or its host is removed.
 async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTracker) {
     let AgentConnection { mut stream, address, name, spki_sha256 } = connection;
-    if let Err(error) = move_to_runtime(&mut stream) {
+    if let Err(error) = move_to_current_runtime(&mut stream) {
         return tracing::warn!(host = name, %error, "the connection of a host cannot be served");
     }
-    let Backend::Node { waiting, context } = &server.backend else { return };
+    let ServedNode::MemberOrWaiting { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.wait_for_membership(context).await else { return };
     let host = match find_host(context, &name, &spki_sha256).await {
         Ok(Some(host)) => host,
         Ok(None) if is_http2(&stream) => {
-            return drop(timeout(REFUSAL_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
+            return drop(
+                timeout(UNKNOWN_AGENT_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await,
+            );
         }
         Ok(None) => return refuse_unknown_agent(&server, stream).await,
         // The host uses another server.
         Err(error) => return tracing::debug!(host = name, %error, "cannot tell whether the host is in the cluster"),
     };
-    let client = AgentClient { address, name: host.clone(), was_heard_since_poll: AtomicBool::new(false) };
+    let client = AgentClient { address, name: host.clone(), has_new_heartbeat: AtomicBool::new(false) };
     let client = Client::Agent(client.into());
     let serving = if is_http2(&stream) {
         agent_streams::serve(&server, stream, Some(client), &tasks).boxed()
@@ -96,7 +98,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
 }
 
 /// Moves the socket to this runtime. Otherwise, each request would first wake the thread of consensus, which accepted the connection.
-fn move_to_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
+fn move_to_current_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     let same = socket.as_fd().try_clone_to_owned()?;
     *socket = TcpStream::from_std(same.into())?;
@@ -143,7 +145,7 @@ async fn refuse_unknown_agent(server: &Server, stream: TlsStream<TcpStream>) {
         Ok::<_, Infallible>(response)
     });
     let refusing = server.http1.serve_connection(TokioIo::new(stream), service);
-    if timeout(REFUSAL_TIMEOUT, refusing).await.is_err() {
+    if timeout(UNKNOWN_AGENT_TIMEOUT, refusing).await.is_err() {
         tracing::debug!("a host that the cluster does not know sent no request");
     }
 }

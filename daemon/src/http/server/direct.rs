@@ -12,7 +12,7 @@
 //! `PUT`, a supported path, and no headers about the connection. The pipeline produces the responses, as for all requests. This module does
 //! not depend on keys, consistency or rate limits.
 
-use super::wire::{DirectStream, SendTimeout};
+use super::direct_stream::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
@@ -36,7 +36,7 @@ const HEADERS_MAX: usize = 32;
 /// While a request is being answered, up to this much of the following requests is read. The rest stays in the kernel.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024;
 /// A body up to this size is copied behind its head, so that both are sent in one piece.
-const COPIED_BODY_BYTES_MAX: usize = 16 * 1024;
+const SINGLE_WRITE_BODY_BYTES_MAX: usize = 16 * 1024;
 /// The largest body of a request. It does not count in the memory for request bodies.
 const BODY_BYTES_MAX: usize = 4 * 1024;
 /// An agent sends this while its request waits, to show that it is alive. HTTP allows an empty line between two requests.
@@ -150,7 +150,7 @@ async fn await_response(
                     Ok(_) => {
                         let Some(host) = client.agent().filter(|_| unread == HEARTBEAT_LINE) else { continue };
                         *unread = BytesMut::new();
-                        host.was_heard_since_poll.store(true, Ordering::Relaxed);
+                        host.has_new_heartbeat.store(true, Ordering::Relaxed);
                         // The response may be due now, for example because this server has no leader.
                         if let Poll::Ready(response) = poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await {
                             return Some(response);
@@ -225,7 +225,7 @@ async fn send(server: &Server, stream: &mut impl DirectStream, response: Respons
     let (length, room) = match &body {
         Body::Full(body) | Body::FullUnbudgeted(body) => (
             Some(body.len()),
-            RESPONSE_HEAD_CAPACITY + if body.len() <= COPIED_BODY_BYTES_MAX { body.len() } else { 0 },
+            RESPONSE_HEAD_CAPACITY + if body.len() <= SINGLE_WRITE_BODY_BYTES_MAX { body.len() } else { 0 },
         ),
         Body::Stream(_) => (None, RESPONSE_HEAD_CAPACITY),
     };
@@ -247,7 +247,7 @@ async fn send(server: &Server, stream: &mut impl DirectStream, response: Respons
     write!(out, "Date: {}\r\n\r\n", httpdate::HttpDate::from(SystemTime::now()))?;
     let mut timeout = SendTimeout::new(server.host().limits.current().transfer_timeout);
     let sent = match body {
-        Body::Full(body) | Body::FullUnbudgeted(body) if body.len() <= COPIED_BODY_BYTES_MAX => {
+        Body::Full(body) | Body::FullUnbudgeted(body) if body.len() <= SINGLE_WRITE_BODY_BYTES_MAX => {
             out.extend_from_slice(&body);
             stream.write_all(&out, &mut timeout).await
         }

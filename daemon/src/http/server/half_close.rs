@@ -52,14 +52,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_query_with_an_index_may_wait() {
+    fn only_a_request_with_an_index_parameter_is_a_blocking_query() {
         for (uri, expected) in [("/v1/kv/a?index=7", true), ("/v1/kv/a?stale&index", true), ("/v1/kv/index", false)] {
             assert_eq!(is_blocking_query(&uri.parse().unwrap()), expected, "{uri}");
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_has_closed_its_side_is_answered_but_waits_no_longer() {
+    async fn a_half_closed_connection_gets_a_ready_response_but_cannot_block() {
         assert_eq!(respond_while_connected(ready(ok_response()), ready(())).await.status(), 200);
         let soon = async {
             tokio::task::yield_now().await;

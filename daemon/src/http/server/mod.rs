@@ -5,13 +5,13 @@ mod admission;
 mod agent_port;
 mod agent_streams;
 mod direct;
+mod direct_stream;
 mod half_close;
 mod probe_thread;
 mod shared_stream;
 mod target_escaper;
 mod timeouts;
 mod tls_port;
-mod wire;
 
 pub use admin_socket::{AdminSocketError, bind as bind_admin_socket};
 
@@ -55,7 +55,7 @@ use tokio_util::task::TaskTracker;
 /// The largest head of a request.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long the head of a request may take while the node stops.
-const DRAIN_HEAD_TIMEOUT: Duration = Duration::from_millis(500);
+const SHUTDOWN_HEAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before the next attempt to accept a connection after accepting has failed, for example because the process has no file
 /// descriptor left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -83,7 +83,7 @@ pub struct TlsPort {
 }
 
 /// The message that makes the server of a node without a cluster that of a member.
-pub struct BecomeMember {
+pub struct BecomeMemberRequest {
     pub host_checks: HostChecks,
     pub cluster: ClusterHandles,
     /// Receives a message as soon as the server answers every request as a member of the cluster.
@@ -92,9 +92,9 @@ pub struct BecomeMember {
 
 /// The node whose clients are served.
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
-enum Backend {
+enum ServedNode {
     /// A member, or a node that may become one.
-    Node {
+    MemberOrWaiting {
         waiting: WaitingNode,
         /// Set as soon as the node is in a cluster.
         context: SetOnce<MemberContext>,
@@ -105,7 +105,7 @@ enum Backend {
 
 /// The data that all connections share.
 struct Server {
-    backend: Backend,
+    backend: ServedNode,
     /// Cancelled when the node stops.
     stop: CancellationToken,
     metrics: RouteMetrics,
@@ -122,12 +122,12 @@ struct Server {
 pub async fn serve(
     listeners: Listeners,
     waiting: WaitingNode,
-    member: oneshot::Receiver<BecomeMember>,
+    member: oneshot::Receiver<BecomeMemberRequest>,
     shutdown: CancellationToken,
 ) {
-    let server = Server::new(Backend::Node { waiting, context: SetOnce::new() }, &shutdown);
+    let server = Server::new(ServedNode::MemberOrWaiting { waiting, context: SetOnce::new() }, &shutdown);
     let background = Box::pin(shutdown.run_until_cancelled(async {
-        if let Backend::Node { context, .. } = &server.backend {
+        if let ServedNode::MemberOrWaiting { context, .. } = &server.backend {
             let context = context.wait().await;
             tokio::join!(pipeline::run_problem_counter(context), pipeline::replay_pending(context));
         }
@@ -139,9 +139,9 @@ pub async fn serve(
 pub async fn serve_agent(listeners: Listeners, parts: AgentResources, shutdown: CancellationToken) {
     // Nothing is sent, because this host does not become a member while it runs.
     let (_silent, member) = oneshot::channel();
-    let server = Server::new(Backend::Agent(AgentNode::new(parts, shutdown.clone())), &shutdown);
+    let server = Server::new(ServedNode::Agent(AgentNode::new(parts, shutdown.clone())), &shutdown);
     let changes = async {
-        if let Backend::Agent(agent) = &server.backend {
+        if let ServedNode::Agent(agent) = &server.backend {
             shutdown.run_until_cancelled(pipeline::replay_pending(agent)).await;
         }
     };
@@ -151,7 +151,7 @@ pub async fn serve_agent(listeners: Listeners, parts: AgentResources, shutdown: 
 async fn run(
     listeners: Listeners,
     server: Arc<Server>,
-    member: oneshot::Receiver<BecomeMember>,
+    member: oneshot::Receiver<BecomeMemberRequest>,
     shutdown: CancellationToken,
 ) {
     let (connections, work) = (TaskTracker::new(), TaskTracker::new());
@@ -182,7 +182,7 @@ async fn run(
     tokio::select! {
         () = shutdown.cancelled() => {}
         // If the sender was dropped, the node is stopping and never became a member.
-        Ok(BecomeMember { host_checks, cluster, serving_ack }) = member => {
+        Ok(BecomeMemberRequest { host_checks, cluster, serving_ack }) = member => {
             server.become_member(host_checks, cluster, work.clone());
             // The receiver is gone if the node is stopping.
             let _ = serving_ack.send(());
@@ -206,7 +206,7 @@ async fn run(
 }
 
 impl Server {
-    fn new(backend: Backend, shutdown: &CancellationToken) -> Arc<Server> {
+    fn new(backend: ServedNode, shutdown: &CancellationToken) -> Arc<Server> {
         let metrics = RouteMetrics::new(backend.node().host().metrics.http.clone());
         Arc::new(Server {
             backend,
@@ -228,7 +228,7 @@ impl Server {
 
     /// Answers every route from now on.
     fn become_member(&self, agent: HostChecks, cluster: ClusterHandles, work: TaskTracker) {
-        let Backend::Node { waiting, context } = &self.backend else { return };
+        let ServedNode::MemberOrWaiting { waiting, context } = &self.backend else { return };
         let host = waiting.host.clone();
         host.metrics.set_cluster_id(cluster.consensus.identity().cluster_id);
         if let Err(error) = std::fs::create_dir_all(&host.work_dir) {
@@ -276,13 +276,13 @@ impl Server {
     }
 }
 
-impl Backend {
+impl ServedNode {
     fn node(&self) -> NodeState<'_> {
         match self {
-            Backend::Node { waiting, context } => {
+            ServedNode::MemberOrWaiting { waiting, context } => {
                 context.get().map_or(NodeState::NotYetMember(waiting, context), NodeState::Member)
             }
-            Backend::Agent(agent) => NodeState::Agent(agent),
+            ServedNode::Agent(agent) => NodeState::Agent(agent),
         }
     }
 }
@@ -388,12 +388,12 @@ async fn serve_probes(
         Err(error) => return tracing::debug!(%client, %error, "connection ended"),
     };
     let (activity, runtime) = (slot.activity.clone(), server.runtime.clone());
-    let serving = connections.spawn_on(serve_remote(server, stream, before, client, slot), &runtime);
+    let serving = connections.spawn_on(serve_tcp_connection(server, stream, before, client, slot), &runtime);
     activity.set_task(serving.abort_handle());
 }
 
 /// Serves a connection from the network until it ends, and then frees its slot.
-async fn serve_remote(
+async fn serve_tcp_connection(
     server: Arc<Server>,
     stream: std::net::TcpStream,
     before: Bytes,
@@ -514,7 +514,7 @@ async fn serve_connection<S>(
                 // The connection is not closed at once, because that would cut off a client that has just connected or is about to send its
                 // next request. Such a request is answered with `Connection: close`. But the node does not wait long for a request that has
                 // not begun.
-                head_max = head_max.min(DRAIN_HEAD_TIMEOUT);
+                head_max = head_max.min(SHUTDOWN_HEAD_TIMEOUT);
                 looks = ticker(head_max);
             }
             () = server.force_close.cancelled() => return,

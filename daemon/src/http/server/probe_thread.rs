@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_is_known_by_its_first_line_whatever_client_sends_it() {
+    fn a_probe_of_any_client_is_recognized_by_its_request_line() {
         let table = [
             ("GET /health/live HTTP/1.0\r\n\r\n", true),
             ("GET /metrics?x HTTP/1.1\r\nConnection: close\r\n\r\n", true),

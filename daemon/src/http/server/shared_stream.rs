@@ -166,7 +166,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     #[tokio::test]
-    async fn bytes_that_arrive_while_the_client_is_watched_are_kept() {
+    async fn bytes_that_arrive_while_waiting_for_a_disconnect_stay_readable() {
         let (mut client, server) = duplex(64);
         let mut stream = SharedStream::new(server, Arc::default());
         client.write_all(b"next").await.unwrap();

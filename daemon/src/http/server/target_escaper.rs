@@ -7,7 +7,7 @@
 const LINE_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct TargetEscaper {
+pub(super) struct RequestTargetEscaper {
     current_part: RequestPart,
     /// The beginning of the current line, in lower case.
     line_prefix: Vec<u8>,
@@ -30,7 +30,7 @@ enum RequestPart {
     Unknown,
 }
 
-impl TargetEscaper {
+impl RequestTargetEscaper {
     /// Takes the next bytes of the connection. Returns their replacement, or `None` if they need none.
     pub(super) fn escape_next(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
@@ -104,7 +104,7 @@ mod tests {
     const ESCAPED: &str = "GET /\"%3Ca%3E%60?b=%22%3C`%3E%22 HTTP/1.1\r\nIf-Match: \"<?\"\r\n\r\n";
 
     #[test]
-    fn only_targets_are_escaped_however_the_bytes_arrive() {
+    fn only_request_targets_are_escaped_however_the_input_is_split() {
         let length = UNESCAPED.len();
         let chunked = "PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n";
         let table = [
@@ -119,7 +119,7 @@ mod tests {
         for (between, last) in table {
             let sent = format!("{UNESCAPED}{between}{UNESCAPED}");
             for size in 1..=sent.len() {
-                let mut escaper = TargetEscaper::default();
+                let mut escaper = RequestTargetEscaper::default();
                 let pieces = sent.as_bytes().chunks(size);
                 let read = pieces.flat_map(|piece| escaper.escape_next(piece).unwrap_or_else(|| piece.to_vec()));
                 assert_eq!(String::from_utf8(read.collect()).unwrap(), format!("{ESCAPED}{between}{last}"), "{size}");

@@ -1,6 +1,6 @@
 //! Measures how long a client takes to send the head of a request and to read a response.
 
-use super::target_escaper::TargetEscaper;
+use super::target_escaper::RequestTargetEscaper;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
 use std::io;
@@ -84,7 +84,7 @@ impl SendTimer {
 
 /// As long as this value exists, a request is being answered.
 #[derive(Debug)]
-pub(crate) struct RequestGuard<'c> {
+pub(crate) struct ActiveRequestGuard<'c> {
     head_timer: &'c RequestHeadTimer,
 }
 
@@ -99,9 +99,9 @@ impl RequestHeadTimer {
         }
     }
 
-    pub(crate) fn begin_request(&self) -> RequestGuard<'_> {
+    pub(crate) fn begin_request(&self) -> ActiveRequestGuard<'_> {
         self.head_started_ms.store(BUSY_SENTINEL, Ordering::Relaxed);
-        RequestGuard { head_timer: self }
+        ActiveRequestGuard { head_timer: self }
     }
 
     /// Returns whether a head has been arriving for at least this time.
@@ -124,7 +124,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(BUSY_SENTINEL - 1)
 }
 
-impl Drop for RequestGuard<'_> {
+impl Drop for ActiveRequestGuard<'_> {
     fn drop(&mut self) {
         self.head_timer.head_started_ms.store(IDLE_SENTINEL, Ordering::Relaxed);
     }
@@ -135,7 +135,7 @@ pub(crate) struct TimedStream<S> {
     /// Bytes that were already read from the stream and escaped. They are returned first.
     read_ahead: Bytes,
     stream: S,
-    escaper: TargetEscaper,
+    escaper: RequestTargetEscaper,
     head_timer: Arc<RequestHeadTimer>,
     send_timer: Arc<SendTimer>,
 }
@@ -148,7 +148,7 @@ impl<S> TimedStream<S> {
         head_timer: Arc<RequestHeadTimer>,
         send_timer: Arc<SendTimer>,
     ) -> TimedStream<S> {
-        let mut escaper = TargetEscaper::default();
+        let mut escaper = RequestTargetEscaper::default();
         let read_ahead = escaper.escape_next(&read_ahead).map_or(read_ahead, Bytes::from);
         TimedStream { read_ahead, stream, escaper, head_timer, send_timer }
     }
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_response_that_waits_to_be_read_is_overdue() {
+    fn the_send_timeout_expires_only_while_the_client_is_not_reading() {
         let clock = SendTimer::new();
         clock.record_write(&Poll::Ready(Ok(9_000)));
         assert!(!clock.is_overdue(Duration::ZERO), "it was read at once");
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unfinished_head_is_overdue() {
+    fn the_head_timeout_expires_only_for_an_incomplete_request_head() {
         let clock = RequestHeadTimer::new();
         assert!(!clock.is_overdue(Duration::ZERO), "idle");
         clock.record_read();

@@ -2,8 +2,8 @@
 
 use super::admission::{ConnectionActivity, ConnectionLimiter, ConnectionSlot};
 use super::direct::{self, ServeOutcome};
+use super::direct_stream::TlsConnection;
 use super::shared_stream::SharedStream;
-use super::wire::TlsConnection;
 use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
 use crate::tls::ApiServerTls;

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_of_health_restarts_the_time_of_stability() {
+    fn each_health_change_restarts_the_stabilization_time() {
         let mut tracker = HealthTracker::new(at(0));
         for (ms, silent, healthy, since) in [
             (100, 10, true, 100),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_in_flight_are_no_lag_but_a_trailing_log_is() {
+    fn a_trailing_log_makes_a_member_unhealthy_but_entries_in_flight_do_not() {
         let mut tracker = HealthTracker::new(at(0));
         let look = |tracker: &mut HealthTracker, ms, end, matched| {
             let seen = leader_view(end, vec![member(1, Some(end), Some(0)), member(2, matched, Some(1))]);

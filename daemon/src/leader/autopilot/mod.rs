@@ -24,9 +24,9 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// continue its term. On a busy host that happens repeatedly: without this memory, no member would ever count as silent or stable
 /// for long enough.
 #[derive(Clone, Default)]
-pub(super) struct SavedTracker(Arc<Mutex<Option<(u64, HealthTracker)>>>);
+pub(super) struct SavedHealthTracker(Arc<Mutex<Option<(u64, HealthTracker)>>>);
 
-impl SavedTracker {
+impl SavedHealthTracker {
     fn save(&self, term: u64, tracker: HealthTracker) {
         *lock(&self.0) = Some((term, tracker));
     }
@@ -39,7 +39,7 @@ impl SavedTracker {
 }
 
 /// Runs while the term lasts and the leader has contact with a majority.
-pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, before: SavedTracker) {
+pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, before: SavedHealthTracker) {
     let mut tick = tokio::time::interval(ROUND_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let now = deps.clock.now();

@@ -77,7 +77,7 @@ pub(super) enum RemovalReason {
     Retired,
     /// A newer node has the same name.
     Replaced,
-    /// The member was silent for [`REMOVAL_DELAY`].
+    /// The member was silent for [`SILENT_MEMBER_REMOVAL_DELAY`].
     Dead,
 }
 
@@ -105,7 +105,7 @@ pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan 
     let step = if inputs.joint {
         Some(Step::Flatten)
     } else if inputs.settled {
-        let step = round.finish_removals().or_else(|| round.plan_promotion());
+        let step = round.resume_interrupted_removal().or_else(|| round.plan_promotion());
         step.or_else(|| round.remove_replaced()).or_else(|| round.demote_or_remove_silent())
     } else {
         round.notes.push("the newest membership is not committed yet".to_owned());
@@ -125,7 +125,7 @@ pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
 
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
 /// to count again.
-const REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
+const SILENT_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
 
 /// With fewer voters, no voter may fail.
 const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
@@ -167,7 +167,7 @@ impl<'i> Planner<'i> {
     }
 
     /// Completes removals that were recorded but not carried out, because their leader failed in between.
-    fn finish_removals(&mut self) -> Option<Step> {
+    fn resume_interrupted_removal(&mut self) -> Option<Step> {
         let retired: Vec<&Server> = self.inputs.servers.iter().filter(|server| server.retired).collect();
         for server in retired {
             if server.leader {
@@ -301,7 +301,8 @@ impl<'i> Planner<'i> {
             }
         }
         // A learner on request may be the standby of a second site, and be cut off for days.
-        let is_forgotten = |learner: &&Server| !learner.stays_learner && self.is_silent_for(learner, REMOVAL_DELAY);
+        let is_forgotten =
+            |learner: &&Server| !learner.stays_learner && self.is_silent_for(learner, SILENT_MEMBER_REMOVAL_DELAY);
         let gone = self.inputs.learners().find(is_forgotten).filter(|_| self.policy.cleanup_dead_servers)?;
         Some(Step::Remove { id: gone.id, why: RemovalReason::Dead })
     }

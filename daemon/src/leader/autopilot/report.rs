@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_voters_beyond_a_majority_may_fail() {
+    fn failure_tolerance_is_the_number_of_healthy_voters_beyond_a_majority() {
         let of = |healthy: &[bool]| {
             let servers = (1..).zip(healthy).map(|(id, healthy)| server(id, true, *healthy)).collect();
             let report = Report { term: 1, servers, notes: Vec::new() };

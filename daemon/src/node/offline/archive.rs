@@ -8,7 +8,7 @@ use crate::backup::{
     SegmentChain,
 };
 use crate::clock::Clock;
-use crate::config::OfflineArchive;
+use crate::config::OfflineArchiveCommand;
 use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::archive::{ArchiveInfo, ReplayResponse, VerifyResponse};
@@ -22,14 +22,14 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-pub(super) fn run(work: &OfflineArchive) -> ExitCode {
+pub(super) fn run(work: &OfflineArchiveCommand) -> ExitCode {
     match work {
-        OfflineArchive::Inspect { file } => print_result(inspect(file)),
-        OfflineArchive::Verify { file, scratch } => {
+        OfflineArchiveCommand::Inspect { file } => print_result(inspect(file)),
+        OfflineArchiveCommand::Verify { file, scratch } => {
             let scratch = scratch.clone().unwrap_or_else(std::env::temp_dir);
             print_result(verify(file, &scratch))
         }
-        OfflineArchive::Replay { file, segments, to_index, to_time_ms, present, out } => {
+        OfflineArchiveCommand::Replay { file, segments, to_index, to_time_ms, present, out } => {
             let until = match (to_index, to_time_ms) {
                 (Some(index), _) => RestoreTarget::Index(*index),
                 (None, Some(ms)) => RestoreTarget::Time(*ms),
@@ -37,7 +37,7 @@ pub(super) fn run(work: &OfflineArchive) -> ExitCode {
             };
             print_result(replay(file, segments, until, *present, out))
         }
-        OfflineArchive::Keys { file, prefix } => print_result(export_keys(file, prefix)),
+        OfflineArchiveCommand::Keys { file, prefix } => print_result(export_keys(file, prefix)),
     }
 }
 
@@ -79,7 +79,7 @@ fn verify(path: &Path, scratch: &Path) -> CommandResult<VerifyResponse> {
 /// Returns the exit code and the message for a replay that failed.
 fn replay_failure(error: &ReplayError) -> (u8, String) {
     let code = match error {
-        ReplayError::BrokenChain { source, .. } | ReplayError::Incomplete { source } => match source {
+        ReplayError::TargetAfterChainBreak { source, .. } | ReplayError::IncompleteLog { source } => match source {
             ChainBreak::Gap { .. } => EXIT_PRECONDITION,
             ChainBreak::PredecessorMismatch { .. } | ChainBreak::Damaged { .. } => EXIT_DAMAGED,
         },
@@ -119,7 +119,7 @@ fn replay(
     file.write_all(&made.framed_header).map_err(written)?;
     made.content.seek(SeekFrom::Start(0)).map_err(written)?;
     std::io::copy(&mut made.content, &mut file).map_err(written)?;
-    Ok(ReplayResponse { archive: made.info(), time: rfc3339(reached.time_ms), beyond: reached.later_entries })
+    Ok(ReplayResponse { archive: made.info(), time: rfc3339(reached.time_ms), beyond: reached.later_entry_count })
 }
 
 fn export_keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {

@@ -1,15 +1,15 @@
 //! Inspects the data of a stopped node, and makes it the only voter of its cluster.
 
 use super::owner::switch_to_dir_owner;
-use super::safety_copy::back_up;
+use super::safety_copy::copy_data_dir;
 use super::{
     CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, inspect_node,
     open_storage, print_result, rejoin, rename, restore, survey,
 };
 use crate::backup;
 use crate::clock::Clock;
-use crate::cluster::take_over::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
-use crate::config::{Args, Config, LoadedConfig, OfflineData};
+use crate::cluster::quorum_loss_recovery::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
+use crate::config::{Args, Config, LoadedConfig, OfflineDataCommand};
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNodeSummary};
 use crate::telemetry::chain;
@@ -18,23 +18,23 @@ use konsul_api::recover::{LogPosition, RecoverResponse, StoppedNode};
 use std::path::Path;
 use std::process::ExitCode;
 
-pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
+pub(super) fn run(work: &OfflineDataCommand, args: &Args) -> ExitCode {
     match work {
-        OfflineData::Inspect { dir } => print_result(match dir {
+        OfflineDataCommand::Inspect { dir } => print_result(match dir {
             Some(dir) => inspect(dir),
             None => load_config(args).and_then(|config| inspect(&config.storage.data_dir)),
         }),
-        OfflineData::Restore { file } => {
+        OfflineDataCommand::Restore { file } => {
             print_result(load_config(args).and_then(|config| restore::restore(&config, file)))
         }
-        OfflineData::Rename { name } => {
+        OfflineDataCommand::Rename { name } => {
             print_result(load_config(args).and_then(|config| rename::rename(&config, name)))
         }
-        OfflineData::Survey => print_result(load_config(args).and_then(survey::survey_members)),
-        OfflineData::Rejoin { allow_lost_writes } => {
+        OfflineDataCommand::Survey => print_result(load_config(args).and_then(survey::survey_members)),
+        OfflineDataCommand::Rejoin { allow_lost_writes } => {
             print_result(load_config(args).and_then(|config| rejoin::rejoin(config, *allow_lost_writes)))
         }
-        OfflineData::Recover { node_id, term, index } => {
+        OfflineDataCommand::Recover { node_id, term, index } => {
             let last = LogPosition { term: *term, index: *index };
             print_result(load_config(args).and_then(|config| recover(&config, *node_id, last)))
         }
@@ -112,13 +112,13 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
         )));
     };
     let former = ExcludedMember::all_except(&identity.name, &backup::archived_members(&left.membership));
-    let take_over = plan_take_over(
+    let take_over = plan_quorum_loss_recovery(
         dir,
         LastRetainedEntry { ended_epoch: identity.epoch, term: last.term, index: last.index },
         former,
     )?;
     let epoch = take_over.epoch;
-    let backup = back_up(dir, recovery_count(epoch))?;
+    let backup = copy_data_dir(dir, recovery_count(epoch))?;
     let noted = take_over.store_file(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
     noted.map_err(|error| (EXIT_FAILED, format!("{}; nothing was changed", chain(&error))))?;
     let entry = force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
@@ -135,7 +135,7 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
 
 /// Describes the recovery of a node whose log ends here. A recovery that was interrupted after it changed the epoch is continued, because
 /// a further epoch would look newer than that of another host which has taken over meanwhile.
-fn plan_take_over(
+fn plan_quorum_loss_recovery(
     dir: &Path,
     last_retained_entry: LastRetainedEntry,
     excluded_members: Vec<ExcludedMember>,

@@ -6,8 +6,8 @@
 
 mod archive;
 mod data;
-mod discarded;
-mod manual;
+mod discarded_writes;
+mod man_pages;
 mod owner;
 mod rejoin;
 mod rename;
@@ -16,7 +16,7 @@ mod safety_copy;
 mod survey;
 mod units;
 
-use crate::config::{Args, Config, Offline};
+use crate::config::{Args, Config, OfflineCommand};
 use crate::metrics::Metrics;
 use crate::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage};
 use crate::telemetry::{self, chain};
@@ -42,12 +42,12 @@ const EXIT_NEWER_FORMAT: u8 = 5;
 type CommandResult<T> = Result<T, (u8, String)>;
 
 /// Runs an offline command.
-pub fn run(work: &Offline, args: &Args) -> ExitCode {
+pub fn run(work: &OfflineCommand, args: &Args) -> ExitCode {
     match work {
-        Offline::Data(work) => data::run(work, args),
-        Offline::Archive(work) => archive::run(work),
-        Offline::Units { dir } => units::run(dir, args),
-        Offline::Manual { dir } => manual::run(dir),
+        OfflineCommand::Data(work) => data::run(work, args),
+        OfflineCommand::Archive(work) => archive::run(work),
+        OfflineCommand::Units { dir } => units::run(dir, args),
+        OfflineCommand::Manual { dir } => man_pages::run(dir),
     }
 }
 

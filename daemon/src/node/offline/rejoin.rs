@@ -4,13 +4,13 @@
 //! key, as after a crash during a join.
 
 use super::owner::switch_to_dir_owner;
-use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, discarded, inspect_node, network_runtime};
+use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, discarded_writes, inspect_node, network_runtime};
 use crate::clock::Clock;
 use crate::cluster::FoundingPromise;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, JoinParameters, NewMembership, Newcomer};
-use crate::cluster::entry_requests::{self, InitOrJoinError};
-use crate::cluster::local;
+use crate::cluster::entry::{self, JoinParameters, NewMembership, NewNodeConfig};
+use crate::cluster::init_or_join_requests::{self, InitOrJoinError};
+use crate::cluster::local_address;
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -47,7 +47,7 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
     let me = build::joining_node(&config);
-    let peer_listen = local::effective_listen_address(me.peer_listen, &build::node_info(&config).peer_address);
+    let peer_listen = local_address::effective_listen_address(me.peer_listen, &build::node_info(&config).peer_address);
     if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own_address(contact, peer_listen)) {
         return Err(refusal_error(
             "the token names no host other than this one: use it on the hosts that join this one, or create a token on a \
@@ -76,7 +76,8 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     if let Some(own) = required {
         ensure_same_cluster(own, &fetch_contact_cluster_ids(&token, peer_listen)?)?;
     }
-    let entry = request_admission(&config, &Newcomer { peer_listen, data_dir: admitted_key_dir(dir), ..me }, &token)?;
+    let entry =
+        request_admission(&config, &NewNodeConfig { peer_listen, data_dir: admitted_key_dir(dir), ..me }, &token)?;
     // Discovery may have found a host that the token does not name.
     if let Some(own) = required {
         ensure_same_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
@@ -84,8 +85,8 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
         })?;
     }
     let discarded = match &left {
-        Some(left) => discarded::save_list(&config, left, &entry.identity, entry.last_retained_entry),
-        None => discarded::writes_of_earlier_run(dir),
+        Some(left) => discarded_writes::save_list(&config, left, &entry.identity, entry.last_retained_entry),
+        None => discarded_writes::summary_citing_earlier_run(dir),
     };
     let written = store_token(dir, &token)
         .and_then(|()| storage::quarantine_at_next_start(dir, REJOIN_REASON))
@@ -126,21 +127,21 @@ fn is_only_voter(left: &OfflineNodeSummary, dir: &Path) -> bool {
 fn is_own_address(contact: &str, listen: SocketAddr) -> bool {
     contact
         .to_socket_addrs()
-        .is_ok_and(|mut addresses| addresses.any(|address| local::is_own_peer_listener(address, listen)))
+        .is_ok_and(|mut addresses| addresses.any(|address| local_address::is_own_peer_listener(address, listen)))
 }
 
 /// Returns when another host has accepted the token. A final refusal is returned at once.
-fn request_admission(config: &Config, me: &Newcomer, token: &Token) -> CommandResult<NewMembership> {
+fn request_admission(config: &Config, me: &NewNodeConfig, token: &Token) -> CommandResult<NewMembership> {
     let clock = Clock::start();
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-    let (lobby, _requests) = entry_requests::init_or_join_channel();
+    let (lobby, _requests) = init_or_join_requests::init_or_join_channel();
     let promise = FoundingPromise::new(clock);
     let way = JoinParameters {
         token,
         preferred_contacts: &[],
         discovery: &discovery,
-        entry_handle: &lobby,
+        init_or_join_handle: &lobby,
         founding_promise: &promise,
         is_interactive: true,
     };

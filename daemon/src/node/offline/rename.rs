@@ -6,7 +6,7 @@
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, inspect_node, open_storage};
 use crate::clock::Clock;
-use crate::cluster::ca::{self, CA_RECORD_KEY, Ca, CaRecord, IssuePeriod, Subject};
+use crate::cluster::ca::{self, CA_RECORD_KEY, Ca, CaRecord, IssueTimeAndLifetime, Subject};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
@@ -86,7 +86,7 @@ fn reissue_certificate(
     let record = CaRecord::decode(record).map_err(|e| chain(&e))?;
     let keys = sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref());
     let keys = keys.map_err(|e| chain(&e))?;
-    let Some(key) = keys.find(record.active().sealing_key) else {
+    let Some(key) = keys.find(record.active().sealing_key_id) else {
         return Err(
             "this node has no sealing key, which is needed to issue a certificate for the new name: start it, stop \
              it after some seconds, and try again"
@@ -97,7 +97,8 @@ fn reissue_certificate(
     let ca = Ca::unseal(cluster_id, record.active(), key).map_err(|e| chain(&e))?;
     let (key, csr) = ca::new_csr().map_err(|e| chain(&e))?;
     let member = MemberId { cluster_id, node_id: identity.node_id };
-    let term = IssuePeriod { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
+    let term =
+        IssueTimeAndLifetime { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
     let certificate =
         ca.issue(&csr, &Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() }, term);
     let certificate = certificate.map_err(|e| chain(&e))?;

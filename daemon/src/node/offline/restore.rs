@@ -6,12 +6,12 @@ use super::archive::{archive_failure, open};
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage};
 use crate::backup::{
-    CarryForwardError, CarryForwardOutcome, EphemeralKeys, Header, first_unseen_index, reindex_restored_state,
+    EphemeralKeys, Header, ReindexError, ReindexOutcome, first_index_after_jump, reindex_restored_state,
 };
 use crate::clock::Clock;
 use crate::cluster::audit::{event, format_origin};
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::cluster::take_over::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
+use crate::cluster::quorum_loss_recovery::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::Config;
 use crate::durable;
 use crate::node::datacenter;
@@ -28,7 +28,7 @@ use std::path::Path;
 #[derive(Debug, thiserror::Error)]
 enum InstallError {
     #[error("carry the restored state forward")]
-    CarryStateForward(#[from] CarryForwardError),
+    CarryStateForward(#[from] ReindexError),
     #[error("open the storage")]
     OpenStorage(#[from] OpenError),
     #[error("write the restored state as the node's own")]
@@ -53,7 +53,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
         .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;
     let restored = archive.test_restore(data_dir, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let header = &archive.header;
-    let first = first_unseen_index(header.last_log_id.index);
+    let first = first_index_after_jump(header.last_log_id.index);
     let tokens =
         count_tokens(restored.store()).map_err(|error| command_failure("count access tokens".to_owned(), &error))?;
     let keys = count_keys(restored.store()).map_err(|error| command_failure("count keys".to_owned(), &error))?;
@@ -89,7 +89,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
             })?;
             Ok(forwarded)
         });
-    let CarryForwardOutcome { node_id, last_index } = kept.map_err(|error| {
+    let ReindexOutcome { node_id, last_index } = kept.map_err(|error| {
         let text = format!("{}; remove what is in {} and try again", chain(&error), data_dir.display());
         (EXIT_FAILED, text)
     })?;

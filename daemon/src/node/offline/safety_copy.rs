@@ -33,7 +33,7 @@ fn is_purged_segment(file: &Path) -> bool {
 }
 
 /// Copies the data into a subdirectory and flushes it, before anything changes. `number`: counts the recoveries, including this one.
-pub(super) fn back_up(dir: &Path, number: u32) -> CommandResult<PathBuf> {
+pub(super) fn copy_data_dir(dir: &Path, number: u32) -> CommandResult<PathBuf> {
     // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
     let mut to = dir.join(format!("before-recovery-e{number}"));
     let mut attempt = 1;

@@ -4,11 +4,11 @@ use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, network_runtime, safety_copy};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
-use crate::cluster::take_over::{ExcludedMember, QuorumLossRecovery};
+use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build;
-use crate::node::member_reply::probe;
+use crate::node::member_probe::probe;
 use crate::peer::{LocalIdentity, Pool};
 use crate::storage::{self, Identity};
 use crate::telemetry::chain;
@@ -44,7 +44,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
         return Err((EXIT_PRECONDITION, why));
     };
     // In the new epoch, the request would stop the former members.
-    let (members, asking_epoch) = match pending_take_over(&dir, &members, epoch) {
+    let (members, asking_epoch) = match recovery_awaiting_start(&dir, &members, epoch) {
         Some(QuorumLossRecovery { last_retained_entry, excluded_members, .. }) => {
             (excluded_members.into_iter().map(as_member).collect(), last_retained_entry.ended_epoch)
         }
@@ -69,7 +69,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.
-fn pending_take_over(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<QuorumLossRecovery> {
+fn recovery_awaiting_start(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<QuorumLossRecovery> {
     let take_over = QuorumLossRecovery::load_file(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
     // This fails while the node runs.
     let last = storage::inspect_node(dir).ok()?.last?;

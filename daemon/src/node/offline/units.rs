@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_with_tls_is_opened_where_it_is_configured() {
+    fn the_https_socket_listens_at_its_configured_address() {
         let socket = |flags: &[&str]| {
             drop_in_of_unit(&drop_ins_for_flags(flags, &default_host()), "konsul-https.socket").to_owned()
         };
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn without_dns_its_socket_is_not_opened() {
+    fn the_dns_socket_is_not_opened_if_dns_is_disabled() {
         let written = drop_ins_for_flags(&["--set", "dns.listen="], &default_host());
         assert!(drop_in_of_unit(&written, "konsul-dns.socket").contains("ConditionPathExists="), "{written:?}");
     }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn both_wildcards_of_a_port_are_opened_side_by_side() {
+    fn a_socket_unit_listens_on_the_ipv4_and_ipv6_wildcards_of_one_port() {
         let flags = ["--http", "0.0.0.0:8500", "--http", "[::]:8500", "--http", "[::]:8501"];
         let http = "[Socket]\nBindIPv6Only=ipv6-only\nListenStream=\nListenStream=0.0.0.0:8500\nListenStream=[::]:8500\n\
                     ListenStream=[::]:8501\nListenStream=0.0.0.0:8501\n";
@@ -240,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_alone_opens_no_port_for_others() {
+    fn a_standalone_node_opens_no_peer_port() {
         let written = drop_ins_for_flags(&[], &default_host());
         assert!(drop_in_of_unit(&written, "konsul-rpc.socket").contains("ConditionPathExists=!/\n"), "{written:?}");
     }
 
     #[test]
-    fn a_custom_data_directory_is_awaited_and_writable() {
+    fn the_service_unit_waits_for_a_custom_data_directory_and_may_write_to_it() {
         let flags = ["--data-dir", "/srv/a b%", "--set", "storage.state_dir=/run/konsuld/state"];
         let service = drop_in_of_unit(&drop_ins_for_flags(&flags, &default_host()), "konsul.service").to_owned();
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_saves_no_backups_and_has_no_port_for_other_nodes() {
+    fn an_agent_saves_no_backups_and_opens_no_peer_port() {
         let written =
             drop_ins_for_flags(&["--data-dir", "/srv/a b%", "--join-only", "--rpc", "10.0.0.1:8300"], &default_host());
         for unit in [
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_see_the_processes_and_files_of_the_host_with_every_version_of_systemd() {
+    fn enabling_script_checks_opens_the_sandbox_to_host_processes_and_files() {
         let host = HostProperties { systemd_version: 257, ..default_host() };
         let last = |flags: &[&str], key: &str| {
             let written = drop_ins_for_flags(flags, &host);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_credentials_are_named() {
+    fn the_service_drop_in_loads_encrypted_credentials() {
         let host = HostProperties { encrypted_credentials: vec!["sealing-key"], ..default_host() };
         let written = drop_ins_for_flags(&[], &host);
         assert!(

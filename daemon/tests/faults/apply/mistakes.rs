@@ -45,7 +45,7 @@ fn index(node: &Node) -> Option<String> {
 }
 
 #[test]
-fn mistakes_in_a_prune_are_refused_or_harmless() {
+fn operator_mistakes_with_apply_prune_are_refused_or_harmless() {
     let cluster = Cluster::start(3);
     let [n1, n2, _] = cluster.nodes.as_slice() else { panic!("three nodes") };
     let (first, second) = (directory(0..KEYS, "YQ=="), directory(KEYS / 3..KEYS + KEYS / 3, "Yg=="));
@@ -132,7 +132,7 @@ fn on_two_hosts_at_once(runs: [(&Node, &Path); 2]) {
 }
 
 #[test]
-fn a_directory_of_0_3_0_changes_no_untouched_key_and_hides_no_edit() {
+fn apply_keeps_keys_of_files_ignored_since_0_3_0_and_reports_their_edits() {
     const UTF16: &[u8] = b"\xff\xfea\0b\0";
     const STRAY_FILES: [&str; 4] = ["README", "app/db/host.bak", "app/old.orig/url", "other/url.orig"];
     let cluster = Cluster::start(1);

@@ -217,22 +217,22 @@ fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
 }
 
 #[test]
-fn no_damage_of_a_directory_passes_the_weekly_test() {
+fn the_weekly_backup_test_detects_all_damage_in_a_directory() {
     no_damage_passes(false, false);
 }
 
 #[test]
-fn no_damage_of_an_encrypted_directory_passes_the_weekly_test() {
+fn the_weekly_backup_test_detects_all_damage_in_an_encrypted_directory() {
     no_damage_passes(false, true);
 }
 
 #[test]
-fn no_damage_of_a_bucket_passes_the_weekly_test() {
+fn the_weekly_backup_test_detects_all_damage_in_a_bucket() {
     no_damage_passes(true, false);
 }
 
 #[test]
-fn no_damage_of_an_encrypted_bucket_passes_the_weekly_test() {
+fn the_weekly_backup_test_detects_all_damage_in_an_encrypted_bucket() {
     no_damage_passes(true, true);
 }
 

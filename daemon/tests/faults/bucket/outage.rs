@@ -79,7 +79,7 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
-fn the_archived_log_is_complete_after_an_outage_of_the_store() {
+fn the_archived_log_is_complete_after_an_outage_of_the_object_store() {
     let mut bucket = Bucket::start();
     let line = FaultyProxy::start(&bucket.moto.startup_info.endpoint);
     let node = &bucket.cluster.nodes[0];

@@ -27,7 +27,7 @@ fn has_moved_its_data(node: &Node) -> bool {
 }
 
 #[test]
-fn a_server_that_joined_with_a_token_returns_after_each_kind_of_damage() {
+fn a_server_that_joined_with_a_token_rejoins_after_each_kind_of_log_damage() {
     let cluster = konsulctl::joined_cluster(Options { nodes: 3, ..Options::default() });
     write_marker(&cluster);
     let cluster_id = uuid::Uuid::parse_str(&cluster.nodes[0].status().unwrap().cluster_id).unwrap();
@@ -78,7 +78,7 @@ fn static_peers_that_are_all_damaged_form_no_empty_cluster() {
 }
 
 #[test]
-fn the_advice_for_a_damaged_key_keeps_the_data() {
+fn the_error_for_a_damaged_node_key_advises_keeping_the_data_directory() {
     let cluster = konsulctl::joined_cluster(Options { nodes: 1, ..Options::default() });
     let node = &cluster.nodes[0];
     node.terminate();

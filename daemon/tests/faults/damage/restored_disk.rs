@@ -104,7 +104,7 @@ fn a_follower_or_leader_with_a_restored_disk_joins_again_by_itself() {
 }
 
 #[test]
-fn one_of_five_that_joined_with_tokens_returns_with_a_certificate_for_its_new_id() {
+fn a_token_joined_server_with_a_restored_disk_rejoins_with_a_certificate_for_its_new_id() {
     let own = Formation::Custom("form = \"init\"".to_owned());
     let cluster = Cluster::prepare(Options { nodes: 5, raft: RAFT_CONFIG, formation: own, ..Options::default() });
     for node in &cluster.nodes {
@@ -143,7 +143,7 @@ fn one_of_two_voters_with_a_restored_disk_catches_up_without_rejoining() {
 }
 
 #[test]
-fn a_disk_from_the_time_of_two_voters_is_not_relied_on_among_three() {
+fn one_of_three_voters_rejoins_under_a_new_id_even_if_its_restored_disk_lists_only_two() {
     let cluster = Cluster::with(Options { nodes: 2, spare: 1, raft: RAFT_CONFIG, ..Options::default() });
     let node = &cluster.nodes[cluster.followers()[0]];
     let before = id(node);

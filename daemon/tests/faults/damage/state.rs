@@ -31,7 +31,7 @@ fn listing(node: &Node) -> String {
 }
 
 #[test]
-fn a_stopped_node_gives_no_wrong_response_after_any_damage_of_its_state() {
+fn a_node_whose_state_was_damaged_while_stopped_returns_no_wrong_response() {
     // With a single node, no other node can notice or repair it.
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
@@ -134,7 +134,7 @@ fn no_damage_on_a_running_leader_reaches_another_node_or_a_backup() {
 
 /// The two first pages name the newest transactions. Older ones describe an intact state, whose checksum is right.
 #[test]
-fn a_state_that_has_lost_its_last_commits_is_not_continued() {
+fn a_node_whose_state_lost_its_last_commits_exits_and_rebuilds_it() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     put(node, "k/1", b"");
@@ -151,7 +151,7 @@ fn a_state_that_has_lost_its_last_commits_is_not_continued() {
 }
 
 #[test]
-fn a_single_node_finds_damage_at_its_next_comparison() {
+fn a_single_node_detects_state_damage_at_its_next_digest_comparison() {
     let cluster = Cluster::with(Options { nodes: 1, raft: "compare_interval = \"1s\"", ..Options::default() });
     let node = &cluster.nodes[0];
     put(node, "marked", MARKER);
@@ -163,7 +163,7 @@ fn a_single_node_finds_damage_at_its_next_comparison() {
 }
 
 #[test]
-fn a_state_that_ends_the_process_by_a_signal_is_rebuilt_at_the_next_start() {
+fn a_damaged_state_that_crashes_the_process_is_rebuilt_at_the_next_start() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     put(node, "kept", b"value");

@@ -87,7 +87,7 @@ fn a_client_sees_no_difference_between_hidden_and_missing_names() {
 }
 
 #[test]
-fn refused_requests_cost_no_entries_of_the_log_and_few_rows_of_the_audit() {
+fn refused_requests_add_no_log_entries_and_few_audit_rows() {
     let guarded = AclCluster::of(Cluster::start(1));
     let (node, root) = (guarded.node(), guarded.root.as_str());
     let rows =
@@ -106,7 +106,7 @@ fn refused_requests_cost_no_entries_of_the_log_and_few_rows_of_the_audit() {
 }
 
 #[test]
-fn a_path_with_an_odd_name_stops_no_member() {
+fn an_empty_binary_or_overlong_name_in_a_path_crashes_no_member() {
     let guarded = AclCluster::of(Cluster::start(1));
     let (node, root) = (guarded.node(), guarded.root.as_str());
     let too_long = "x".repeat(3_000);

@@ -289,7 +289,7 @@ fn check(guarded: &AclCluster, (number, rules, requested): &Row) {
 }
 
 #[test]
-fn consuls_truth_table_holds_over_http() {
+fn acl_decisions_over_http_match_consuls_truth_table() {
     let guarded = AclCluster::of(Cluster::start(1));
     let keys = ["app/a", "app/ab", "app/b", "app/x/1", "apple", "other"];
     let set = |key: &&str| json!({ "KV": { "Verb": "set", "Key": key, "Value": "eA==" } });
@@ -316,7 +316,7 @@ fn consuls_truth_table_holds_over_http() {
 }
 
 #[test]
-fn identities_and_roles_stand_for_their_rules() {
+fn service_identities_node_identities_and_roles_grant_their_permissions() {
     let guarded = AclCluster::of(Cluster::start(1));
     let token = |body: serde_json::Value| {
         guarded.root_request("PUT /v1/acl/token", &body)["SecretID"].as_str().unwrap().to_owned()

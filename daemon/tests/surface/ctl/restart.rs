@@ -4,7 +4,7 @@ use super::{Ctl, text};
 use crate::support::{Cluster, wait_until};
 
 #[test]
-fn a_node_may_restart_only_while_a_majority_is_well_without_it() {
+fn a_node_may_restart_only_while_a_majority_is_healthy_without_it() {
     let (cluster, ctl) = (Cluster::start(3), Ctl::new());
     let leader = &cluster.nodes[cluster.leader()];
     let requested = ctl.json(leader.http, "cluster can-restart --wait 20s");
@@ -29,7 +29,7 @@ fn a_node_may_restart_only_while_a_majority_is_well_without_it() {
 }
 
 #[test]
-fn of_two_nodes_that_want_to_restart_one_has_to_wait_until_the_other_is_back() {
+fn a_second_node_may_restart_only_after_the_first_is_back() {
     let (cluster, ctl) = (Cluster::start(3), Ctl::new());
     let [first, second] = [0, 1].map(|at| &cluster.nodes[cluster.followers()[at]]);
     ctl.run_ok(first.http, "cluster can-restart --hand-over --wait 20s");

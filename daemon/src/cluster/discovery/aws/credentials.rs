@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_of_the_environment_come_first() {
+    async fn credentials_in_the_environment_take_precedence() {
         let set = [("AWS_ACCESS_KEY_ID", "A0"), ("AWS_SECRET_ACCESS_KEY", "S0"), ("AWS_SESSION_TOKEN", "T0")];
         assert_eq!(load_credential_strings(&environment(&set)).await.unwrap(), ["A0", "S0", "T0"]);
         let half = load_credential_strings(&environment(&set[..1])).await;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_instance_role_is_asked_for_by_version_2_of_the_metadata_service() {
+    async fn instance_role_credentials_are_fetched_with_imdsv2() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let service = tokio::spawn(serve_mock_metadata(listener));

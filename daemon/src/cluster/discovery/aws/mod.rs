@@ -4,7 +4,7 @@
 //! single request. It needs the permission ec2:DescribeInstances.
 
 mod credentials;
-mod describe;
+mod describe_instances;
 mod sign;
 
 use super::AwsConfig;
@@ -13,7 +13,7 @@ use crate::clock::Clock;
 use crate::fetch::{self, FetchError, Reply};
 use crate::tls::ServerTrust;
 use credentials::{CredentialsError, CredentialsProvider};
-use describe::{DescribeError, Page};
+use describe_instances::{DescribeError, Page};
 use sign::signed_request;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -56,12 +56,16 @@ impl AwsDiscovery {
             Some(region) => region.clone(),
             None => sources.region().await.map_err(AwsError::Region)?,
         };
-        let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe::endpoint(&region));
+        let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe_instances::endpoint(&region));
         let credentials = sources.credentials().await.map_err(AwsError::Credentials)?;
         let mut response = DiscoveryResult { contact_points: Vec::new(), ttl: RESULT_TTL, warnings: Vec::new() };
         let mut next = None;
         for _ in 0..PAGES_MAX {
-            let body = describe::request_form(&self.config.tag_key, self.config.tag_value.as_deref(), next.as_deref());
+            let body = describe_instances::request_form(
+                &self.config.tag_key,
+                self.config.tag_value.as_deref(),
+                next.as_deref(),
+            );
             let request = signed_request(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
             let page = page_from_reply(&reply).map_err(AwsError::Describe)?;
@@ -81,8 +85,8 @@ impl AwsDiscovery {
 
 fn page_from_reply(reply: &Reply) -> Result<Page, DescribeError> {
     if reply.status == 200 {
-        describe::parse_page(&reply.body)
+        describe_instances::parse_page(&reply.body)
     } else {
-        Err(describe::parse_error(reply.status, &reply.body))
+        Err(describe_instances::parse_error(reply.status, &reply.body))
     }
 }

@@ -58,7 +58,7 @@ fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::describe;
+    use super::super::describe_instances;
     use super::*;
 
     /// Computed with botocore 1.44.5 for the same request, keys and time.
@@ -80,8 +80,8 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_equals_that_of_the_client_of_aws() {
-        let form = describe::request_form("konsul", Some("prod"), None);
+    fn a_signature_matches_the_one_computed_by_the_aws_client() {
+        let form = describe_instances::request_form("konsul", Some("prod"), None);
         for endpoint in ["https://ec2.eu-west-1.amazonaws.com", "https://ec2.eu-west-1.amazonaws.com/"] {
             let request = signed_request(endpoint, "eu-west-1", &credentials(None), form.clone(), 1_700_000_000_999);
             assert_eq!(request.url, "https://ec2.eu-west-1.amazonaws.com/");

@@ -86,7 +86,7 @@ fn the_compacted_queue_has_the_same_result_as_all_changes_in_order() {
 }
 
 #[test]
-fn a_new_registration_decides_the_status_only_if_it_names_one() {
+fn a_queued_check_registration_overrides_the_status_only_if_it_sets_one() {
     let critical = || pending_change("a", "check/register", r#"{"Name":"c1","TTL":"1m","Status":"critical"}"#);
     let mut changes = queue_of(&["a/+c1", "a/c1:passing"]);
     add_replacing_superseded(&mut changes, critical());
@@ -97,7 +97,7 @@ fn a_new_registration_decides_the_status_only_if_it_names_one() {
 }
 
 #[test]
-fn only_changes_whose_order_does_not_matter_are_made_together() {
+fn only_order_independent_changes_are_sent_in_one_batch() {
     let count = |changes: &[&str]| {
         first_independent_changes(&changes.iter().map(|text| parse_change(text)).collect::<Vec<_>>()).len()
     };
@@ -109,7 +109,7 @@ fn only_changes_whose_order_does_not_matter_are_made_together() {
 }
 
 #[tokio::test]
-async fn changes_wait_in_a_private_file_until_they_are_made() {
+async fn queued_changes_are_stored_in_a_private_file_until_they_are_applied() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(FILE_NAME);
     let pending = PendingChanges::load(dir.path());
@@ -131,7 +131,7 @@ async fn changes_wait_in_a_private_file_until_they_are_made() {
 }
 
 #[test]
-fn the_requests_that_version_0_2_0_stored_are_read() {
+fn a_queue_file_of_version_0_2_0_is_readable() {
     let dir = tempfile::tempdir().unwrap();
     let request = |kind: &str, id: &str, path: &str, body: &str| {
         serde_json::json!({
@@ -178,26 +178,26 @@ async fn one_client_cannot_fill_the_queue() {
 }
 
 #[tokio::test]
-async fn a_copy_of_a_host_keeps_only_its_own_changes() {
+async fn a_cloned_host_discards_the_queued_changes_of_the_original() {
     let dir = tempfile::tempdir().unwrap();
     PendingChanges::load(dir.path()).add(vec![parse_change("a/of-first-host")]).await.unwrap();
     let pending = PendingChanges::load(dir.path());
     pending.add(vec![parse_change("a/web")]).await.unwrap();
-    pending.discard_from_original_host().unwrap();
+    pending.discard_cloned_changes().unwrap();
     let left = PendingChanges::load(dir.path()).next_batch().await;
     assert_eq!(left.iter().map(describe).collect::<Vec<_>>(), ["a/web"]);
 }
 
 #[tokio::test]
-async fn a_damaged_file_is_moved_aside() {
+async fn a_damaged_queue_file_is_moved_aside() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE_NAME), "[{").unwrap();
     assert!(PendingChanges::load(dir.path()).is_empty());
-    assert_eq!(std::fs::read(dir.path().join(DAMAGED_FILE)).unwrap(), b"[{");
+    assert_eq!(std::fs::read(dir.path().join(DAMAGED_FILE_NAME)).unwrap(), b"[{");
 }
 
 #[tokio::test]
-async fn a_removed_host_keeps_no_changes_and_stores_no_others() {
+async fn a_removed_host_deletes_its_queue_and_refuses_new_changes() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE_NAME), "[{").unwrap();
     let pending = PendingChanges::load(dir.path());
@@ -209,7 +209,7 @@ async fn a_removed_host_keeps_no_changes_and_stores_no_others() {
 }
 
 #[tokio::test]
-async fn reports_from_before_a_reboot_are_dropped() {
+async fn queued_check_updates_from_before_a_reboot_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     PendingChanges::load(dir.path()).add(vec![parse_change("a/web+c1"), parse_change("a/c1:passing")]).await.unwrap();
     PendingChanges::load(dir.path()).discard_old_check_updates();

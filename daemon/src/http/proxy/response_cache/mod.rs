@@ -34,7 +34,7 @@ const REPEATED_READ_WINDOW: Duration = Duration::from_secs(10);
 /// The most reads that are refreshed at the same time. Each one needs a connection, and a server accepts 16,384 from all hosts together.
 const REFRESHERS_MAX: usize = 32;
 /// A longer response is not refreshed, because each change would send all of it again.
-const REFRESHED_BYTES_MAX: usize = 64 << 10;
+const REFRESHABLE_BYTES_MAX: usize = 64 << 10;
 
 /// The last response to each read. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -120,13 +120,13 @@ impl CacheEntry {
         let is_whole = !headers.contains_key(name::FILTERED_BY_ACLS);
         let index = headers.get(name::INDEX)?.to_str().ok()?.parse().ok();
         let is_found = self.response.status() == StatusCode::OK;
-        index.filter(|_| is_found && is_whole && self.response.body().len() <= REFRESHED_BYTES_MAX)
+        index.filter(|_| is_found && is_whole && self.response.body().len() <= REFRESHABLE_BYTES_MAX)
     }
 }
 
 impl ResponseCache {
     /// Compares the response of a server with the cached one. Keeps and returns the newer of them. `revoked`: as for [`ResponseCache::find`].
-    pub(crate) fn store_newest(
+    pub(crate) fn store_and_return_newer(
         &self,
         read: ReadDigest,
         mut response: Response<Body>,
@@ -195,7 +195,7 @@ impl ResponseCache {
             .get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))
             .filter(|cached| cached.has_refresher())?;
         cached.read_count += 1;
-        let freshness = cached.freshness.while_watched(now, silence);
+        let freshness = cached.freshness.renewed_by_leader_contact(now, silence);
         Some(CacheHit {
             response: cached.response.clone(),
             age: freshness.age(now),
@@ -215,7 +215,7 @@ impl ResponseCache {
     pub(crate) async fn evict_unused(self, upstream: Upstream) {
         loop {
             sleep(EVICTION_INTERVAL).await;
-            if !upstream.is_cut_off() {
+            if !upstream.is_leader_unreachable() {
                 lock(&self.0).remove_unused(IDLE_TTL, Instant::now());
             }
         }

@@ -32,7 +32,7 @@ fn without_leader(mut response: Response<Body>, lag: Duration) -> Response<Body>
 fn store(cache: &ResponseCache, read: ReadDigest, response: &Response<Body>, now: Instant) -> Response<Body> {
     let mut copy = body::clone_unless_streamed(response).unwrap().map(Body::Full);
     copy.extensions_mut().clone_from(response.extensions());
-    cache.store_newest(read, copy, Index::ZERO, now)
+    cache.store_and_return_newer(read, copy, Index::ZERO, now)
 }
 
 fn header_number(response: &Response<Body>, name: &str) -> u64 {
@@ -76,12 +76,12 @@ fn an_oversized_response_evicts_the_cached_one() {
     let (cache, now) = (ResponseCache::default(), Instant::now());
     store(&cache, cache_key(1), &response_at(7), now);
     let long = response_at(8).map(|_| Body::Stream(tokio::sync::mpsc::channel(1).1));
-    cache.store_newest(cache_key(1), long, Index::ZERO, now);
+    cache.store_and_return_newer(cache_key(1), long, Index::ZERO, now);
     assert!(cache.find(&cache_key(1), Index::ZERO, now).is_none());
 }
 
 #[test]
-fn the_age_includes_the_time_for_which_the_server_had_no_leader() {
+fn the_age_of_a_cached_response_includes_the_time_its_server_had_no_leader() {
     let (cache, now) = (ResponseCache::default(), Instant::now());
     assert_eq!(
         header_number(&store(&cache, cache_key(1), &without_leader(response_at(7), 15 * SECOND), now), "age"),
@@ -128,7 +128,7 @@ fn a_client_never_gets_an_older_response_than_an_earlier_client() {
 }
 
 #[test]
-fn a_response_from_before_a_loss_of_permissions_is_removed() {
+fn a_response_cached_before_a_permission_revocation_is_evicted() {
     let (cache, now) = (ResponseCache::default(), Instant::now());
     store(&cache, cache_key(1), &server_response(StatusCode::OK, &Bytes::from("x")), now);
     assert!(cache.find(&cache_key(1), Index::new(5), now).is_some());
@@ -178,7 +178,7 @@ fn only_short_and_complete_responses_with_an_index_are_refreshed() {
     let mut shortened = response_at(7);
     shortened.headers_mut().insert(name::FILTERED_BY_ACLS, HeaderValue::from_static("true"));
     let mut long = response_at(7);
-    *long.body_mut() = Body::Full(Bytes::from(vec![b'x'; REFRESHED_BYTES_MAX + 1]));
+    *long.body_mut() = Body::Full(Bytes::from(vec![b'x'; REFRESHABLE_BYTES_MAX + 1]));
     let without_index = server_response(StatusCode::OK, &Bytes::new());
     let [failed, absent] = [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::NOT_FOUND];
     let ended = [
@@ -204,7 +204,7 @@ fn only_short_and_complete_responses_with_an_index_are_refreshed() {
 }
 
 #[test]
-fn a_loss_of_permissions_ends_the_query() {
+fn a_permission_revocation_ends_the_background_refresh() {
     let (cache, now) = (ResponseCache::default(), Instant::now());
     assert!(forward_read(&cache, 7, now).is_none());
     let mut refresher = forward_read(&cache, 7, now).unwrap();

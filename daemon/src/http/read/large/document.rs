@@ -1,6 +1,6 @@
 //! Writes a JSON list in pieces, all from the same view of the state.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::protocol::json::{self, Indenter};
 use konsul_state::{Entry, StateError, View};
 use std::ops::ControlFlow;
@@ -34,7 +34,7 @@ pub(crate) struct ListDocument {
     /// Whether the JSON is indented (`?pretty`).
     pub(crate) pretty: bool,
     /// Leaves out the keys that the client may not read.
-    pub(crate) guard: Guard,
+    pub(crate) guard: AclGuard,
 }
 
 /// The position up to which a document is written.

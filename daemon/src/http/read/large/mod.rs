@@ -8,7 +8,7 @@ mod transfer;
 mod workers;
 
 pub(crate) use document::{DocumentPart, ListDocument, PIECE_BYTES};
-pub(crate) use shared_view::{QueryThrottle, SharedView};
+pub(crate) use shared_view::{QueryThrottle, SharedListView};
 pub(crate) use workers::Workers;
 
 use crate::http::limits::LiveLimits;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
-use transfer::Transfer;
+use transfer::ResponseTransfer;
 
 #[cfg(test)]
 mod tests;
@@ -50,12 +50,17 @@ impl LargeResponseSender {
     }
 
     /// Returns the body of a response that is produced while it is sent.
-    pub(crate) fn stream_body(&self, view: Arc<SharedView>, gzip: bool) -> Result<Body, MemoryFull> {
+    pub(crate) fn stream_body(&self, view: Arc<SharedListView>, gzip: bool) -> Result<Body, MemoryFull> {
         let share = self.limits.reserve(MEMORY_PER_TRANSFER_BYTES)?;
         let (workers, spill_dir, truncations) =
             (self.workers.clone(), self.spill_dir.clone(), self.truncations.clone());
-        let transfer =
-            Transfer { workers, spill_dir, wait_before_spill_max: SPILL_DELAY, _reservation: share, truncations };
+        let transfer = ResponseTransfer {
+            workers,
+            spill_dir,
+            wait_before_spill_max: SPILL_DELAY,
+            _reservation: share,
+            truncations,
+        };
         let (sender, receiver) = mpsc::channel(1);
         // The task ends when everything is sent, or when the client has disconnected.
         drop(self.tasks.spawn(transfer.run(view, gzip, sender)));

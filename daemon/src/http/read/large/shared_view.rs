@@ -19,7 +19,7 @@ const THROTTLE_FACTOR: u32 = 4;
 const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// A view, and the document that is written from it.
-pub(crate) struct SharedView {
+pub(crate) struct SharedListView {
     view: Mutex<View>,
     document: ListDocument,
     opened_at: Instant,
@@ -69,16 +69,16 @@ fn duration_to_ns(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl fmt::Debug for SharedView {
+impl fmt::Debug for SharedListView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SharedView")
     }
 }
 
-impl SharedView {
+impl SharedListView {
     /// Creates a shared view. The time that is spent on writing the document is added to `throttle`.
-    pub(crate) fn new(view: View, document: ListDocument, throttle: Arc<QueryThrottle>) -> SharedView {
-        SharedView {
+    pub(crate) fn new(view: View, document: ListDocument, throttle: Arc<QueryThrottle>) -> SharedListView {
+        SharedListView {
             view: Mutex::new(view),
             document,
             opened_at: Instant::now(),

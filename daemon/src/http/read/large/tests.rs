@@ -1,7 +1,7 @@
 //! Lists that are sent in pieces to fast and slow clients.
 
 use super::*;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::HttpLimits;
 use crate::storage::ScratchState;
 use konsul_api::kv::KvEntry;
@@ -26,17 +26,17 @@ fn state(dir: &Path) -> ScratchState {
     scratch
 }
 
-fn open_view(scratch: &ScratchState, part: DocumentPart, pretty: bool) -> Arc<SharedView> {
+fn open_view(scratch: &ScratchState, part: DocumentPart, pretty: bool) -> Arc<SharedListView> {
     let parts = vec![DocumentPart::Verbatim(b"[".to_vec()), part, DocumentPart::Verbatim(b"]".to_vec())];
-    let document = ListDocument { parts, element_wrapper: ["", ""], pretty, guard: Guard::ALLOW_ALL };
-    Arc::new(SharedView::new(scratch.store().view().unwrap(), document, Arc::default()))
+    let document = ListDocument { parts, element_wrapper: ["", ""], pretty, guard: AclGuard::ALLOW_ALL };
+    Arc::new(SharedListView::new(scratch.store().view().unwrap(), document, Arc::default()))
 }
 
 fn entries() -> DocumentPart {
     DocumentPart::Entries { prefix: b"t/"[..].into() }
 }
 
-fn pieces(shared: &SharedView) -> Vec<Vec<u8>> {
+fn pieces(shared: &SharedListView) -> Vec<Vec<u8>> {
     let mut position = document::DocumentPosition::default();
     std::iter::from_fn(|| shared.next_piece(&mut position).unwrap()).map(|piece| piece.to_vec()).collect()
 }
@@ -84,12 +84,12 @@ async fn sent_bytes(
     dir: &Path,
     gzip: bool,
     wait_before_spill_max: Duration,
-    wait: impl Fn(&std::sync::Weak<SharedView>) -> bool,
+    wait: impl Fn(&std::sync::Weak<SharedListView>) -> bool,
 ) -> Vec<u8> {
     let limits = LiveLimits::new(HttpLimits::unlimited());
     let shared = open_view(&state(dir), entries(), false);
     let open = Arc::downgrade(&shared);
-    let transfer = Transfer {
+    let transfer = ResponseTransfer {
         workers: Workers::start(),
         spill_dir: SpillDir::in_dir(dir),
         wait_before_spill_max,
@@ -121,7 +121,7 @@ async fn a_stalled_client_releases_the_view_and_still_gets_the_whole_response() 
 }
 
 #[tokio::test]
-async fn a_client_that_reads_receives_the_whole_view() {
+async fn a_client_that_keeps_reading_receives_the_whole_list() {
     let dir = tempfile::tempdir().unwrap();
     check(&sent_bytes(dir.path(), false, Duration::MAX / 4, |_| true).await);
 }

@@ -7,7 +7,7 @@
 //! interrupts reads.
 
 use super::document::{DocumentPosition, PIECE_BYTES};
-use super::shared_view::SharedView;
+use super::shared_view::SharedListView;
 use super::spill::{SpillDir, SpillFile};
 use super::workers::Workers;
 use crate::http::limits::Reservation;
@@ -27,7 +27,7 @@ const BYTES_PER_GRACE_SECOND: u64 = 16 << 20;
 const VIEW_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// A response that is being sent to one client.
-pub(super) struct Transfer {
+pub(super) struct ResponseTransfer {
     pub(super) workers: Workers,
     pub(super) spill_dir: SpillDir,
     /// How long the transfer may wait for its client, in total over all pieces, while it keeps the view.
@@ -39,13 +39,13 @@ pub(super) struct Transfer {
 }
 
 /// The pieces as they are sent: compressed, if the client accepts that.
-struct Encoder {
-    view: Arc<SharedView>,
+struct PieceEncoder {
+    view: Arc<SharedListView>,
     position: DocumentPosition,
     gzip: Option<GzEncoder<Vec<u8>>>,
 }
 
-impl Encoder {
+impl PieceEncoder {
     fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let piece = self.view.next_piece(&mut self.position).map_err(|error| {
@@ -66,11 +66,11 @@ impl Encoder {
     }
 }
 
-impl Transfer {
+impl ResponseTransfer {
     /// Sends the whole response, or an error that truncates it, which the client detects.
-    pub(super) async fn run(self, view: Arc<SharedView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
+    pub(super) async fn run(self, view: Arc<SharedListView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
         let gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
-        let mut encoder = Encoder { view, position: DocumentPosition::default(), gzip };
+        let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), gzip };
         let mut turn = self.workers.begin_job();
         let (mut waited, mut sent) = (Duration::ZERO, 0u64);
         loop {
@@ -104,7 +104,7 @@ impl Transfer {
         }
     }
 
-    async fn send_from_file(&self, encoder: Encoder, to: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
+    async fn send_from_file(&self, encoder: PieceEncoder, to: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
         let spill = self.spill_to_file(encoder).await?;
         let mut file = spill.reader()?;
         loop {
@@ -118,7 +118,7 @@ impl Transfer {
     }
 
     /// Writes the rest of the response to a file, and releases the view.
-    async fn spill_to_file(&self, mut encoder: Encoder) -> io::Result<SpillFile> {
+    async fn spill_to_file(&self, mut encoder: PieceEncoder) -> io::Result<SpillFile> {
         let mut spill = self.spill_dir.create_file()?;
         let mut turn = self.workers.begin_job();
         loop {

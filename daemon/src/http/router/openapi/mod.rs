@@ -5,7 +5,7 @@ mod responses;
 #[cfg(test)]
 mod tests;
 
-use crate::http::route::{ErrorFormat, ReadParams, RequiredPermission, Route, WritesState};
+use crate::http::route::{ErrorFormat, ReadParamSupport, RequiredPermission, Route, WritesState};
 use crate::http::router::ROUTES;
 use serde_json::{Map, Value, json};
 
@@ -86,10 +86,10 @@ fn permission_text(acl: RequiredPermission) -> String {
 fn describe_parameters(route: &Route) -> Vec<Value> {
     let of_writes: &[(&str, &str)] = if route.writes_state == WritesState::No { &[] } else { &[LEADER_REDIRECT_PARAM] };
     let of_reads: &[(&str, &str)] = match route.read_params {
-        ReadParams::Ignored | ReadParams::ValidatedOnly => &[],
-        ReadParams::Consistency => &CONSISTENCY_PARAMS,
-        ReadParams::Blocking => &BLOCKING_PARAMS,
-        ReadParams::WaitForIndex => &WAIT_FOR_INDEX_PARAMS,
+        ReadParamSupport::Ignored | ReadParamSupport::ValidatedOnly => &[],
+        ReadParamSupport::Consistency => &CONSISTENCY_PARAMS,
+        ReadParamSupport::Blocking => &BLOCKING_PARAMS,
+        ReadParamSupport::WaitForIndex => &WAIT_FOR_INDEX_PARAMS,
     };
     let variable = route.pattern.variable_name();
     let own = route

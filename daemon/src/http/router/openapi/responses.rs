@@ -7,18 +7,18 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 /// The page of the API.
-pub(super) const API_PAGE: &str = include_str!("../../../../docs/api.md");
+pub(super) const API_DOC_MARKDOWN: &str = include_str!("../../../../docs/api.md");
 
 /// The start of a comment. No example has it in a value.
 const COMMENT_MARKER: &str = "  // ";
 /// Begins the comment of a field that can be `null` or missing.
 const OPTIONAL_MARKER: &str = "optional";
 /// Begins the comment of an object whose fields have other names in other responses. The object can be `null` or missing.
-const ANY_NAME_MARKER: &str = "any name";
+const ANY_FIELD_NAME_MARKER: &str = "any name";
 
 /// Returns the sections about routes by their headings, such as `GET /v1/kv/{key}`.
 pub(super) fn sections_by_heading() -> BTreeMap<&'static str, &'static str> {
-    API_PAGE.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
+    API_DOC_MARKDOWN.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
 /// Returns OpenAPI's `content` of the responses in a section.
@@ -77,14 +77,14 @@ fn infer_schema(example: &Value, comment: &str) -> Value {
             let item = items.first().map_or_else(|| json!({ "type": "string" }), |item| infer_schema(item, ""));
             json!({ "type": "array", "items": item })
         }
-        Value::Object(fields) if comment.starts_with(ANY_NAME_MARKER) => {
+        Value::Object(fields) if comment.starts_with(ANY_FIELD_NAME_MARKER) => {
             let of = |(name, value): (&String, &Value)| infer_schema(value, name_and_comment(name).1);
             json!({ "type": "object", "additionalProperties": fields.iter().next().map_or_else(|| json!({}), of) })
         }
         Value::Object(fields) => infer_object_schema(fields),
     };
     let about =
-        comment.trim_start_matches(OPTIONAL_MARKER).trim_start_matches(ANY_NAME_MARKER).trim_start_matches(": ");
+        comment.trim_start_matches(OPTIONAL_MARKER).trim_start_matches(ANY_FIELD_NAME_MARKER).trim_start_matches(": ");
     if !about.is_empty() {
         schema["description"] = json!(about);
     }
@@ -96,7 +96,7 @@ fn infer_object_schema(fields: &Map<String, Value>) -> Value {
     for (name, value) in fields {
         let (name, comment) = name_and_comment(name);
         let mut schema = infer_schema(value, comment);
-        if comment.starts_with(OPTIONAL_MARKER) || comment.starts_with(ANY_NAME_MARKER) {
+        if comment.starts_with(OPTIONAL_MARKER) || comment.starts_with(ANY_FIELD_NAME_MARKER) {
             schema["nullable"] = json!(true);
         } else {
             required.push(name);

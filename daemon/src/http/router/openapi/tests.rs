@@ -4,7 +4,7 @@ use super::*;
 use crate::http::route::Param;
 
 #[test]
-fn every_route_and_every_parameter_is_in_the_document() {
+fn every_route_and_parameter_is_in_the_openapi_document() {
     let document = build_document();
     for route in &ROUTES {
         let operation = &document["paths"][route.template()][route.method.name().to_ascii_lowercase()];
@@ -26,7 +26,7 @@ fn every_route_and_every_parameter_is_in_the_document() {
 }
 
 #[test]
-fn the_types_of_a_response_are_those_of_its_example() {
+fn a_response_schema_is_derived_from_its_documented_example() {
     let section = r#"
 ```console
 $ curl -d '{"a": 1}' \
@@ -70,10 +70,10 @@ fn introduction(route: &Route) -> String {
     let permission = Some(permission_text(route.permission)).filter(|permission| *permission != "none");
     let permission = permission.map_or(String::new(), |permission| format!(" Permission: {permission}."));
     let reads = match route.read_params {
-        ReadParams::Ignored | ReadParams::ValidatedOnly => "",
-        ReadParams::Consistency => " [Consistency](#reads).",
-        ReadParams::Blocking => " [Consistency and waiting](#reads).",
-        ReadParams::WaitForIndex => " Waits for `?index=`, at most for `?wait=`.",
+        ReadParamSupport::Ignored | ReadParamSupport::ValidatedOnly => "",
+        ReadParamSupport::Consistency => " [Consistency](#reads).",
+        ReadParamSupport::Blocking => " [Consistency and waiting](#reads).",
+        ReadParamSupport::WaitForIndex => " Waits for `?index=`, at most for `?wait=`.",
     };
     let mut text = format!("{}.{permission}{reads}\n", route.summary);
     let body = route.body.to_openapi().unwrap_or_default();
@@ -91,7 +91,7 @@ fn introduction(route: &Route) -> String {
 
 /// Returns the page with the introductions of all sections. Everything from the example on stays as it is.
 fn page() -> String {
-    let mut sections = responses::API_PAGE.split("\n### ");
+    let mut sections = responses::API_DOC_MARKDOWN.split("\n### ");
     let mut page = sections.next().unwrap().to_owned();
     for section in sections {
         let (title, rest) = section.split_once('\n').unwrap();
@@ -105,7 +105,7 @@ fn page() -> String {
 }
 
 #[test]
-fn the_page_of_the_api_describes_every_route() {
+fn the_api_reference_describes_every_route() {
     let sections = responses::sections_by_heading();
     // Agents and `konsulctl migrate` alone use the others.
     for route in ROUTES.iter().filter(|route| {
@@ -118,8 +118,8 @@ fn the_page_of_the_api_describes_every_route() {
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/api.md"), &page).unwrap();
     }
-    for (found, expected) in responses::API_PAGE.lines().zip(page.lines()) {
+    for (found, expected) in responses::API_DOC_MARKDOWN.lines().zip(page.lines()) {
         assert_eq!(found, expected, "UPDATE=1 writes docs/api.md again");
     }
-    assert_eq!(responses::API_PAGE.len(), page.len(), "UPDATE=1 writes docs/api.md again");
+    assert_eq!(responses::API_DOC_MARKDOWN.len(), page.len(), "UPDATE=1 writes docs/api.md again");
 }

@@ -2,7 +2,7 @@
 
 use crate::go_format::json::Value;
 use crate::go_format::object::{
-    self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, nanos_or_empty,
+    self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object, parse_nanos_or_empty,
 };
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
@@ -71,9 +71,9 @@ impl Object<'_> for TokenBody {
         list.field("Description", &mut body.description, "A description for operators.");
         list.field("Policies", &mut body.policies, "The policies whose rules apply to the token.");
         list.field("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
-        body.identity_fields(list);
+        body.visit_identity_fields(list);
         list.field("Local", &mut body.local, "Stored without effect; there is one datacenter.");
-        list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, nanos_or_empty, "The lifetime, 1m to 24h.");
+        list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, parse_nanos_or_empty, "The lifetime, 1m to 24h.");
         list.field_with_reader::<String, _>(
             "ExpirationTime",
             expires_ms,
@@ -81,7 +81,7 @@ impl Object<'_> for TokenBody {
             "Instead: its end, in RFC 3339.",
         );
         list.ignored_fields::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
-        response_only_fields(list);
+        visit_response_only_fields(list);
     }
 }
 
@@ -109,10 +109,10 @@ impl Object<'_> for PolicyBody {
     const GO_NAME: &'static str = "ACLPolicy";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        self.0.name_fields(list);
+        self.0.visit_id_name_description(list);
         list.field("Rules", &mut self.0.rules, "HCL or JSON, such as `key_prefix \"app/\" { policy = \"write\" }`.");
         list.field("Datacenters", &mut self.0.datacenters, "Where it applies. Default: everywhere.");
-        response_only_fields(list);
+        visit_response_only_fields(list);
     }
 }
 
@@ -120,22 +120,22 @@ impl Object<'_> for RoleBody {
     const GO_NAME: &'static str = "ACLRole";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        self.0.name_fields(list);
+        self.0.visit_id_name_description(list);
         list.field("Policies", &mut self.0.policies, "The policies of the role.");
-        self.0.identity_fields(list);
-        response_only_fields(list);
+        self.0.visit_identity_fields(list);
+        visit_response_only_fields(list);
     }
 }
 
 impl AclObjectBody {
-    fn name_fields(&mut self, list: &mut FieldVisitor<'_>) {
+    fn visit_id_name_description(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ID", &mut self.id, "The id of the object that is updated.");
         list.field("Name", &mut self.name, "A unique name: letters, digits, - and _. A policy may have one slash.");
         list.field("Description", &mut self.description, "A description for operators.");
         list.require(&["Name"]);
     }
 
-    fn identity_fields(&mut self, list: &mut FieldVisitor<'_>) {
+    fn visit_identity_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("ServiceIdentities", &mut self.services, "Services that the token may register.");
         list.field("NodeIdentities", &mut self.nodes, "Hosts that the token may register.");
         list.unsupported_fields(&["TemplatedPolicies"]);
@@ -160,7 +160,7 @@ impl AclObjectBody {
 }
 
 /// Fields that every response has. Clients send back what they have read.
-fn response_only_fields(list: &mut FieldVisitor<'_>) {
+fn visit_response_only_fields(list: &mut FieldVisitor<'_>) {
     list.ignored_fields::<()>(&["Hash", "CreateIndex", "ModifyIndex"]);
     list.enterprise_scope_fields();
 }
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_object_can_be_sent_again() {
+    fn a_token_from_a_response_is_accepted_as_a_request_body() {
         let token = konsul_api::acl::Token {
             accessor_id: "a".into(),
             secret_id: "<hidden>".into(),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_policies_and_roles_have_their_own_fields() {
+    fn an_acl_body_accepts_only_the_fields_of_its_object_type() {
         let name = br#"{"Name":"x"}"#;
         assert_eq!(object::parse_body::<PolicyBody>(name).unwrap().0, object::parse_body::<RoleBody>(name).unwrap().0);
         let unknown = "Request decode failed: json: unknown field \"Rules\"";

@@ -3,7 +3,7 @@
 
 use super::mode::authorize_mode_change;
 use super::token::{secret_response, to_api};
-use super::{AclMode, BODY_LIMIT, body::BootstrapBody, current_view};
+use super::{AclMode, BODY_LIMIT, body::BootstrapBody, current_view_if_enabled};
 use crate::cluster::audit::event;
 use crate::go_format::object;
 use crate::http::audited::AuditedOperation;
@@ -50,7 +50,7 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
     let consensus = &context.cluster.consensus;
     let mode = requested_mode(context, request).await?;
     if mode.is_none() {
-        drop(current_view(context).await?);
+        drop(current_view_if_enabled(context).await?);
     }
     let (accessor, secret_id) = (Uuid::new_v4(), given_or_random_secret(body).await?);
     let row = AclToken {
@@ -71,7 +71,7 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
         }
         (Ok(()), None) => consensus.propose(&AclWrite::Bootstrap(row.clone())).await.map_err(ApiError::from),
     };
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let made = match made {
         Ok(made) if !made.outcome => refuse_if_bootstrapped(&view).map(|()| made),
         made => made,

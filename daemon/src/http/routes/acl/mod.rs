@@ -2,16 +2,16 @@
 
 mod body;
 mod bootstrap;
-mod linked;
+mod links;
 pub(crate) mod login;
 mod mode;
-mod named;
+mod named_object;
 mod policy;
 mod role;
 pub(super) mod token;
 mod validate;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::cluster::audit::event;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -20,7 +20,7 @@ use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::blocking::with_jitter;
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -46,7 +46,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::list(context, request)))),
     write_route(Method::Put, "/v1/acl/token", "Create a token")
-        .params(&[IMPORTED_SECRET, DC, PRETTY])
+        .params(&[IMPORTED_TOKEN, DC, PRETTY])
         .body(RequestBody::json::<body::TokenBody>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(token::create(context, request, body)))),
     write_route(
@@ -62,41 +62,47 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::delete(context, request)))),
     blocking_route("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
         .params(&[POLICY_ID, DC, PRETTY])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(named::read::<Policy>(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::read::<Policy>(context, request)))),
     blocking_route("/v1/acl/policies", "List all policies")
-        .handler(Handler::OnMember(|context, request, _| Box::pin(named::list::<Policy>(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::list::<Policy>(context, request)))),
     write_route(Method::Put, "/v1/acl/policy", "Create a policy")
         .body(RequestBody::json::<body::PolicyBody>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(named::create::<Policy>(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(named_object::create::<Policy>(context, request, body))
+        })),
     write_route(Method::Put, "/v1/acl/policy/{policy}", "Change a policy")
         .params(&[POLICY_ID, DC, PRETTY])
         .body(RequestBody::json::<body::PolicyBody>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(named::update::<Policy>(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(named_object::update::<Policy>(context, request, body))
+        })),
     write_route(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose its permissions")
         .params(&[POLICY_ID, DC, PRETTY])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::delete::<Policy>(context, request)))),
     blocking_route("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
         .params(&[ROLE_ID, DC, PRETTY])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::read::<Role>(context, request)))),
     blocking_route("/v1/acl/roles", "List all roles")
         .params(&[POLICY_FILTER, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(role::list(context, request)))),
-    write_route(Method::Put, "/v1/acl/role", "Create a role")
-        .body(RequestBody::json::<body::RoleBody>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(named::create::<Role>(context, request, body)))),
+    write_route(Method::Put, "/v1/acl/role", "Create a role").body(RequestBody::json::<body::RoleBody>()).handler(
+        Handler::OnMember(|context, request, body| Box::pin(named_object::create::<Role>(context, request, body))),
+    ),
     write_route(Method::Put, "/v1/acl/role/{role}", "Change a role")
         .params(&[ROLE_ID, DC, PRETTY])
         .body(RequestBody::json::<body::RoleBody>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(named::update::<Role>(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(named_object::update::<Role>(context, request, body))
+        })),
     write_route(Method::Delete, "/v1/acl/role/{role}", "Delete a role")
         .params(&[ROLE_ID, DC, PRETTY])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(named::delete::<Role>(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::delete::<Role>(context, request)))),
     RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the permissions of the token of this request")
         .permission(RequiredPermission::OwnToken)
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<PermissionCheck>>())
         .handler(Handler::OnMember(|context, request, body| {
-            Box::pin(mode::report_permissions(context, request, body))
+            Box::pin(mode::evaluate_token_permissions(context, request, body))
         })),
     RouteBuilder::new(Method::Post, "/v1/internal/validate/policy", "Check a policy without storing it")
         .permission(RequiredPermission::Read(Resource::Acl))
@@ -144,7 +150,7 @@ const MODE: Param =
     Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
 const TOKEN_ACCESSOR: Param = Param::new("token", "The accessor of the token, not its secret.");
 const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
-const IMPORTED_SECRET: Param = Param::new(
+const IMPORTED_TOKEN: Param = Param::new(
     token::IMPORTED_PARAM,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
@@ -166,7 +172,7 @@ const fn read_route(template: &'static str, summary: &'static str) -> RouteBuild
 
 /// Begins a read whose handler calls [`view_after_blocking`].
 const fn blocking_route(template: &'static str, summary: &'static str) -> RouteBuilder {
-    read_route(template, summary).read_params(ReadParams::Blocking)
+    read_route(template, summary).read_params(ReadParamSupport::Blocking)
 }
 
 const fn write_route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
@@ -224,7 +230,7 @@ fn not_found_error() -> ApiError {
 }
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
-async fn current_view(context: &MemberContext) -> Result<View, ApiError> {
+async fn current_view_if_enabled(context: &MemberContext) -> Result<View, ApiError> {
     require_enabled(context.view(Consistency::Leader).await?)
 }
 
@@ -255,13 +261,13 @@ async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) 
 }
 
 async fn legacy_list(context: &MemberContext) -> ApiResult {
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     Err(ApiError::not_found("tokens have policies; use /v1/acl/tokens"))
 }
 
 async fn read_body(context: &MemberContext, body: Upload) -> Result<Bytes, ApiError> {
     // If access control is off, the request fails before its body is read.
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     upload::read(body, BODY_LIMIT).await
 }
 
@@ -274,9 +280,9 @@ async fn propose_change(
     is_there: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
     let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
-    let changes = context.client_proposer(request).checked_at_apply();
-    let allows = |guard: &Guard, view: &View| {
-        guard.require_acl(Level::Write)?;
+    let changes = context.client_proposer(request).with_check_at_apply();
+    let allows = |guard: &AclGuard, view: &View| {
+        guard.require_acl_permission(Level::Write)?;
         if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
     };
     let changed = changes.propose(write, allows).await;
@@ -305,11 +311,11 @@ fn content_hash(content: &impl serde::Serialize) -> String {
 fn check_name(what: &str, name: &str) -> Result<(), ApiError> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if name.is_empty() {
-        return Err(ApiError::refused_500(format!("Invalid {what}: no Name is set")));
+        return Err(ApiError::refused_with_500(format!("Invalid {what}: no Name is set")));
     }
     if name.len() > 128 || !name.chars().all(is_valid) {
         let rule = "Only alphanumeric characters, '-' and '_' are allowed";
-        return Err(ApiError::refused_500(format!("Invalid {what}: invalid Name. {rule}")));
+        return Err(ApiError::refused_with_500(format!("Invalid {what}: invalid Name. {rule}")));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The access control mode, the recorded refusals, and the permissions of a token.
 
-use super::{BODY_LIMIT, current_view};
+use super::{BODY_LIMIT, current_view_if_enabled};
 use crate::acl::api_mode;
 use crate::acl::{Caller, Principal};
 use crate::cluster::audit::event;
@@ -45,7 +45,7 @@ impl Object<'_> for PermissionCheck {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
-        list.unchecked_enum_field("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
+        list.schema_only_enum_field("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
         list.field("Segment", &mut self.segment, "The name of the resource.");
     }
 }
@@ -90,13 +90,13 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
     if let Some(administration) = request.administration {
         let is_hosts_only = administration == AdminAccess::Hosts;
         let what = format!("administration={administration:?}").to_lowercase();
-        write_setting(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), what).await?;
+        propose_and_audit(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), what).await?;
     }
     if let Some(key_list) = request.key_list {
-        write_setting(context, api_request, AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
+        propose_and_audit(context, api_request, AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
             .await?;
     }
-    write_setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.as_str())).await?;
+    propose_and_audit(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.as_str())).await?;
     let begins_period = request.mode == Mode::Watch || (now.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
     let now = mode_response(context).await?;
@@ -107,7 +107,7 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
     Ok(api_request.respond_json(&now))
 }
 
-async fn write_setting(
+async fn propose_and_audit(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     write: AclWrite<'_>,
@@ -131,19 +131,19 @@ pub(super) async fn authorize_mode_change(
         return Ok(());
     }
     if now != Mode::Off {
-        return Ok(context.fresh_acl_guard(request).await?.require_acl(Level::Write)?);
+        return Ok(context.fresh_acl_guard(request).await?.require_acl_permission(Level::Write)?);
     }
     Err(context.admin_only_error(request, "switch access control on", ""))
 }
 
 pub(super) async fn list_refusals(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     let own = context.cluster.acl.refusals();
     let own =
         RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted_count(), since_ms: own.cleared_at_ms() };
     let ClusterRefusals { recorded, unreached_members } = collect_from_members(&context.cluster.consensus, own).await;
     let mut response = request.respond_json(&recorded.refusals);
-    response.headers_mut().insert(name::DROPPED_REFUSALS, HeaderValue::from(recorded.forgotten));
+    response.headers_mut().insert(name::DROPPED_REFUSAL_COUNT, HeaderValue::from(recorded.forgotten));
     response.headers_mut().insert(name::UNREACHED_MEMBERS, text_value(&unreached_members.join(", ")));
     if let Some(since_ms) = recorded.since_ms {
         response.headers_mut().insert(name::REFUSALS_RECORDED_SINCE, text_value(&rfc3339(since_ms)));
@@ -159,7 +159,11 @@ pub(super) fn parse_permission(resource: &str, access: &str) -> Result<(Resource
 }
 
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.
-pub(super) async fn report_permissions(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn evaluate_token_permissions(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> ApiResult {
     let view = consistent_or_local_view(context).await?;
     if view.acl_mode()? == AclMode::Off {
         return Err(ApiError::AclsDisabled);

@@ -1,7 +1,7 @@
 //! Policies: named sets of rules.
 
 use super::body::{AclObjectBody as Wanted, PolicyBody};
-use super::named::{NamedObject, READ_ONLY_POLICY_ID};
+use super::named_object::{NamedObject, READ_ONLY_POLICY_ID};
 use super::{check_name, content_hash, id_text};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;

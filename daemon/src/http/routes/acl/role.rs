@@ -1,8 +1,8 @@
 //! Roles: named sets of policies and identities.
 
 use super::body::{AclObjectBody as Wanted, RoleBody};
-use super::linked;
-use super::named::NamedObject;
+use super::links;
+use super::named_object::NamedObject;
 use super::{ListFilter, content_hash, id_text, list_response, not_found_error, view_after_blocking};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -12,12 +12,12 @@ use konsul_state::{AclRole, AclWrite, Row, StateError, View};
 
 fn to_api(view: &View, row: &Row<AclRole<'_>>) -> Result<Role, ApiError> {
     let value = &row.value;
-    let (service_identities, node_identities) = linked::identities_to_api(&value.identities);
+    let (service_identities, node_identities) = links::identities_to_api(&value.identities);
     let role = Role {
         id: id_text(value.id),
         name: value.name.to_owned(),
         description: value.description.to_owned(),
-        policies: linked::links_from_ids::<Policy>(view, &value.policies)?,
+        policies: links::links_from_ids::<Policy>(view, &value.policies)?,
         service_identities,
         node_identities,
         ..Role::default()
@@ -61,8 +61,8 @@ impl NamedObject for Role {
     }
 
     fn write_command<'w>(view: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {
-        let policies = linked::resolve_ids::<Policy>(view, &wanted.policies)?;
-        let identities = linked::identities_from_api(&wanted.services, &wanted.nodes)?;
+        let policies = links::resolve_ids::<Policy>(view, &wanted.policies)?;
+        let identities = links::identities_from_api(&wanted.services, &wanted.nodes)?;
         let Wanted { name, description, .. } = wanted;
         Ok(AclWrite::Role(AclRole { id, name, description, policies, identities }))
     }

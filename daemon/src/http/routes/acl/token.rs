@@ -1,11 +1,11 @@
 //! Access tokens. The state stores the hash of a secret, so the secret is normally returned once, when the token is created.
 
 use super::body::{AclObjectBody as Wanted, Expiry, ImportedAuthMethod};
-use super::linked;
-use super::named::NamedObject as _;
+use super::links;
+use super::named_object::NamedObject as _;
 use super::{
-    ListFilter, content_hash, current_view, id_in_path, id_text, list_response, mode, propose_change, read_body,
-    read_response, view_after_blocking,
+    ListFilter, content_hash, current_view_if_enabled, id_in_path, id_text, list_response, mode, propose_change,
+    read_body, read_response, view_after_blocking,
 };
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
@@ -47,13 +47,13 @@ struct PreservedFields {
 }
 
 pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> {
-    let (service_identities, node_identities) = linked::identities_to_api(&row.identities);
+    let (service_identities, node_identities) = links::identities_to_api(&row.identities);
     let token = Token {
         accessor_id: id_text(row.accessor),
         secret_id: if row.accessor == ANONYMOUS_ACCESSOR { ANONYMOUS_SECRET } else { SECRET_PLACEHOLDER }.to_owned(),
         description: row.description.to_owned(),
-        policies: linked::links_from_ids::<Policy>(view, &row.policies)?,
-        roles: linked::links_from_ids::<Role>(view, &row.roles)?,
+        policies: links::links_from_ids::<Policy>(view, &row.policies)?,
+        roles: links::links_from_ids::<Role>(view, &row.roles)?,
         service_identities,
         node_identities,
         local: row.is_local,
@@ -94,7 +94,7 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
     let is_own = request.path_suffix == b"self";
     if !is_own && request.options.seen_index.is_some() {
         // A client without the permission gets its error before the wait.
-        context.fresh_acl_guard(request).await?.require_acl(Level::Read)?;
+        context.fresh_acl_guard(request).await?.require_acl_permission(Level::Read)?;
     }
     let view = view_after_blocking(context, request).await?;
     let guard = context.cluster.acl.guard_for(request.caller, &view)?;
@@ -107,18 +107,18 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
         let token = Token { secret_id: String::from_utf8_lossy(shown).into_owned(), ..token };
         return Ok(forbid_caching(token_response(context, request, &view, token)?));
     } else {
-        guard.require_acl(Level::Read)?;
+        guard.require_acl_permission(Level::Read)?;
         id_in_path(request.path_suffix)?
     };
     let (token, before) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
-    if guard.require_acl(Level::Write).is_err() {
+    if guard.require_acl_permission(Level::Write).is_err() {
         return token_response(context, request, &view, token);
     }
     Ok(forbid_caching(token_response(
         context,
         request,
         &view,
-        with_secret(context, token, accessor, &before.sealed_secret),
+        with_unsealed_secret(context, token, accessor, &before.sealed_secret),
     )?))
 }
 
@@ -144,11 +144,11 @@ fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View
 
 /// Adds the secret for clients that may manage tokens, because Terraform reads it this way. Works only where the sealed copy can be opened:
 /// on voters of a cluster that has its own certificate authority.
-fn with_secret(context: &MemberContext, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
+fn with_unsealed_secret(context: &MemberContext, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
     let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|_| !sealed.is_empty()) else {
         return token;
     };
-    match SecretSealer::of(ca).open(sealed, &sealing_context(accessor)) {
+    match SecretSealer::of(ca).unseal(sealed, &sealing_context(accessor)) {
         Ok(secret) => Token { secret_id: String::from_utf8_lossy(&secret).into_owned(), ..token },
         Err(error) => {
             tracing::debug!(error = chain(&error), "a secret cannot be shown by this node");
@@ -159,10 +159,10 @@ fn with_secret(context: &MemberContext, token: Token, accessor: [u8; 16], sealed
 
 /// Returns the token with this description, and its secret. The caller checks the permission.
 pub(crate) async fn find_by_description(context: &MemberContext, description: &str) -> Result<Token, ApiError> {
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let rows = view.acl_tokens()?;
     let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
-    Ok(with_secret(context, to_api(&view, row)?, row.accessor, row.sealed_secret))
+    Ok(with_unsealed_secret(context, to_api(&view, row)?, row.accessor, row.sealed_secret))
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
@@ -174,7 +174,7 @@ pub(super) async fn seal_secret(
     let Some(ca) = &context.cluster.certificates.ca else { return Ok(Vec::new()) };
     match SecretSealer::of(ca).seal(secret.as_bytes(), &sealing_context(accessor)).await {
         Err(ClusterCaError::NoCa | ClusterCaError::NoSealingKey { .. }) => Ok(Vec::new()),
-        sealed => sealed.map_err(|error| ApiError::refused_500(format!("seal the secret: {}", chain(&error)))),
+        sealed => sealed.map_err(|error| ApiError::refused_with_500(format!("seal the secret: {}", chain(&error)))),
     }
 }
 
@@ -225,7 +225,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     let ImportedAuthMethod { mut method } =
         if request.query.has(IMPORTED_PARAM) { object::parse_body(&text)? } else { ImportedAuthMethod::default() };
     // The client of a method that could not be imported keeps its token, but cannot log out.
-    if !method.is_empty() && current_view(context).await?.acl_auth_method(&method)?.is_none() {
+    if !method.is_empty() && current_view_if_enabled(context).await?.acl_auth_method(&method)?.is_none() {
         method.clear();
     }
     create_token(context, request, &wanted, method).await
@@ -240,7 +240,7 @@ async fn create_token(
     let uuid = |text: &str, what: &str| match text {
         "" => Ok(Uuid::new_v4()),
         text => Uuid::try_parse(text)
-            .map_err(|_| ApiError::refused_500(format!("Invalid Token: {what} is not a valid UUID"))),
+            .map_err(|_| ApiError::refused_with_500(format!("Invalid Token: {what} is not a valid UUID"))),
     };
     let accessor = uuid(&wanted.id, "AccessorID")?;
     let secret_id = match wanted.secret.as_str() {
@@ -262,8 +262,8 @@ async fn create_token(
         auth_method,
         create_index: 0,
     };
-    if find(&current_view(context).await?, accessor.into_bytes())?.is_some() {
-        return Err(ApiError::refused_500("Invalid Token: AccessorID is already in use"));
+    if find(&current_view_if_enabled(context).await?, accessor.into_bytes())?.is_some() {
+        return Err(ApiError::refused_with_500("Invalid Token: AccessorID is already in use"));
     }
     let token = store_token(context, request, wanted, accessor.into_bytes(), &before).await?;
     Ok(secret_response(request, &Token { secret_id, ..token }))
@@ -274,11 +274,12 @@ fn expiration_ms(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
     match expiry {
         None => Ok(0),
         Some(Expiry::AtUnixMs(expires_ms)) if expires_ms > now_ms => Ok(expires_ms),
-        Some(Expiry::AtUnixMs(_)) => Err(ApiError::refused_500("ExpirationTime cannot be before CreateTime")),
+        Some(Expiry::AtUnixMs(_)) => Err(ApiError::refused_with_500("ExpirationTime cannot be before CreateTime")),
         Some(Expiry::AfterNanos(nanos)) => {
             let ttl = u64::try_from(nanos).map(Duration::from_nanos).ok();
             let ttl = ttl.filter(|ttl| TOKEN_TTL_RANGE.contains(ttl));
-            let ttl = ttl.ok_or_else(|| ApiError::refused_500("Expiration TTL must be between 1m0s and 24h0m0s"))?;
+            let ttl =
+                ttl.ok_or_else(|| ApiError::refused_with_500("Expiration TTL must be between 1m0s and 24h0m0s"))?;
             Ok(now_ms.saturating_add(konsul_api::time::millis(ttl)))
         }
     }
@@ -294,23 +295,23 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(accessor)) {
         return Err(ApiError::bad_request("Token Accessor ID in URL and payload do not match"));
     }
-    let found = find(&current_view(context).await?, accessor)?;
-    let unknown = || ApiError::refused_500(format!("Cannot find token {:?}", id_text(accessor)));
+    let found = find(&current_view_if_enabled(context).await?, accessor)?;
+    let unknown = || ApiError::refused_with_500(format!("Cannot find token {:?}", id_text(accessor)));
     let (token, before) = found.ok_or_else(unknown)?;
     let is_kept = ["", SECRET_PLACEHOLDER].contains(&wanted.secret.as_str()) || wanted.secret == token.secret_id;
     if !is_kept && permissions::hash_secret(wanted.secret.as_bytes()) != before.secret_hash {
-        return Err(ApiError::refused_500("Changing a tokens SecretID is not permitted"));
+        return Err(ApiError::refused_with_500("Changing a tokens SecretID is not permitted"));
     }
     if wanted.expiry.is_some_and(|expiry| expiry != Expiry::AtUnixMs(before.expires_ms)) {
-        return Err(ApiError::refused_500("Cannot change expiration time"));
+        return Err(ApiError::refused_with_500("Cannot change expiration time"));
     }
     let token = store_token(context, request, &wanted, accessor, &before).await?;
-    Ok(secret_response(request, &with_secret(context, token, accessor, &before.sealed_secret)))
+    Ok(secret_response(request, &with_unsealed_secret(context, token, accessor, &before.sealed_secret)))
 }
 
 /// Creates another token with the same permissions and the same expiry.
 async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
-    let found = find(&current_view(context).await?, id_in_path(accessor)?)?;
+    let found = find(&current_view_if_enabled(context).await?, id_in_path(accessor)?)?;
     let (token, before) = found.ok_or(ApiError::UnknownToken)?;
     let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::parse_token(body)? };
     let wanted = Wanted {
@@ -334,20 +335,20 @@ async fn store_token(
     before: &PreservedFields,
 ) -> Result<Token, ApiError> {
     let (row, response) = {
-        let view = current_view(context).await?;
+        let view = current_view_if_enabled(context).await?;
         let row = AclToken {
             accessor,
             secret_hash: before.secret_hash,
             sealed_secret: &before.sealed_secret,
             description: &wanted.description,
-            policies: linked::resolve_ids::<Policy>(&view, &wanted.policies)?,
-            roles: linked::resolve_ids::<Role>(&view, &wanted.roles)?,
+            policies: links::resolve_ids::<Policy>(&view, &wanted.policies)?,
+            roles: links::resolve_ids::<Role>(&view, &wanted.roles)?,
             identities: if accessor == ANONYMOUS_ACCESSOR && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
-                return Err(ApiError::refused_500("the anonymous token cannot have identities; use a policy"));
+                return Err(ApiError::refused_with_500("the anonymous token cannot have identities; use a policy"));
             } else if accessor == ANONYMOUS_ACCESSOR {
                 Identities::default()
             } else {
-                linked::identities_from_api(&wanted.services, &wanted.nodes)?
+                links::identities_from_api(&wanted.services, &wanted.nodes)?
             },
             is_local: before.is_local,
             created_ms: before.created_ms,
@@ -371,7 +372,7 @@ async fn store_token(
 
 /// Deletes a token. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     let accessor = id_in_path(request.path_suffix)?;
     let what = format!("token {} deleted", id_text(accessor));
     propose_change(context, request, &AclWrite::DeleteToken(accessor), what, |_| Ok(true)).await?;
@@ -380,7 +381,7 @@ pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) ->
 
 /// Lists the tokens that grant a given permission, for questions such as "which tokens can read this key?".
 pub(super) async fn list_by_permission(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let permission = request.query.text("right");
     let (resource, access) = permission.split_once(':').ok_or_else(|| {
         ApiError::bad_request("specify a permission, as in ?right=key:read&name=app/color".to_owned())

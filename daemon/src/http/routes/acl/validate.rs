@@ -1,7 +1,7 @@
 //! Checks a policy or a role without storing it, so that a client finds all mistakes before its first write.
 
-use super::named::NamedObject;
-use super::{linked, read_body};
+use super::named_object::NamedObject;
+use super::{links, read_body};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -25,7 +25,7 @@ pub(super) async fn check_policy(context: &MemberContext, request: &ApiRequest<'
 pub(super) async fn check_role(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Role::PARSE_BODY(&read_body(context, body).await?)?;
     Role::check_name(&wanted.name).map_err(to_bad_request)?;
-    let identities = linked::identities_from_api(&wanted.services, &wanted.nodes).map_err(to_bad_request)?;
+    let identities = links::identities_from_api(&wanted.services, &wanted.nodes).map_err(to_bad_request)?;
     let policies = vec![[0; 16]; wanted.policies.len()];
     check_size(&AclRole { id: [0; 16], name: &wanted.name, description: &wanted.description, policies, identities })?;
     Ok(request.respond_json(&Role {

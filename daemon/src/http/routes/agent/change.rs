@@ -1,12 +1,12 @@
 //! Changes of the services and checks of this host: registering, deregistering, and reports by clients.
 
 use crate::checks::ChecksError;
+use crate::http::agent_api::{AgentApiContext, HostChange, ServiceOrCheck};
 use crate::http::change::RequestedChange;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::http::servers::{AgentContext, HostChange, ServiceOrCheck};
 
 /// A definition becomes at most one row of the catalog, and JSON takes more space than the row.
 const DEFINITION_LIMIT: BodyLimit =
@@ -19,7 +19,7 @@ pub(crate) async fn parse_changes(request: &ApiRequest<'_>, body: Upload) -> Res
 
 /// Makes the changes if the client has the permission for all of them.
 pub(crate) async fn apply(
-    context: AgentContext<'_>,
+    context: AgentApiContext<'_>,
     request: &ApiRequest<'_>,
     changes: &[RequestedChange],
 ) -> ApiResult {
@@ -32,11 +32,11 @@ pub(crate) async fn apply(
 }
 
 async fn apply_one(
-    context: AgentContext<'_>,
+    context: AgentApiContext<'_>,
     request: &ApiRequest<'_>,
     change: &RequestedChange,
 ) -> Result<(), ApiError> {
-    let AgentContext { host_checks, servers, .. } = context;
+    let AgentApiContext { host_checks, servers, .. } = context;
     match change {
         RequestedChange::RegisterService { service, replaces_checks } => {
             host_checks.register_service(service, *replaces_checks).await?;

@@ -2,29 +2,29 @@
 //! node.
 
 use super::{consul_files, encode_json, mark_if_filtered};
+use crate::http::agent_api::{AgentApiContext, PEER_ADDRESS_TAG};
 use crate::http::context::ApiRequest;
 use crate::http::filter::{Filter, MATCH_TIME_MAX, MEMBER_FIELDS, RegexTimeBudget};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::query::parse_bool;
-use crate::http::servers::{AgentContext, PEER_ADDRESS_TAG};
 use konsul_api::agent::AgentMember;
 
 /// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect.
-pub(super) async fn reload(context: AgentContext<'_>) -> ApiResult {
+pub(super) async fn reload(context: AgentApiContext<'_>) -> ApiResult {
     let mut mistakes = consul_files::request_conversion().await;
     mistakes.extend(context.host_checks.request_reload().await.err());
-    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused_500(mistakes.join("\n"))) }
+    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused_with_500(mistakes.join("\n"))) }
 }
 
 /// Removes this node from its cluster and stops it. Fails if the other members need the node.
-pub(super) async fn leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     context.servers.remove_host(request, None).await?;
     Ok(empty_ok())
 }
 
 /// Succeeds if the address or name belongs to a member, because all members know each other already. A new node joins with a token instead.
-pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn join(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = String::from_utf8_lossy(request.path_suffix);
     let is_wanted = |AgentMember { name, addr, port, tags, .. }: &AgentMember| {
         let host = wanted.strip_suffix(&format!(":{port}")).unwrap_or(&wanted);
@@ -34,7 +34,7 @@ pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
     if context.servers.members(request).await?.iter().any(is_wanted) {
         return Ok(empty_ok());
     }
-    Err(ApiError::refused_500(format!(
+    Err(ApiError::refused_with_500(format!(
         "{wanted} is not a member of this cluster. Nodes join with a token: run `konsulctl cluster generate-token` \
          here, and `konsulctl cluster join` there"
     )))
@@ -42,21 +42,21 @@ pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
 
 /// Handles the request that gives an agent of Consul its own token. A node authenticates with its certificate, which already allows what
 /// the agent token is for.
-pub(super) async fn set_agent_token(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     if !context.servers.has_access_control(request).await? {
         return Err(ApiError::AclsDisabled);
     }
     if [&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
         return Ok(empty_ok());
     }
-    Err(ApiError::refused_500(
+    Err(ApiError::refused_with_500(
         "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
          token, write it into the file of http.default_token_file, and reload",
     ))
 }
 
 /// Removes a failed member.
-pub(super) async fn force_leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn force_leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     // The client wants the member to stay in its own cluster.
     if request.query.first("wan").is_some_and(|value| parse_bool(value) != Some(false)) {
         return Err(ApiError::bad_request(
@@ -67,11 +67,11 @@ pub(super) async fn force_leave(context: AgentContext<'_>, request: &ApiRequest<
     Ok(empty_ok())
 }
 
-pub(super) async fn describe_self(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn describe_self(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.respond_json(&context.servers.describe_self().await?))
 }
 
-pub(super) async fn list_members(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_members(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let mut members = context.servers.members(request).await?;
     let filter = Filter::from_request(request, MEMBER_FIELDS)?;
     let guard = context.servers.cached_permissions(request).await?;

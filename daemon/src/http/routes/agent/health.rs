@@ -1,12 +1,12 @@
 //! `/v1/agent/health/service/*`: the aggregated status of a service of this host, for load balancers that query the host.
 
 use super::service::to_api;
+use crate::http::agent_api::AgentApiContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::routes::catalog::checks::aggregated_status;
-use crate::http::servers::AgentContext;
 use hyper::header::ACCEPT;
 use hyper::{Response, StatusCode};
 use konsul_api::agent::{AgentHealthCheck, AgentServiceHealth};
@@ -70,7 +70,7 @@ fn respond(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl
     response
 }
 
-pub(super) async fn read_by_id(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing serviceID")?;
     let own = context.host_checks.agent_service_rows(&id).await?;
     let services = own.services()?;
@@ -93,9 +93,9 @@ pub(super) async fn read_by_id(context: AgentContext<'_>, request: &ApiRequest<'
 }
 
 /// Returns the worst status of all instances with this name.
-pub(super) async fn read_by_name(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
-    let own = context.host_checks.agent_rows().await?;
+    let own = context.host_checks.agent_managed_rows().await?;
     context.servers.fresh_permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));

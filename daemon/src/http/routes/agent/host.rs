@@ -1,14 +1,14 @@
 //! `/v1/agent/host`: memory, processors and disk, as the kernel reports them.
 
+use crate::http::agent_api::AgentApiContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::servers::AgentContext;
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
 use std::fs;
 use std::io;
 
-pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) fn show(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let failed = |source| ApiError::TempFileIo { operation: "read about this host", dir: "/proc".to_owned(), source };
     let collected = context.host.clock.wall().as_millis().saturating_mul(1_000_000);
     let response = json!({
@@ -56,7 +56,7 @@ fn describe_processors(cpuinfo: &str) -> Value {
     described.collect()
 }
 
-fn describe_host(context: AgentContext<'_>) -> io::Result<Value> {
+fn describe_host(context: AgentApiContext<'_>) -> io::Result<Value> {
     let uptime = read_file("/proc/uptime")?;
     let uptime: u64 = uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0);
     let now = context.host.clock.wall().as_millis() / 1000;
@@ -71,7 +71,7 @@ fn describe_host(context: AgentContext<'_>) -> io::Result<Value> {
 }
 
 /// Describes the file system that holds the data of this node.
-fn describe_data_disk(context: AgentContext<'_>) -> io::Result<Value> {
+fn describe_data_disk(context: AgentApiContext<'_>) -> io::Result<Value> {
     let path = context.host.work_dir.parent().unwrap_or(&context.host.work_dir);
     let found = statvfs(path)?;
     let (total, free) = (found.f_blocks.saturating_mul(found.f_frsize), found.f_bavail.saturating_mul(found.f_frsize));

@@ -1,17 +1,17 @@
 //! `/v1/agent/metrics`: the metrics of `/metrics` in the formats that Consul's clients read.
 
+use crate::http::agent_api::AgentApiContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::ApiResult;
 use crate::http::protocol::headers::{self, value};
-use crate::http::servers::AgentContext;
 use hyper::header::ACCEPT;
 use konsul_api::time::rfc3339;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) fn show(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     context.servers.update_metrics();
     let text = context.host.metrics.encode();
     let accepted = request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
@@ -120,7 +120,7 @@ mod tests {
                         # TYPE a_time histogram\na_time_sum 4.0\na_time_count 2\na_time_bucket{le=\"1.0\"} 1\n# EOF\n";
 
     #[test]
-    fn prometheus_reads_a_counter_by_the_name_of_its_samples() {
+    fn the_prometheus_format_declares_counters_with_their_total_suffix() {
         let text = to_prometheus_text(SAMPLE_METRICS);
         assert!(
             text.starts_with("# HELP a_requests_total Requests.\n# TYPE a_requests_total counter\na_requests_total{"),

@@ -10,8 +10,9 @@ mod service;
 
 pub(super) use service::to_api;
 
-use crate::acl::Guard;
-use crate::checks::{AgentRows, CheckDefinition, ChecksError, ServiceDefinition};
+use crate::acl::AclGuard;
+use crate::checks::{AgentManagedRows, CheckDefinition, ChecksError, ServiceDefinition};
+use crate::http::agent_api::AgentApiContext;
 use crate::http::change::CheckUpdateBody;
 use crate::http::context::ApiRequest;
 use crate::http::filter::{Field, Filter, MATCH_TIME_MAX, RegexTimeBudget};
@@ -21,9 +22,9 @@ use crate::http::protocol::headers;
 use crate::http::protocol::json;
 use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+    ready_future,
 };
-use crate::http::servers::AgentContext;
 use hyper::Response;
 use konsul_state::Resource;
 
@@ -32,41 +33,41 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/agent/self", "Describe this node")
         .permission(RequiredPermission::Read(Resource::Agent))
         .params(&[PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(control::describe_self(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(control::describe_self(context, request)))),
     RouteBuilder::get("/v1/agent/members", "List the members of the cluster")
         .permission(RequiredPermission::CatalogRead)
         .params(&[MEMBERS_WAN, FILTER, PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(control::list_members(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(control::list_members(context, request)))),
     RouteBuilder::get("/v1/agent/services", "List the services that are registered on this host")
         .permission(RequiredPermission::CatalogRead)
         .params(&[FILTER, PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(service::list(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(service::list(context, request)))),
     RouteBuilder::get("/v1/agent/checks", "List the checks that are registered on this host, with their newest output")
         .permission(RequiredPermission::CatalogRead)
         .params(&[FILTER, PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(service::list_checks(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(service::list_checks(context, request)))),
     RouteBuilder::get(
         "/v1/agent/health/service/id/{id}",
         "Read the health of a service of this host: 200, 429, 503 or 404",
     )
     .permission(RequiredPermission::CatalogRead)
     .params(&[ID, HEALTH_FORMAT, PRETTY])
-    .handler(Handler::AboutHost(|context, request, _| Box::pin(health::read_by_id(context, request)))),
+    .handler(Handler::AgentApi(|context, request, _| Box::pin(health::read_by_id(context, request)))),
     RouteBuilder::get(
         "/v1/agent/health/service/name/{name}",
         "Read the health of all services of this host with this name",
     )
     .permission(RequiredPermission::CatalogRead)
     .params(&[SERVICE_NAME, HEALTH_FORMAT, PRETTY])
-    .handler(Handler::AboutHost(|context, request, _| Box::pin(health::read_by_name(context, request)))),
+    .handler(Handler::AgentApi(|context, request, _| Box::pin(health::read_by_name(context, request)))),
     RouteBuilder::get("/v1/agent/metrics", "Metrics in Consul's form, or in that of Prometheus")
         .permission(RequiredPermission::Read(Resource::Agent))
         .params(&[METRICS_FORMAT, PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| ready_future(metrics::show(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| ready_future(metrics::show(context, request)))),
     RouteBuilder::get("/v1/agent/host", "Memory, processors and disk of this host")
         .permission(RequiredPermission::Read(Resource::Operator))
         .params(&[PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| ready_future(host::show(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| ready_future(host::show(context, request)))),
     local_put_route("/v1/agent/service/register", "Register a service on this host, with its checks")
         .params(&[REPLACE_CHECKS, FILE_FORMAT])
         .body(RequestBody::Json { schema: ServiceDefinition::schema, is_required: true })
@@ -76,10 +77,10 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::QueueableChange),
     local_put_route("/v1/agent/service/maintenance/{id}", "Start or end the maintenance of a service of this host")
         .params(&[ID, ENABLE_MAINTENANCE, MAINTENANCE_REASON])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(service::service_maintenance(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(service::service_maintenance(context, request)))),
     local_put_route("/v1/agent/maintenance", "Start or end the maintenance of this host")
         .params(&[ENABLE_MAINTENANCE, MAINTENANCE_REASON])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(service::node_maintenance(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(service::node_maintenance(context, request)))),
     local_put_route("/v1/agent/check/register", "Register a check of this host, or of a service on it")
         .body(RequestBody::Json { schema: CheckDefinition::schema, is_required: true })
         .handler(Handler::QueueableChange),
@@ -101,30 +102,30 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::QueueableChange),
     local_put_route("/v1/agent/reload", "Read the configuration and the definitions of this host again")
         .permission(RequiredPermission::Write(Resource::Agent))
-        .handler(Handler::AboutHost(|context, _, _| Box::pin(control::reload(context)))),
+        .handler(Handler::AgentApi(|context, _, _| Box::pin(control::reload(context)))),
     local_put_route("/v1/agent/leave", "Remove this node from the cluster")
         .permission(RequiredPermission::Write(Resource::Agent))
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(control::leave(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(control::leave(context, request)))),
     local_put_route("/v1/agent/join/{address}", "Confirm that a node is a member; a new one joins with a token")
         .permission(RequiredPermission::Write(Resource::Agent))
         .params(&[ADDRESS])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(control::join(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(control::join(context, request)))),
     local_put_route("/v1/agent/force-leave/{node}", "Remove a failed member")
         .permission(RequiredPermission::Write(Resource::Operator))
         .params(&[NODE, PRUNE, UNSUPPORTED_WAN])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(control::force_leave(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(control::force_leave(context, request)))),
     local_put_route(
         "/v1/agent/token/{kind}",
         "Accepted without effect for tokens of agents, which nodes do not need; others are refused",
     )
     .permission(RequiredPermission::Write(Resource::Agent))
     .params(&[TOKEN_KIND])
-    .handler(Handler::AboutHost(|context, request, _| Box::pin(control::set_agent_token(context, request)))),
+    .handler(Handler::AgentApi(|context, request, _| Box::pin(control::set_agent_token(context, request)))),
     RouteBuilder::get("/v1/agent/service/{id}", "Read a service of this host")
         .permission(RequiredPermission::CatalogRead)
-        .read_params(ReadParams::ValidatedOnly)
+        .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[ID, CONTENT_HASH, DC, PRETTY])
-        .handler(Handler::AboutHost(|context, request, _| Box::pin(service::read_service(context, request)))),
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(service::read_service(context, request)))),
 ];
 
 const ID: Param = Param::new("id", "The id, not the name.");
@@ -157,13 +158,13 @@ type JsonById = Vec<(String, Vec<u8>)>;
 
 /// Returns an object of the services or checks of this host that the request selects, with their ids as keys.
 async fn respond_keyed_by_id(
-    context: AgentContext<'_>,
+    context: AgentApiContext<'_>,
     request: &ApiRequest<'_>,
     fields: &'static [Field],
-    elements: impl FnOnce(&AgentRows, &Guard) -> Result<JsonById, ChecksError> + Send + 'static,
+    elements: impl FnOnce(&AgentManagedRows, &AclGuard) -> Result<JsonById, ChecksError> + Send + 'static,
 ) -> ApiResult {
     // Read before the permissions: access control that is switched on together with new data must not miss any of it.
-    let own = context.host_checks.agent_rows().await?;
+    let own = context.host_checks.agent_managed_rows().await?;
     let guard = context.servers.fresh_permissions(request).await?;
     let filter = Filter::from_request(request, fields)?;
     let judge = guard.clone();
@@ -190,7 +191,7 @@ async fn respond_keyed_by_id(
 }
 
 /// Returns the list, and marks it if the guard has hidden some of its elements.
-fn mark_if_filtered(list: Response<Body>, guard: &Guard) -> Response<Body> {
+fn mark_if_filtered(list: Response<Body>, guard: &AclGuard) -> Response<Body> {
     if guard.has_filtered_results() { headers::mark_filtered(list) } else { list }
 }
 
@@ -216,7 +217,7 @@ impl From<ChecksError> for ApiError {
             | ChecksError::ReservedId { .. }
             | ChecksError::NotTtlCheck { .. }
             | ChecksError::AliasOnOtherHost { .. }
-            | ChecksError::ScriptsDisabled => ApiError::refused_500(error.to_string()),
+            | ChecksError::ScriptsDisabled => ApiError::refused_with_500(error.to_string()),
         }
     }
 }

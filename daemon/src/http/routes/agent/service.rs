@@ -1,8 +1,9 @@
 //! Services and checks of this host: listing and maintenance.
 
 use super::{enable_param, encode_json, respond_keyed_by_id};
-use crate::acl::Guard;
-use crate::checks::{AgentRows, ChecksError};
+use crate::acl::AclGuard;
+use crate::checks::{AgentManagedRows, ChecksError};
+use crate::http::agent_api::{AgentApiContext, HostChange};
 use crate::http::change::RequestedChange;
 use crate::http::context::ApiRequest;
 use crate::http::filter::{CHECK_FIELDS, SERVICE_FIELDS};
@@ -10,7 +11,6 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, empty_ok, name};
 use crate::http::read::blocking::with_jitter;
 use crate::http::routes::catalog::json::{self, UnsetTagsFormat};
-use crate::http::servers::{AgentContext, HostChange};
 use konsul_api::agent::AgentService;
 use konsul_api::catalog::{ServiceAddress, Weights};
 use konsul_api::text::hex;
@@ -41,8 +41,8 @@ pub(crate) fn to_api(service: &Service<'_>) -> AgentService {
     }
 }
 
-pub(super) async fn list(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let elements = |own: &AgentRows, guard: &Guard| {
+pub(super) async fn list(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let elements = |own: &AgentManagedRows, guard: &AclGuard| {
         let services = own.services()?;
         let shown = services.iter().filter(|row| guard.may_see_service(row.value.name));
         Ok(shown.map(|row| (row.value.id.to_owned(), encode_json(&to_api(&row.value)))).collect())
@@ -51,20 +51,20 @@ pub(super) async fn list(context: AgentContext<'_>, request: &ApiRequest<'_>) ->
 }
 
 /// Lists the checks of this host.
-pub(super) async fn list_checks(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let element = |row: &Row<Check<'_>>| {
         let mut element = Vec::new();
         json::write_check(&mut element, row, UnsetTagsFormat::Empty);
         (row.value.id.to_owned(), element)
     };
-    let elements = move |own: &AgentRows, guard: &Guard| {
+    let elements = move |own: &AgentManagedRows, guard: &AclGuard| {
         Ok(own.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(element).collect())
     };
     respond_keyed_by_id(context, request, CHECK_FIELDS, elements).await
 }
 
 /// Returns the service with its content hash, which clients use to wait for a change.
-fn service_with_hash(own: &AgentRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
+fn service_with_hash(own: &AgentManagedRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
     let services = own.services()?;
     let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
     let service = to_api(&row.value);
@@ -73,7 +73,7 @@ fn service_with_hash(own: &AgentRows, id: &str) -> Result<Option<(String, AgentS
 }
 
 /// Returns one service. With `?hash=`, waits as long as the content has this hash.
-pub(super) async fn read_service(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn read_service(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let (id, seen) = (String::from_utf8_lossy(request.path_suffix), request.query.text("hash"));
     let mut changes = context.host_checks.watch_host();
     let until = Instant::now() + with_jitter(request.options.wait);
@@ -98,7 +98,7 @@ pub(super) async fn read_service(context: AgentContext<'_>, request: &ApiRequest
     }
 }
 
-pub(super) async fn service_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn service_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing service ID")?;
     // This needs the same permission as to remove the service.
     let removal = RequestedChange::DeregisterService(id.clone());
@@ -113,7 +113,7 @@ pub(super) async fn service_maintenance(context: AgentContext<'_>, request: &Api
     }
 }
 
-pub(super) async fn node_maintenance(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+pub(super) async fn node_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let (enable, reason) = (enable_param(request)?, request.query.text("reason"));
     context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
     context.host_checks.set_node_maintenance(enable.then_some(&reason)).await?;

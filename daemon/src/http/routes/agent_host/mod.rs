@@ -4,6 +4,7 @@
 mod rows;
 
 use crate::dns::{self, DnsOverrides, Protocol, RequestingAgent};
+use crate::http::agent_api::{ServerApi as _, ServiceOrCheck};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -11,19 +12,18 @@ use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
-use crate::http::servers::{ServerApi as _, ServiceOrCheck};
 use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
-        .params(&[ROWS_HASH, CHANGED_SINCE, CONTACTS_FINGERPRINT, PROCESS_NONCE, PROCESS_AGE_MS])
+        .params(&[ROWS_HASH, CHANGED_SINCE, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
         .params(&[PROCESS_NONCE, PROCESS_AGE_MS])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_not_a_copy(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_host_not_cloned(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[CHANGED_SINCE, CHOSEN_ADDRESS])
+        .params(&[CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
@@ -39,7 +39,7 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::OnMember(|context, request, _| Box::pin(list_members(context, request)))),
     route(Method::Get, "/v1/internal/agent/elsewhere", "Check that no other host has a service or check")
         .params(&[SERVICE, CHECK])
-        .handler(Handler::OnMember(|context, request, _| Box::pin(check_other_hosts(context, request)))),
+        .handler(Handler::OnMember(|context, request, _| Box::pin(check_id_not_on_other_host(context, request)))),
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
         .params(&[TRANSPORT, DNS_SETTINGS])
         .body(RequestBody::Bytes { description: "The query." })
@@ -57,11 +57,11 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const ROWS_HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
-const CHOSEN_ADDRESS: Param =
+const HAS_CHOSEN_ADDRESS: Param =
     Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
 const CHANGED_SINCE: Param =
     Param::new("since", "Return only the rows that have changed after this index, the newest one that the host has.");
-const CONTACTS_FINGERPRINT: Param =
+const KNOWN_CLUSTER_INFO: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
 const PROCESS_AGE_MS: Param = Param::new("age", "The time since that start, in milliseconds.");
@@ -106,7 +106,7 @@ async fn list_members(context: &MemberContext, request: &ApiRequest<'_>) -> ApiR
     Ok(request.respond_json(&members))
 }
 
-async fn check_other_hosts(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+async fn check_id_not_on_other_host(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let [service, check] = ["service", "check"].map(|name| request.query.all_texts(name).next());
     let sought = match (&service, &check) {
         (Some(id), _) => ServiceOrCheck::Service(id),
@@ -121,7 +121,7 @@ async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, bo
     let query = upload::read(body, DNS_QUERY_LIMIT).await?;
     let is_tcp = request.query.all_texts("transport").next().is_some_and(|transport| transport == "tcp");
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
-    let host = querying_host(request)?;
+    let host = requesting_agent(request)?;
     // The source of the reply precedes it for a host that has sent its settings.
     let kind = if host.overrides.is_some() { value::MIME_OCTET_STREAM } else { value::MIME_DNS_MESSAGE };
     let reply = context.cluster.agent_dns.resolve(host, query, protocol).await;
@@ -133,11 +133,11 @@ async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, bo
 async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let requests = dns::decode_questions(&upload::read(body, DNS_QUERY_LIST_LIMIT).await?);
     let requests = requests.ok_or_else(|| ApiError::bad_request("the body is not a list of up to 1000 DNS queries"))?;
-    let frames = context.cluster.agent_dns.subscribe(querying_host(request)?, requests, context.stop.clone()).await;
+    let frames = context.cluster.agent_dns.subscribe(requesting_agent(request)?, requests, context.stop.clone()).await;
     Ok(headers::ok_response(value::MIME_OCTET_STREAM, Body::Stream(frames)))
 }
 
-fn querying_host(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
+fn requesting_agent(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
     let overrides = request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode).transpose();
     let overrides = overrides.map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?;
     Ok(RequestingAgent { name: request.node_name.to_owned(), overrides })

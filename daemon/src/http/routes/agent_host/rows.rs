@@ -2,10 +2,10 @@
 
 use crate::acl::{Caller, MissingPermission, Principal};
 use crate::checks::{rows_hash, subscribe};
-use crate::cluster::agent_copies::AgentProcess;
 use crate::cluster::catalog_address::is_unicast;
+use crate::cluster::cloned_hosts::AgentProcess;
 use crate::cluster::identity::ClusterCa;
-use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, ClusterInfo};
+use crate::http::cluster_info::{CONNECTIONS_PER_HOST_MAX, ClusterInfo};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -35,7 +35,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long this node may take to apply a committed change. It takes milliseconds, unless this node is far behind.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The servers know within this time whether a host is a copy, unless the leader changes.
-const COPY_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
+const CLONE_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A registration contains one service and its checks.
 const WRITE_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 1 << 20, error_advice: "Use shorter texts, or several registrations." };
@@ -53,29 +53,29 @@ struct HashedRows {
 /// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
 /// is a copy.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let process = process_of(request)?;
+    let process = parse_agent_process(request)?;
     context.cluster.liveness.record_heartbeat(request.node_name, process);
     tokio::select! {
         biased;
-        error = until_copy_detected(context, request, process) => Err(error),
+        error = until_clone_detected(context, request, process) => Err(error),
         response = wait_for_changed_rows(context, request, process) => response,
     }
 }
 
 /// Answers as soon as the host is known not to be a copy. A copy must not change anything, because the rows belong to the first host.
-pub(super) async fn confirm_not_a_copy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let process = process_of(request)?;
+pub(super) async fn confirm_host_not_cloned(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let process = parse_agent_process(request)?;
     tokio::select! {
-        error = until_copy_detected(context, request, process) => Err(error),
+        error = until_clone_detected(context, request, process) => Err(error),
         () = context.cluster.liveness.until_known_as_original(request.node_name, process) => Ok(headers::empty_ok()),
-        () = sleep(COPY_DETECTION_TIMEOUT) => {
+        () = sleep(CLONE_DETECTION_TIMEOUT) => {
             let text = "the cluster does not know yet whether this host is a copy of another one; retry later";
             Err(ApiError::no_cluster(text))
         }
     }
 }
 
-fn process_of(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
+fn parse_agent_process(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
     let [random_id, age_ms] = [request.query.uint("process")?, request.query.uint("age")?];
     let (Some(random_id), Some(age_ms)) = (random_id, age_ms) else {
         return Err(ApiError::bad_request("Missing process or age"));
@@ -84,9 +84,9 @@ fn process_of(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
 }
 
 /// Waits until this process is known to run on a copy, and returns the error for it.
-async fn until_copy_detected(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
+async fn until_clone_detected(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
     let host = request.node_name;
-    context.cluster.liveness.until_known_as_copy(host, process).await;
+    context.cluster.liveness.until_known_as_clone(host, process).await;
     let text = format!(
         "another machine has the identity of {host}, and its agent started earlier, so this one is a copy; it has to join \
          the cluster as a host of its own"
@@ -152,8 +152,7 @@ async fn until_response_due(
 
 /// Returns when the host shows that it is alive. This needs no waker, because the connection then polls the response.
 async fn next_heartbeat(request: &ApiRequest<'_>) {
-    let was_shown =
-        || request.client.agent().is_some_and(|host| host.was_heard_since_poll.swap(false, Ordering::Relaxed));
+    let was_shown = || request.client.agent().is_some_and(|host| host.has_new_heartbeat.swap(false, Ordering::Relaxed));
     poll_fn(|_| if was_shown() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
@@ -169,7 +168,7 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
     let from = request.client.address().map(|from| from.to_canonical());
     let is_allowed = |ip| from == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
-    let known = view.node(host)?.map(|row| with_new_address(row.value, &write, is_allowed));
+    let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, &write, is_allowed));
     if !may_write(host, known.as_ref(), &write) {
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }
@@ -205,7 +204,11 @@ fn check_role_allows_service(view: &View, datacenter: &str, service: &str) -> Re
 }
 
 /// Returns the row of a host, with the new address in the write if the host may have it.
-fn with_new_address<'n>(known: Node<'n>, write: &CatalogWrite<'n>, is_allowed: impl Fn(IpAddr) -> bool) -> Node<'n> {
+fn with_new_address_if_allowed<'n>(
+    known: Node<'n>,
+    write: &CatalogWrite<'n>,
+    is_allowed: impl Fn(IpAddr) -> bool,
+) -> Node<'n> {
     match write {
         CatalogWrite::Register(wanted) if wanted.node.address.parse().is_ok_and(is_allowed) => {
             Node { address: wanted.node.address, ..known }

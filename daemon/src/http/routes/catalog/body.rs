@@ -3,7 +3,7 @@
 use crate::checks::TaggedAddress;
 use crate::go_format::duration;
 use crate::go_format::json::Value;
-use crate::go_format::object::{FieldContext, FieldVisitor, JsonError, JsonType, Nanos, Object, nanos_or_empty};
+use crate::go_format::object::{FieldContext, FieldVisitor, JsonError, JsonType, Nanos, Object, parse_nanos_or_empty};
 use konsul_state::{Check, CheckStatus, Node, Service, StringPairs};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -79,7 +79,7 @@ impl Object<'_> for NodeBody {
     const GO_NAME: &'static str = "Node";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        self.registration_fields(list);
+        self.visit_registration_fields(list);
         list.field("Meta", &mut self.meta, "Another name of `NodeMeta`.");
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored_fields::<u64>(&["CreateIndex"]);
@@ -88,7 +88,7 @@ impl Object<'_> for NodeBody {
 
 impl NodeBody {
     /// The fields that the body of a registration has as well.
-    pub(crate) fn registration_fields(&mut self, list: &mut FieldVisitor<'_>) {
+    pub(crate) fn visit_registration_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Node", &mut self.name, "The name of the host.");
         list.field("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
         list.field("Address", &mut self.address, "The address of the host.");
@@ -110,7 +110,7 @@ impl NodeBody {
     }
 
     /// Takes the name and the address from the catalog, and the id if the request has none.
-    pub(super) fn keep_identity(&mut self, known: &Node<'_>) {
+    pub(super) fn adopt_stored_identity(&mut self, known: &Node<'_>) {
         known.name.clone_into(&mut self.name);
         known.address.clone_into(&mut self.address);
         if self.id.is_empty() {
@@ -305,31 +305,31 @@ type FieldParser = fn(&mut FieldVisitor<'_>, &'static str, &mut String);
 
 /// The fields of a check definition, in Consul's order.
 const DEFINITION_FIELDS: [(&str, FieldParser); 22] = [
-    ("Interval", duration_field),
-    ("OutputMaxSize", plain_field::<u64>),
-    ("Timeout", duration_field),
-    ("DeregisterCriticalServiceAfter", duration_field),
-    ("HTTP", plain_field::<String>),
-    ("TLSServerName", plain_field::<String>),
-    ("TLSSkipVerify", plain_field::<bool>),
-    ("Header", plain_field::<NameMap<Vec<String>>>),
-    ("Method", plain_field::<String>),
-    ("Body", plain_field::<String>),
-    ("TCP", plain_field::<String>),
-    ("TCPUseTLS", plain_field::<bool>),
-    ("UDP", plain_field::<String>),
-    ("ScriptArgs", plain_field::<Vec<String>>),
-    ("DockerContainerID", plain_field::<String>),
-    ("Shell", plain_field::<String>),
-    ("GRPC", plain_field::<String>),
-    ("OSService", plain_field::<String>),
-    ("GRPCUseTLS", plain_field::<bool>),
-    ("AliasNode", plain_field::<String>),
-    ("AliasService", plain_field::<String>),
-    ("TTL", duration_field),
+    ("Interval", visit_duration_field),
+    ("OutputMaxSize", visit_plain_field::<u64>),
+    ("Timeout", visit_duration_field),
+    ("DeregisterCriticalServiceAfter", visit_duration_field),
+    ("HTTP", visit_plain_field::<String>),
+    ("TLSServerName", visit_plain_field::<String>),
+    ("TLSSkipVerify", visit_plain_field::<bool>),
+    ("Header", visit_plain_field::<NameMap<Vec<String>>>),
+    ("Method", visit_plain_field::<String>),
+    ("Body", visit_plain_field::<String>),
+    ("TCP", visit_plain_field::<String>),
+    ("TCPUseTLS", visit_plain_field::<bool>),
+    ("UDP", visit_plain_field::<String>),
+    ("ScriptArgs", visit_plain_field::<Vec<String>>),
+    ("DockerContainerID", visit_plain_field::<String>),
+    ("Shell", visit_plain_field::<String>),
+    ("GRPC", visit_plain_field::<String>),
+    ("OSService", visit_plain_field::<String>),
+    ("GRPCUseTLS", visit_plain_field::<bool>),
+    ("AliasNode", visit_plain_field::<String>),
+    ("AliasService", visit_plain_field::<String>),
+    ("TTL", visit_duration_field),
 ];
 
-fn plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String)
+fn visit_plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String)
 where
     T: for<'j> JsonType<'j> + Default + PartialEq + Serialize,
 {
@@ -343,9 +343,9 @@ where
 }
 
 /// A duration, which clients read in Go's notation.
-fn duration_field(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String) {
+fn visit_duration_field(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String) {
     let mut pause = Nanos::default();
-    list.field_with_reader::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
+    list.field_with_reader::<Nanos, _>(name, &mut pause, parse_nanos_or_empty, "");
     let pause = Duration::from(pause);
     if !pause.is_zero() {
         *to = format!("\"{}\"", duration::format_like_go(pause));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_the_values_of_the_client_and_defaults_for_the_rest() {
+    fn omitted_fields_of_a_service_get_defaults() {
         let text = r#"{"service":"web","Tags":["b","a"],"Meta":{"z":"1","a":"2"},"Proxy":{"MeshGateway":{}}}"#;
         let service: ServiceBody = parsed(text).unwrap();
         let expected = Service {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_is_shown_as_consul_shows_it() {
+    fn a_check_definition_is_serialized_like_consul() {
         let text = r#"{"CheckID":"c","Definition":{"http":"http://a/?b&c","Interval":10000000000,"Timeout":"1500ms","TCP":"","Header":{"X-A":["b"]},"TLSSkipVerify":false}}"#;
         let check = parsed::<CheckBody>(text).unwrap();
         assert_eq!(
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_clients_send_every_field_of_a_definition() {
+    fn empty_fields_of_a_check_definition_are_accepted_and_dropped() {
         let text =
             r#"{"Definition":{"TCP":"a:1","TCPUseTLS":false,"UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}}"#;
         assert_eq!(parsed::<CheckBody>(text).unwrap().to_row().definition, r#"{"TCP":"a:1"}"#);

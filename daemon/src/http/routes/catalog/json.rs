@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_that_were_never_given_are_null_in_transactions_only() {
+    fn omitted_tags_are_serialized_as_null_only_in_transactions() {
         let check = row(Check { node: "n1", id: "c", name: "C", status: CheckStatus::Warning, ..Check::default() });
         let expected = concat!(
             r#"{"Node":"n1","CheckID":"c","Name":"C","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","#,

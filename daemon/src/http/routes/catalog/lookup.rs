@@ -1,6 +1,6 @@
 //! Shared code for queries of the catalog and of sessions: an index that is cheap to read, and a response that is written element by element.
 
-use crate::acl::{Denied, Guard};
+use crate::acl::{AclGuard, Denied};
 use crate::http::filter::{Filter, MATCH_TIME_MAX, RegexTimeBudget};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
@@ -28,7 +28,7 @@ pub(crate) struct ReadLimit {
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
 const INLINE_LIMIT: ReadLimit = ReadLimit { rows: 1_000, bytes: 4 * PIECE_BYTES, regex_time: Duration::from_millis(5) };
 /// The bounds for a client that waits. They are lower, because one change can wake thousands of different queries at once.
-const WAKEUP_LIMIT: ReadLimit = ReadLimit { rows: 32, ..INLINE_LIMIT };
+const BLOCKING_INLINE_LIMIT: ReadLimit = ReadLimit { rows: 32, ..INLINE_LIMIT };
 const UNLIMITED: ReadLimit = ReadLimit { rows: usize::MAX, bytes: usize::MAX, regex_time: MATCH_TIME_MAX };
 
 /// The reason why a response is incomplete.
@@ -62,7 +62,7 @@ pub(crate) trait Lookup: Debug + Eq + Hash + Send + Sync + 'static {
     }
 
     /// Writes the response as JSON, without the elements that the guard hides.
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError>;
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError>;
 }
 
 /// Makes a lookup usable as a blocking query.
@@ -84,7 +84,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -93,13 +93,13 @@ impl<L: Lookup> Query for LookupQuery<L> {
         if index.get() <= seen {
             return ReadResult::encode_if_newer(index, seen, || Ok(QueryResponse::Absent)).map(Some);
         }
-        match self.response(view, guard, if seen == 0 { INLINE_LIMIT } else { WAKEUP_LIMIT }, limits)? {
+        match self.response(view, guard, if seen == 0 { INLINE_LIMIT } else { BLOCKING_INLINE_LIMIT }, limits)? {
             Some(response) => ReadResult::encode_if_newer(index, seen, || Ok(response)).map(Some),
             None => Ok(None),
         }
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         let response = self.response(view, guard, UNLIMITED, limits)?;
         let what = || ApiError::Unexpected { what: format!("{self:?} found more than everything") };
         let response = response.ok_or_else(what)?;
@@ -112,14 +112,14 @@ impl<L: Lookup> LookupQuery<L> {
     fn response(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         limit: ReadLimit,
         limits: &LiveLimits,
     ) -> Result<Option<QueryResponse>, ApiError> {
         let mut page = ResponseWriter {
             out: Vec::new(),
             limit,
-            filtered_bytes: 0,
+            filtered_out_bytes: 0,
             regex_budget: RegexTimeBudget::new(limit.regex_time),
         };
         match self.lookup.write(view, guard, &mut page) {
@@ -139,7 +139,7 @@ pub(crate) struct ResponseWriter {
     out: Vec<u8>,
     limit: ReadLimit,
     /// Bytes of JSON that a filter has rejected.
-    filtered_bytes: usize,
+    filtered_out_bytes: usize,
     regex_budget: RegexTimeBudget,
 }
 
@@ -187,9 +187,9 @@ impl ResponseWriter {
         let element = self.out.len();
         write(&mut self.out);
         if let Some(filter) = filter
-            && !self.tail_passes_filter(filter, element)?
+            && !self.last_element_passes_filter(filter, element)?
         {
-            self.filtered_bytes += self.out.len() - start;
+            self.filtered_out_bytes += self.out.len() - start;
             self.out.truncate(start);
         }
         self.check_size()
@@ -210,14 +210,14 @@ impl ResponseWriter {
     ) -> Result<bool, LookupError> {
         let start = self.out.len();
         write(&mut self.out);
-        let is_accepted = self.tail_passes_filter(filter, start)?;
-        self.filtered_bytes += self.out.len() - start;
+        let is_accepted = self.last_element_passes_filter(filter, start)?;
+        self.filtered_out_bytes += self.out.len() - start;
         self.out.truncate(start);
         self.check_size().map(|()| is_accepted)
     }
 
     /// Evaluates the filter on the element that begins at `start`, unless the element already exceeds the limit.
-    fn tail_passes_filter(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
+    fn last_element_passes_filter(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
         self.check_size()?;
         filter.accepts(&self.out[start..], &mut self.regex_budget).map_err(|error| {
             if self.limit.regex_time < MATCH_TIME_MAX {
@@ -229,7 +229,11 @@ impl ResponseWriter {
     }
 
     fn check_size(&self) -> Result<(), LookupError> {
-        if self.out.len() + self.filtered_bytes > self.limit.bytes { Err(LookupError::LimitExceeded) } else { Ok(()) }
+        if self.out.len() + self.filtered_out_bytes > self.limit.bytes {
+            Err(LookupError::LimitExceeded)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -252,20 +256,20 @@ mod tests {
             Ok(Index::new(9))
         }
 
-        fn write(&self, _: &View, _: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+        fn write(&self, _: &View, _: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
             page.check_row_count(self.0)
         }
     }
 
     #[test]
-    fn a_woken_query_reads_only_few_rows_inline() {
+    fn a_woken_query_is_read_inline_only_if_it_has_few_rows() {
         let dir = tempfile::tempdir().unwrap();
         let scratch = ScratchState::create(dir.path()).unwrap();
         let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::unlimited()));
         for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
             let query = LookupQuery { lookup: RowCountLookup(rows), pretty: false };
             assert_eq!(
-                query.read_inline(&view, &Guard::ALLOW_ALL, seen, &limits).unwrap().is_some(),
+                query.read_inline(&view, &AclGuard::ALLOW_ALL, seen, &limits).unwrap().is_some(),
                 is_read_at_once,
                 "{rows} {seen}"
             );

@@ -2,9 +2,9 @@
 
 pub(crate) mod body;
 pub(crate) mod checks;
+pub(crate) mod host_protection;
 pub(crate) mod json;
 pub(crate) mod lookup;
-pub(crate) mod member;
 pub(crate) mod own_node;
 pub(crate) mod owner;
 pub(crate) mod permissions;
@@ -21,7 +21,7 @@ use crate::http::route::{
 };
 use lookup::LookupQuery;
 use query::{CatalogLookup, LookupKind};
-use selection::{CACHED, FILTER, NEAR, NODE_META, Selection, TAG};
+use selection::{CACHED, CatalogSelector, FILTER, NEAR, NODE_META, TAG};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -29,7 +29,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[SERVICE_NAME, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
         .handler(Handler::StateQuery(service_query)),
     RouteBuilder::catalog_read("/v1/catalog/services", "List the names of all services with their tags")
-        .params(&[NODE_META, FILTER_OF_SERVICES, DC, PRETTY])
+        .params(&[NODE_META, INSTANCE_FILTER, DC, PRETTY])
         .handler(Handler::StateQuery(services_query)),
     RouteBuilder::catalog_read("/v1/catalog/nodes", "List all hosts")
         .params(&[NODE_META, NEAR, FILTER, DC, PRETTY])
@@ -52,7 +52,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 /// As in Consul, the filter is applied to instances, because only they have fields.
-const FILTER_OF_SERVICES: Param = Param::new(
+const INSTANCE_FILTER: Param = Param::new(
     "filter",
     "Only services with an instance that satisfies this expression, with the tags of such instances.",
 );
@@ -102,7 +102,7 @@ pub(crate) fn catalog_query(
     let filter = Filter::from_request(request, fields)?;
     let lookup = CatalogLookup {
         kind,
-        selection: Selection::from_request(request),
+        selection: CatalogSelector::from_request(request),
         filter,
         datacenter: request.datacenter.into(),
     };

@@ -26,7 +26,7 @@ pub(crate) struct OwnerPreservingTxn<'o> {
     /// The number of conditions. Each writes a stored row unchanged, if it still has its index.
     condition_count: usize,
     /// The positions of the operations that fail if their row was created meanwhile.
-    creation_positions: Vec<usize>,
+    create_op_positions: Vec<usize>,
 }
 
 impl ReplacedRows {
@@ -73,7 +73,7 @@ impl ReplacedRows {
         let mut ops = wanted.to_vec();
         // They come first, because an operation may change the rows of later ones: checks contain the tags of their service.
         let mut conditions = Vec::new();
-        let mut creation_positions = Vec::new();
+        let mut create_op_positions = Vec::new();
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
             let (TxnOp::Catalog(op), Some(host)) = (op, host) else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
@@ -89,7 +89,7 @@ impl ReplacedRows {
                         .any(|earlier| earlier.verb != CatalogVerb::Get && is_same_row(&earlier.row, &op.row)) =>
                 {
                     op.verb = CatalogVerb::Cas(0);
-                    creation_positions.push(at);
+                    create_op_positions.push(at);
                 }
                 None => {}
             }
@@ -97,17 +97,17 @@ impl ReplacedRows {
         Ok(OwnerPreservingTxn {
             condition_count: conditions.len(),
             ops: [conditions, ops].concat(),
-            creation_positions,
+            create_op_positions,
         })
     }
 }
 
 impl OwnerPreservingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
-    pub(crate) fn client_response(&self, response: TxnOutcome) -> Option<TxnOutcome> {
+    pub(crate) fn outcome_of_client_ops(&self, response: TxnOutcome) -> Option<TxnOutcome> {
         let of_client = |TxnFailure { op_index, what }| {
             let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
-            let was_created = self.creation_positions.contains(&at) && what.ends_with(STALE_INDEX_SUFFIX);
+            let was_created = self.create_op_positions.contains(&at) && what.ends_with(STALE_INDEX_SUFFIX);
             (!was_created).then_some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
         };
         match response {
@@ -225,7 +225,7 @@ mod tests {
             let replaced = ReplacedRows::from_view(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
             self.write(meanwhile).unwrap();
             let txn = replaced.owner_preserving_txn(ops).unwrap();
-            txn.client_response(self.write(&txn.ops))
+            txn.outcome_of_client_ops(self.write(&txn.ops))
         }
 
         /// Returns the owner of the service, and the owner and the job of the check.
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_keeps_owner_and_job_and_returns_only_the_results_of_the_client() {
+    fn a_catalog_write_preserves_owner_and_job_and_returns_results_only_for_client_operations() {
         let mut state = TestState::new();
         state.write(&host_ops("job")).unwrap();
         let twice = [client_ops(), client_ops()].concat();
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_repeated_if_the_host_creates_or_changes_the_row_meanwhile() {
+    fn a_catalog_write_is_retried_if_the_host_concurrently_creates_or_changes_the_row() {
         let mut state = TestState::new();
         for job in ["created", "changed"] {
             assert!(state.write_as_client(&client_ops(), &host_ops(job)).is_none(), "{job}");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn new_rows_and_rows_that_the_transaction_deletes_first_belong_to_the_client() {
+    fn rows_that_a_client_creates_or_recreates_have_the_catalog_as_their_origin() {
         let mut state = TestState::new();
         let of_catalog = (RegistrationOrigin::Catalog, RegistrationOrigin::Catalog, String::new());
         state.write_as_client(&[client_ops(), client_ops()].concat(), &[]).unwrap().unwrap();

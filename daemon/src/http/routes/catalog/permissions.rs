@@ -1,7 +1,7 @@
 //! The permissions that a client needs to change hosts, services and checks.
 
-use super::member;
-use crate::acl::Guard;
+use super::host_protection;
+use crate::acl::AclGuard;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
@@ -43,34 +43,34 @@ impl RegisteredRows for HostRows {
     }
 }
 
-fn authorize_node(guard: &Guard, name: &str) -> Result<(), ApiError> {
+fn authorize_node(guard: &AclGuard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Node, name.as_bytes(), Level::Write)?)
 }
 
 /// Checks the permission to register a host with the id of another one. The new host replaces the other, and everything on the other is
 /// removed, so the client needs the permission to both names.
-pub(crate) fn authorize_identity(guard: &Guard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
-    if keeps_identity(view, node)? {
+pub(crate) fn authorize_node_id_takeover(guard: &AclGuard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
+    if keeps_node_id(view, node)? {
         return Ok(());
     }
     view.node_with_id(node.id)?.map_or(Ok(()), |other| authorize_node(guard, other.value.name))
 }
 
 /// Returns whether a registration leaves the identity of a host unchanged.
-fn keeps_identity(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
+fn keeps_node_id(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
     let is_same = |known: &Node<'_>| known.id.eq_ignore_ascii_case(node.id);
     Ok(node.id.is_empty() || view.node(node.name)?.is_some_and(|known| is_same(&known.value)))
 }
 
 /// Checks the hosts that get a new identity, also while access control is off. Reads a state with every acknowledged change, because this
 /// node may not know yet which host has the id. Returns the hosts that are refused, each with its error.
-pub(crate) async fn check_new_identities<'n>(
+pub(crate) async fn refused_node_id_changes<'n>(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     nodes: &[&'n Node<'n>],
 ) -> Result<Vec<(&'n Node<'n>, ApiError)>, ApiError> {
     let is_new = |view: &View| {
-        let known: Result<Vec<bool>, ApiError> = nodes.iter().map(|node| keeps_identity(view, node)).collect();
+        let known: Result<Vec<bool>, ApiError> = nodes.iter().map(|node| keeps_node_id(view, node)).collect();
         known.map(|known| known.contains(&false))
     };
     if nodes.is_empty() || !is_new(&context.cluster.consensus.state().view()?)? {
@@ -80,17 +80,17 @@ pub(crate) async fn check_new_identities<'n>(
     let guard = context.cluster.acl.guard_for(request.caller, &view)?;
     let judge = |node: &Node<'_>| {
         authorize_node(&guard, node.name)?;
-        if !keeps_identity(&view, node)? {
-            member::refuse_identity_takeover(context, &view, node)?;
+        if !keeps_node_id(&view, node)? {
+            host_protection::refuse_identity_takeover(context, &view, node)?;
         }
-        authorize_identity(&guard, &view, node)
+        authorize_node_id_takeover(&guard, &view, node)
     };
     Ok(nodes.iter().filter_map(|node| judge(node).err().map(|error| (*node, error))).collect())
 }
 
 /// Checks the permission to write a service under this name, and under the name that it had before.
 pub(crate) fn authorize_service(
-    guard: &Guard,
+    guard: &AclGuard,
     rows: &impl RegisteredRows,
     node: &str,
     id: &str,
@@ -105,7 +105,7 @@ pub(crate) fn authorize_service(
 
 /// Checks the permission for the service with this id, or to the host if the id is empty.
 fn authorize_service_or_host(
-    guard: &Guard,
+    guard: &AclGuard,
     rows: &impl RegisteredRows,
     node: &str,
     service_id: &str,
@@ -124,7 +124,7 @@ fn authorize_service_or_host(
 
 /// Checks the permission to change the check with this id, if it exists.
 pub(crate) fn authorize_existing_check(
-    guard: &Guard,
+    guard: &AclGuard,
     rows: &impl RegisteredRows,
     node: &str,
     id: &str,
@@ -137,7 +137,7 @@ pub(crate) fn authorize_existing_check(
 
 /// Checks the permission to write a check, which may have belonged to another service before.
 pub(crate) fn authorize_check(
-    guard: &Guard,
+    guard: &AclGuard,
     rows: &impl RegisteredRows,
     node: &str,
     (id, service_id): (&str, &str),
@@ -146,18 +146,18 @@ pub(crate) fn authorize_check(
     authorize_existing_check(guard, rows, node, id)
 }
 
-fn has_only_host(wanted: &Registration<'_>) -> bool {
+fn registers_only_host(wanted: &Registration<'_>) -> bool {
     wanted.service.is_none() && wanted.checks.is_empty()
 }
 
 /// Returns whether a registration only repeats a stored host. It needs no permission then, as in Consul, and must not enter the log.
 pub(super) fn only_repeats_stored_host(view: &View, wanted: &Registration<'_>) -> Result<bool, StateError> {
-    Ok(has_only_host(wanted)
+    Ok(registers_only_host(wanted)
         && view.node(wanted.node.name)?.is_some_and(|known| wanted.skip_node_update || known.value == wanted.node))
 }
 
 /// Checks the permissions for a registration. A service or a check on a host that stays unchanged needs no permission for the host.
-pub(super) fn authorize_register(guard: &Guard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
+pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
     let node = &wanted.node;
     let is_same = |known: &Node<'_>| {
         let Node { name: _, id, address, tagged_addresses, meta } = known;
@@ -165,11 +165,11 @@ pub(super) fn authorize_register(guard: &Guard, view: &View, wanted: &Registrati
     };
     let known = view.node(node.name)?;
     let is_there = known.is_some();
-    if has_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
+    if registers_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
         authorize_node(guard, node.name)?;
     }
     if !(wanted.skip_node_update && is_there) {
-        authorize_identity(guard, view, node)?;
+        authorize_node_id_takeover(guard, view, node)?;
     }
     if let Some(service) = &wanted.service {
         authorize_service(guard, view, node.name, service.id, service.name)?;
@@ -187,7 +187,7 @@ pub(super) fn authorize_register(guard: &Guard, view: &View, wanted: &Registrati
 
 /// Checks the permissions for a deregistration. The permission to write a host includes removing everything on it. Other clients may remove
 /// their services and the checks of these.
-pub(super) fn authorize_deregister(guard: &Guard, view: &View, gone: &Deregistration<'_>) -> Result<(), ApiError> {
+pub(super) fn authorize_deregister(guard: &AclGuard, view: &View, gone: &Deregistration<'_>) -> Result<(), ApiError> {
     let Deregistration { node, service_id, check_id } = *gone;
     if guard.allows(Resource::Node, node.as_bytes(), Level::Write) {
         return Ok(());

@@ -3,8 +3,8 @@
 use super::checks::{for_each_with_checks, sorted_instances, write_with_checks};
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
-use super::selection::Selection;
-use crate::acl::Guard;
+use super::selection::CatalogSelector;
+use crate::acl::AclGuard;
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
 use crate::watch::Topic;
@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CatalogLookup {
     pub(crate) kind: LookupKind,
-    pub(crate) selection: Selection,
+    pub(crate) selection: CatalogSelector,
     pub(crate) filter: Option<Filter>,
     pub(crate) datacenter: Box<str>,
 }
@@ -121,7 +121,7 @@ impl Lookup for CatalogLookup {
         self.filter.is_none() && self.selection.near.is_none()
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
             LookupKind::Nodes => self.write_nodes(view, guard, page),
             LookupKind::Services => self.write_services(view, guard, page),
@@ -149,7 +149,7 @@ impl CatalogLookup {
         self.selection.depends_on_hosts() || self.filter.is_some()
     }
 
-    fn write_nodes(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write_nodes(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.node_count()?)?;
         page.write_literal("[");
         let is_shown = |node: &Node<'_>| self.selection.matches_node(node) && guard.may_see_node(node.name);
@@ -164,7 +164,7 @@ impl CatalogLookup {
         Ok(())
     }
 
-    fn write_services(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write_services(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.total_instance_count()?)?;
         let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
         let mut host: Option<(&str, bool)> = None;
@@ -211,7 +211,7 @@ impl CatalogLookup {
         &self,
         name: &str,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
@@ -226,7 +226,7 @@ impl CatalogLookup {
     }
 
     /// Writes checks, or instances with their checks.
-    fn write_health(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write_health(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
             LookupKind::ServiceHealth { name, only_passing } => {
                 for_each_with_checks(
@@ -287,7 +287,7 @@ impl CatalogLookup {
     fn write_checks(
         &self,
         checks: &[Row<Check<'_>>],
-        guard: &Guard,
+        guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
@@ -311,7 +311,7 @@ impl CatalogLookup {
         (name, unknown): (&str, &str),
         around: [&str; 2],
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         let node = match view.node(name)? {

@@ -2,8 +2,8 @@
 
 use super::body::{CheckBody, NodeBody, ServiceBody};
 use super::owner::ReplacedRows;
-use super::{member, permissions};
-use crate::acl::Guard;
+use super::{host_protection, permissions};
+use crate::acl::AclGuard;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -14,25 +14,25 @@ use konsul_state::{
 };
 
 /// How often a registration is tried if the host changes the same rows at the same time.
-const TRIES_MAX: u32 = 20;
+const CONFLICT_TRIES_MAX: u32 = 20;
 
 pub(super) async fn register(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
     let mut request: RegisterBody = object::parse_body(&text)?;
     check_datacenter(request.node.datacenter.as_bytes(), api_request.datacenter)?;
     if let Some(why) = request.validation_error() {
-        return Err(ApiError::refused_500(why));
+        return Err(ApiError::refused_with_500(why));
     }
-    member::keep_address(context, &mut request.node)?;
+    host_protection::keep_cluster_host_address(context, &mut request.node)?;
     request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
     let registration = request.registration();
     for check in &registration.checks {
-        member::refuse_serf_check_change(context, registration.node.name, check.id).await?;
+        host_protection::refuse_serf_check_change(context, registration.node.name, check.id).await?;
     }
     let is_kept = registration.skip_node_update
         && context.cluster.consensus.state().view()?.node(registration.node.name)?.is_some();
     if !is_kept {
-        let wrong = permissions::check_new_identities(context, api_request, &[&registration.node]).await?;
+        let wrong = permissions::refused_node_id_changes(context, api_request, &[&registration.node]).await?;
         wrong.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))?;
     }
     propose_registration(context, api_request, &registration, is_kept).await?;
@@ -48,22 +48,22 @@ async fn propose_registration(
     keeps_node: bool,
 ) -> Result<(), ApiError> {
     if let Some(why) = wanted.invalid_reason() {
-        return Err(ApiError::refused_500(why));
+        return Err(ApiError::refused_with_500(why));
     }
     let is_change = |view: &View| Ok(!permissions::only_repeats_stored_host(view, wanted)?);
     if !context.target_exists(request, is_change).await? {
         return Ok(());
     }
-    let allows = |guard: &Guard, view: &View| permissions::authorize_register(guard, view, wanted);
+    let allows = |guard: &AclGuard, view: &View| permissions::authorize_register(guard, view, wanted);
     let changes = context.client_proposer(request);
     let ops = to_txn_ops(wanted, keeps_node);
-    for _ in 0..TRIES_MAX {
+    for _ in 0..CONFLICT_TRIES_MAX {
         let replaced = ReplacedRows::read(context, &ops).await?;
         if replaced.is_empty() {
             return changes.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
         }
         let txn = replaced.owner_preserving_txn(&ops)?;
-        if let Some(response) = txn.client_response(changes.propose(&txn.ops, allows).await?.outcome) {
+        if let Some(response) = txn.outcome_of_client_ops(changes.propose(&txn.ops, allows).await?.outcome) {
             return response.map(drop).map_err(first_failure_error);
         }
     }
@@ -82,7 +82,7 @@ fn to_txn_ops<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>>
 /// Returns the first failure of a transaction with the text that a registration has for it.
 fn first_failure_error(failures: Vec<TxnFailure>) -> ApiError {
     let what = failures.into_iter().next().map(|failure| failure.what).unwrap_or_default();
-    ApiError::refused_500(if what.starts_with("Missing service") {
+    ApiError::refused_with_500(if what.starts_with("Missing service") {
         format!("failed inserting check: {what}")
     } else {
         what
@@ -94,16 +94,16 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
     let request: DeregisterBody = object::parse_body(&text)?;
     check_datacenter(request.datacenter.as_bytes(), api_request.datacenter)?;
     if request.node.is_empty() {
-        return Err(ApiError::refused_500("Must provide node"));
+        return Err(ApiError::refused_with_500("Must provide node"));
     }
     let DeregisterBody { node, service_id, check_id, .. } = &request;
     if service_id.is_empty() && check_id.is_empty() {
-        member::refuse_host_removal(context, node).await?;
+        host_protection::refuse_host_removal(context, node).await?;
     } else if service_id.is_empty() {
-        member::refuse_serf_check_change(context, node, check_id).await?;
+        host_protection::refuse_serf_check_change(context, node, check_id).await?;
     }
     let gone = Deregistration { node, service_id, check_id };
-    let allows = |guard: &Guard, view: &View| permissions::authorize_deregister(guard, view, &gone);
+    let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);
     context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
@@ -122,7 +122,7 @@ impl Object<'_> for RegisterBody {
     const GO_NAME: &'static str = "RegisterRequest";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        self.node.registration_fields(list);
+        self.node.visit_registration_fields(list);
         list.field("SkipNodeUpdate", &mut self.skip_node_update, "Do not change a host that exists.");
         list.field("Service", &mut self.service, "A service of the host.");
         list.field("Check", &mut self.check, "A check of the host or of one of its services.");
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_incomplete_registration_is_refused_with_the_text_of_consul() {
+    fn an_incomplete_registration_is_refused_with_consuls_error_message() {
         let table = [
             (r#"{"Node":"x"}"#, Some("Must provide address if SkipNodeUpdate is not set")),
             (r#"{"Address":"1.2.3.4"}"#, Some("Must provide node")),

@@ -19,7 +19,7 @@ pub(crate) const CACHED: Param =
 
 /// The tags and metadata that a service and its host must have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Selection {
+pub(crate) struct CatalogSelector {
     tags: Vec<String>,
     node_meta: Vec<(String, String)>,
     /// The order that the client requests; `None`: by host name.
@@ -31,14 +31,14 @@ pub(crate) fn client_location(request: &ApiRequest<'_>) -> ClientLocation {
     ClientLocation { agent_name: request.node_name.into(), ip: request.client.address() }
 }
 
-impl Selection {
-    pub(crate) fn from_request(request: &ApiRequest<'_>) -> Selection {
+impl CatalogSelector {
+    pub(crate) fn from_request(request: &ApiRequest<'_>) -> CatalogSelector {
         let meta = |text: String| match text.split_once(':') {
             Some((name, value)) => (name.to_owned(), value.to_owned()),
             None => (text, String::new()),
         };
         let near = request.query.all_texts("near").next().filter(|near| !near.is_empty());
-        Selection {
+        CatalogSelector {
             tags: request.query.all_texts("tag").collect(),
             node_meta: request.query.all_texts("node-meta").map(meta).collect(),
             near: near.map(|near| Near::parse(&near, &client_location(request))),
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn an_instance_must_match_all_tags_and_metadata() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        let choice = Selection {
+        let choice = CatalogSelector {
             tags: texts(&["V1", "primary"]),
             node_meta: vec![("env".to_owned(), "prod".to_owned())],
             near: None,
@@ -82,7 +82,8 @@ mod tests {
             choice.matches_service(&service(&["primary", "v1", "x"])) && !choice.matches_service(&service(&["v1"]))
         );
         assert!(
-            !choice.matches_service(&Service::default()) && Selection::default().matches_service(&Service::default())
+            !choice.matches_service(&Service::default())
+                && CatalogSelector::default().matches_service(&Service::default())
         );
         let node = |value| Node { meta: Some(vec![("a", "b"), ("env", value)]), ..Node::default() };
         assert!(

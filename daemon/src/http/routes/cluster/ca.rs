@@ -1,6 +1,6 @@
 //! `/v1/cluster/ca`: shows and replaces the cluster's own certificate authority. Errors are JSON with accurate status codes.
 
-use crate::cluster::ca::{Generation, RotationStage};
+use crate::cluster::ca::{CaGeneration, RotationStage};
 use crate::cluster::identity::{ClusterCa, ClusterCaError, TrustState, encode_pem};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -13,9 +13,9 @@ use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/ca", "Read the cluster's own certificate authority")
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/ca", "Read the cluster's own certificate authority")
         .handler(Handler::OnMember(|context, request, _| Box::pin(status(context, request)))),
-    RouteBuilder::cluster_write(
+    RouteBuilder::cluster_api_write(
         Method::Post,
         "/v1/cluster/ca/rotate",
         "Start to replace the cluster's own certificate authority",
@@ -46,8 +46,8 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     Ok(request.respond_json(&CaStatus { authorities, rotating: !record.is_rotation_idle(), waiting }))
 }
 
-fn describe_ca(generation: &Generation, shown: &TrustState) -> CaInfo {
-    let Generation { number, stage, certificate, sealing_key, .. } = generation;
+fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {
+    let CaGeneration { number, stage, certificate, sealing_key_id, .. } = generation;
     let validity = CertInfo::parse(certificate).map(|facts| facts.validity);
     let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
     CaInfo {
@@ -60,8 +60,8 @@ fn describe_ca(generation: &Generation, shown: &TrustState) -> CaInfo {
         fingerprint: hex(&fingerprint(certificate)),
         not_before: rfc3339(from),
         not_after: rfc3339(until),
-        sealing_key: sealing_key.to_string(),
-        can_sign: shown.sealing_keys.contains(sealing_key),
+        sealing_key: sealing_key_id.to_string(),
+        can_sign: shown.sealing_key_ids.contains(sealing_key_id),
         certificate: encode_pem("CERTIFICATE", certificate),
     }
 }

@@ -7,7 +7,7 @@ use crate::raft::{ComparisonResult, MemberDigest};
 use konsul_api::cluster::{ComparedMember, StateComparisonResponse};
 use konsul_api::time::rfc3339;
 
-pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
     Method::Post,
     "/v1/cluster/compare",
     "Compare the states of all members now; one that deviates from the majority is fenced",

@@ -74,7 +74,7 @@ impl ClusterHealth {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
             let fenced = member.is_fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
             let doubt = fenced.or_else(|| member.progress?.unhealthy_reason());
-            (member.peer.id, rate_member(silent, member.lag_entries, status.last_log_index, doubt))
+            (member.peer.id, assess_member_health(silent, member.lag_entries, status.last_log_index, doubt))
         };
         ClusterHealth { members: status.members.iter().map(one).collect(), is_from_leader: true }
     }
@@ -89,7 +89,7 @@ impl ClusterHealth {
                 0 => "unhealthy: see `konsulctl doctor`".to_owned(),
                 lag => format!("{lag} entries behind"),
             });
-            (server.id, rate_member(Some(silent), Some(lag), end, doubt))
+            (server.id, assess_member_health(Some(silent), Some(lag), end, doubt))
         };
         ClusterHealth { members: report.servers.iter().map(one).collect(), is_from_leader: true }
     }
@@ -118,7 +118,12 @@ impl ClusterHealth {
 
 /// Rates a member by the time since its last response to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
 /// count on it although it answers.
-fn rate_member(silent: Option<Duration>, lag_entries: Option<u64>, end: u64, doubt: Option<String>) -> MemberHealth {
+fn assess_member_health(
+    silent: Option<Duration>,
+    lag_entries: Option<u64>,
+    end: u64,
+    doubt: Option<String>,
+) -> MemberHealth {
     let (state, problem) = match (silent, lag_entries) {
         (None, _) => (MemberState::Down, Some("it has not answered this leader yet".to_owned())),
         (Some(silent), _) if silent > LAST_CONTACT_THRESHOLD => {

@@ -2,7 +2,7 @@
 
 use crate::cluster::audit::{self, event};
 use crate::cluster::ca::{self, CaRecord};
-use crate::cluster::identity::JoinSetupError;
+use crate::cluster::identity::JoinPrerequisitesError;
 use crate::cluster::token::{self, Purpose, Token, TokenId};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
@@ -12,7 +12,7 @@ use crate::http::protocol::headers::value;
 use crate::http::protocol::query;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{
-    Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -32,20 +32,20 @@ use ring::rand::SystemRandom;
 use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster_write(Method::Post, "/v1/cluster/join-token", "Create a join token")
+    RouteBuilder::cluster_api_write(Method::Post, "/v1/cluster/join-token", "Create a join token")
         // A node that joins gets a copy of all data.
         .permission(RequiredPermission::Management)
         .body(RequestBody::optional_json::<JoinTokenRequest>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(create(context, request, body)))),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/join-token", "List the join tokens, without their secrets")
-        .read_params(ReadParams::Consistency)
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/join-token", "List the join tokens, without their secrets")
+        .read_params(ReadParamSupport::Consistency)
         .handler(Handler::OnMember(|context, request, _| Box::pin(list(context, request)))),
-    RouteBuilder::cluster_write(Method::Delete, "/v1/cluster/join-token/{id}", "Revoke a join token")
+    RouteBuilder::cluster_api_write(Method::Delete, "/v1/cluster/join-token/{id}", "Revoke a join token")
         .permission(RequiredPermission::Management)
         .params(&[ID, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(revoke(context, request)))),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/audit", "Read the audit, the oldest row first")
-        .read_params(ReadParams::Consistency)
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/audit", "Read the audit, the oldest row first")
+        .read_params(ReadParamSupport::Consistency)
         .params(&[AUDIT_LIMIT_PARAM, AFTER_AUDIT_ID, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(list_audit_rows(context, request)))),
 ];
@@ -84,7 +84,7 @@ const REQUEST_LIMIT: BodyLimit = BodyLimit {
 
 /// A validated request for a join token.
 #[derive(Debug, PartialEq, Eq)]
-struct NewJoinToken {
+struct JoinTokenOptions {
     /// `None`: until it is revoked.
     ttl: Option<Duration>,
     /// 0: any number.
@@ -92,8 +92,8 @@ struct NewJoinToken {
     role: JoinRole,
 }
 
-impl NewJoinToken {
-    fn parse(body: &[u8]) -> Result<NewJoinToken, ApiError> {
+impl JoinTokenOptions {
+    fn parse(body: &[u8]) -> Result<JoinTokenOptions, ApiError> {
         let request: JoinTokenRequest = object::parse_konsul_body(body).map_err(|why| {
             let example = r#"send {"ttl": "24h", "uses": 1, "role": "voter"}, or nothing"#;
             ApiError::bad_request(format!("token request: {why}; {example}"))
@@ -105,7 +105,7 @@ impl NewJoinToken {
                             it is revoked, for any number of hosts";
                 return Err(ApiError::bad_request(text));
             }
-            return Ok(NewJoinToken { ttl: None, uses_max: 0, role });
+            return Ok(JoinTokenOptions { ttl: None, uses_max: 0, role });
         }
         let (ttl, uses_min) = if role == JoinRole::Agent { (AGENT_TOKEN_TTL, 0) } else { (TOKEN_TTL_DEFAULT, 1) };
         let ttl = request.ttl.as_deref().map_or(Ok(ttl), parse_ttl)?;
@@ -114,7 +114,7 @@ impl NewJoinToken {
             let text = format!("`uses` is {uses_max}; a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes");
             return Err(ApiError::bad_request(text));
         }
-        Ok(NewJoinToken { ttl: Some(ttl), uses_max, role })
+        Ok(JoinTokenOptions { ttl: Some(ttl), uses_max, role })
     }
 }
 
@@ -127,11 +127,11 @@ fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
 }
 
 async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let options = NewJoinToken::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
-    if let Some(setup) = &context.cluster.certificates.join_setup {
+    let options = JoinTokenOptions::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
+    if let Some(setup) = &context.cluster.certificates.join_prerequisites {
         setup.ensure_joinable().await.map_err(|error| match error {
-            JoinSetupError::Stopping => ApiError::stopping(),
-            JoinSetupError::AddressNotCommitted => ApiError::timed_out(error.to_string()),
+            JoinPrerequisitesError::Stopping => ApiError::stopping(),
+            JoinPrerequisitesError::AddressNotCommitted => ApiError::timed_out(error.to_string()),
             error => ApiError::conflict(chain(&error)),
         })?;
     }
@@ -169,7 +169,7 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
     Ok(response)
 }
 
-fn to_api(token: &Token, options: &NewJoinToken, expires_ms: u64) -> JoinTokenResponse {
+fn to_api(token: &Token, options: &JoinTokenOptions, expires_ms: u64) -> JoinTokenResponse {
     JoinTokenResponse {
         token: token.render(),
         id: token.id().to_string(),
@@ -251,7 +251,7 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
     };
     let used_by = |name: &str, from: &str, at_ms: u64| JoinTokenUse {
         name: name.to_owned(),
-        from: address_in_origin(from),
+        from: address_in_audit_origin(from),
         at: rfc3339(at_ms),
     };
     let is_for_any = token.uses_max == JOIN_TOKEN_USES_UNLIMITED;
@@ -270,14 +270,14 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
         uses: (!is_for_any).then_some(token.uses_max),
         used_by: listed.chain(joined).collect(),
         created_at: rfc3339(token.created_ms),
-        created_from: address_in_origin(&token.client_address),
+        created_from: address_in_audit_origin(&token.client_address),
         expires_at: format_expiry(token.expires_ms),
         revoked_at: token.revoked.as_ref().map(|revoked| rfc3339(revoked.at_ms)),
     }
 }
 
 /// Returns the address in an origin, without the node.
-fn address_in_origin(origin: &str) -> String {
+fn address_in_audit_origin(origin: &str) -> String {
     audit::split_origin(origin).0.to_owned()
 }
 
@@ -329,22 +329,22 @@ mod tests {
 
     #[test]
     fn by_default_a_token_admits_one_voter_within_an_hour() {
-        let options = |body: &str| NewJoinToken::parse(body.as_bytes());
-        let usual = NewJoinToken { ttl: Some(TOKEN_TTL_DEFAULT), uses_max: 1, role: JoinRole::Voter };
+        let options = |body: &str| JoinTokenOptions::parse(body.as_bytes());
+        let usual = JoinTokenOptions { ttl: Some(TOKEN_TTL_DEFAULT), uses_max: 1, role: JoinRole::Voter };
         for body in ["", " \n", "{}"] {
             assert_eq!(options(body).unwrap(), usual);
         }
         let other = options(r#"{"ttl":"24h","uses":1000,"role":"learner"}"#).unwrap();
         let ttl = Some(Duration::from_secs(86_400));
-        assert_eq!(other, NewJoinToken { ttl, uses_max: 1000, role: JoinRole::Learner });
+        assert_eq!(other, JoinTokenOptions { ttl, uses_max: 1000, role: JoinRole::Learner });
         for body in [r#"{"role":"agent"}"#, r#"{"role":"agent","uses":0}"#] {
             assert_eq!(
                 options(body).unwrap(),
-                NewJoinToken { ttl: Some(AGENT_TOKEN_TTL), uses_max: 0, role: JoinRole::Agent }
+                JoinTokenOptions { ttl: Some(AGENT_TOKEN_TTL), uses_max: 0, role: JoinRole::Agent }
             );
         }
         let autoscaled = options(r#"{"role":"agent","autoscale":true}"#).unwrap();
-        assert_eq!(autoscaled, NewJoinToken { ttl: None, uses_max: 0, role: JoinRole::Agent });
+        assert_eq!(autoscaled, JoinTokenOptions { ttl: None, uses_max: 0, role: JoinRole::Agent });
         for ttl in ["1m", "60s", "720h", "1h30m"] {
             assert!(options(&format!(r#"{{"ttl":"{ttl}"}}"#)).is_ok(), "{ttl}");
         }
@@ -369,7 +369,7 @@ mod tests {
             ("token", "send {\"ttl\""),
         ];
         for (body, why) in table {
-            let error = NewJoinToken::parse(body.as_bytes()).unwrap_err();
+            let error = JoinTokenOptions::parse(body.as_bytes()).unwrap_err();
             assert_eq!(error.status(), StatusCode::BAD_REQUEST, "{body}");
             assert!(error.to_string().contains(why), "{body}: {error}");
         }

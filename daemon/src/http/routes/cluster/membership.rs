@@ -33,7 +33,7 @@ pub(crate) const ROUTES: &[Route] = &[
 
 const fn route(template: &'static str, summary: &'static str) -> RouteBuilder {
     let body = RequestBody::optional_json::<api::MembershipRequest>();
-    RouteBuilder::cluster(Method::Post, template, summary).body(body)
+    RouteBuilder::cluster_api(Method::Post, template, summary).body(body)
 }
 
 impl Object<'_> for api::MembershipRequest {

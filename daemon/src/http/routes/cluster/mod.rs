@@ -4,7 +4,7 @@ mod condition;
 
 pub(crate) mod ca;
 pub(crate) mod compare;
-pub(crate) mod entry;
+pub(crate) mod init_or_join;
 pub(crate) mod join_token;
 pub(crate) mod membership;
 pub(crate) mod sessions;
@@ -16,7 +16,7 @@ use crate::http::config::{ListenSocket, WaitingNode};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::route::{Handler, Method, ReadParams, RequestBody, Route, RouteBuilder, ready_future};
+use crate::http::route::{Handler, Method, ReadParamSupport, RequestBody, Route, RouteBuilder, ready_future};
 use crate::raft;
 use crate::telemetry::chain;
 use condition::ClusterHealth;
@@ -33,18 +33,17 @@ use konsul_state::{CheckStatus, Index, SERF_HEALTH, StateError, View};
 use std::collections::BTreeSet;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/status", "Read the cluster's status as this node sees it").handler(
-        Handler::OnAnyNode {
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/status", "Read the cluster's status as this node sees it")
+        .handler(Handler::OnAnyNode {
             on_member: |context, request, _| Box::pin(status(context, request)),
             before_join: |waiting, request, _| ready_future(Ok(request.respond_json(&status_without_cluster(waiting)))),
-        },
-    ),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/leader", "Read the leader")
+        }),
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/leader", "Read the leader")
         .handler(Handler::OnMember(|context, request, _| ready_future(read_leader(context, request)))),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/peers", "List the members")
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/peers", "List the members")
         .handler(Handler::OnMember(|context, request, _| Box::pin(list_peers(context, request)))),
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/digest", "Compute a hash of the replicated state")
-        .read_params(ReadParams::WaitForIndex)
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/digest", "Compute a hash of the replicated state")
+        .read_params(ReadParamSupport::WaitForIndex)
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_digest(context, request)))),
     snapshot_route(Method::Put),
     snapshot_route(Method::Post),
@@ -54,13 +53,13 @@ pub(crate) const ROUTES: &[Route] = &[
 
 const fn snapshot_route(method: Method) -> Route {
     let summary = "Build a snapshot of this node's state for itself, so that its log can be purged";
-    RouteBuilder::cluster(method, "/v1/cluster/snapshot", summary)
+    RouteBuilder::cluster_api(method, "/v1/cluster/snapshot", summary)
         .handler(Handler::OnMember(|context, request, _| Box::pin(trigger_snapshot(context, request))))
 }
 
 const fn transfer_route(method: Method) -> Route {
     let summary = "Transfer leadership to a named node, or to the best one";
-    RouteBuilder::cluster(method, "/v1/cluster/transfer-leadership", summary)
+    RouteBuilder::cluster_api(method, "/v1/cluster/transfer-leadership", summary)
         .body(RequestBody::optional_json::<LeaderTransferRequest>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(transfer_leader(context, request, body))))
 }
@@ -135,7 +134,7 @@ async fn transfer_leader(context: &MemberContext, api_request: &ApiRequest<'_>, 
 
 /// The status of a node that is in no cluster yet.
 fn status_without_cluster(waiting: &WaitingNode) -> ClusterStatus {
-    let doing = waiting.entry_handle.activity();
+    let doing = waiting.init_or_join.activity();
     let node = NodeStatus {
         name: waiting.host.node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -326,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_members_change_each_set_of_voters_counts() {
+    fn failure_tolerance_considers_both_voter_sets_during_a_membership_change() {
         let members: Vec<_> = (1..=3).map(|id| member(id, true, Some(0), 0)).collect();
         let mut status = leader_status(members);
         status.voter_sets = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])];
@@ -373,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_repeats_the_report_of_the_leader() {
+    fn a_follower_returns_the_health_report_of_the_leader() {
         let reported = |second: ServerReport, third: ServerReport| {
             let servers = vec![server(1, 0, 5_000, true), second, third];
             let report = Report { term: 3, servers, notes: Vec::new() };

@@ -2,7 +2,7 @@
 
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, Route, RouteBuilder};
 use crate::http::routes::session::id;
 use konsul_api::session::{HeldLock, SessionPage, SessionStatus};
 use konsul_api::time::millis;
@@ -10,12 +10,12 @@ use konsul_api::time::rfc3339;
 use konsul_state::{Session, StateError, View};
 use std::time::Duration;
 
-pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
     Method::Get,
     "/v1/cluster/sessions",
     "List sessions, when they expire, and the keys that they hold",
 )
-.read_params(ReadParams::Consistency)
+.read_params(ReadParamSupport::Consistency)
 .params(&[ID, AFTER_SESSION, NODE, PRETTY])
 .handler(Handler::OnMember(|context, request, _| Box::pin(list(context, request))))];
 
@@ -24,7 +24,7 @@ const AFTER_SESSION: Param = Param::new("after", "Only sessions after this UUID,
 const NODE: Param = Param::new("node", "Only sessions of this host.");
 
 /// Replaces the name of a key that the client may not read.
-const KEY_PLACEHOLDER: &str = "<hidden>";
+const HIDDEN_KEY_PLACEHOLDER: &str = "<hidden>";
 
 const SESSIONS_PER_PAGE_MAX: usize = 1_000;
 /// The most locks that are listed per session.
@@ -49,7 +49,7 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
     locks
         .filter(|lock| !guard.may_see_key(lock.key.as_bytes()))
-        .for_each(|lock| KEY_PLACEHOLDER.clone_into(&mut lock.key));
+        .for_each(|lock| HIDDEN_KEY_PLACEHOLDER.clone_into(&mut lock.key));
     // Without a leader, no session expires and none is renewed.
     if context.leader_contact().is_leader_known {
         let ids: Vec<[u8; 16]> =

@@ -3,7 +3,7 @@
 
 use crate::cluster::audit::event;
 use crate::cluster::clock_skew;
-use crate::cluster::restart_permit::{self, RestartLockError};
+use crate::cluster::restart_lock::{self, RestartLockError};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -16,19 +16,19 @@ use konsul_state::version_features;
 use std::collections::BTreeMap;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(
+    RouteBuilder::cluster_api(
         Method::Get,
         "/v1/cluster/upgrade",
         "Read the version of every member, and whether an upgrade is complete",
     )
     .handler(Handler::OnMember(|context, request, _| Box::pin(status(context, request)))),
-    RouteBuilder::cluster_write(
+    RouteBuilder::cluster_api_write(
         Method::Post,
         "/v1/cluster/upgrade",
         "Raise the cluster version to the newest that all members support",
     )
     .handler(Handler::OnMember(|context, request, _| Box::pin(finalize(context, request)))),
-    RouteBuilder::cluster(Method::Post, "/v1/cluster/restart-turn", "Take the restart lock")
+    RouteBuilder::cluster_api(Method::Post, "/v1/cluster/restart-turn", "Take the restart lock")
         .handler(Handler::OnMember(|context, request, _| Box::pin(take_restart_lock(context, request)))),
 ];
 
@@ -89,7 +89,7 @@ async fn finalize(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResul
 /// Reserves the restart for this node, so that no other node restarts at the same time.
 async fn take_restart_lock(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let now_ms = context.host.clock.wall().as_millis();
-    let turn = restart_permit::acquire(&context.cluster.consensus, now_ms).await?;
+    let turn = restart_lock::acquire(&context.cluster.consensus, now_ms).await?;
     Ok(request.respond_json(&RestartPermit { node: turn.name, until: rfc3339(turn.expires_at_ms) }))
 }
 

@@ -49,14 +49,14 @@ pub(super) async fn client_response(
     secret: Option<String>,
 ) -> ApiResult {
     let (tenant, id) = tenant_and_client_in_path(request)?;
-    let client = context.cluster.issuer.records().client(tenant, id).await.map_err(api_error)?;
+    let client = context.cluster.issuer.tenant_store().client(tenant, id).await.map_err(api_error)?;
     let mut response = request.respond_json(&Shown { secret, ..to_api(id, &client) });
     headers::forbid_caching(response.headers_mut());
     Ok(response)
 }
 
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let clients = context.cluster.issuer.records().clients(name(request)?).await.map_err(api_error)?;
+    let clients = context.cluster.issuer.tenant_store().clients(name(request)?).await.map_err(api_error)?;
     Ok(request.respond_json(&clients.iter().map(|(id, client)| to_api(id, client)).collect::<Vec<_>>()))
 }
 

@@ -1,12 +1,12 @@
 //! Creates, changes and deletes tenants.
 
 use super::{api_error, apply_and_audit, name, parse_body};
-use crate::cluster::identity::JoinSetupError;
+use crate::cluster::identity::JoinPrerequisitesError;
 use crate::go_format::duration;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::issuer::{Key, KeySet, NewTenant, RotationReason, Stage, Tenant};
+use crate::issuer::{KeySet, NewTenant, RotationReason, SigningKeyStage, StoredSigningKey, Tenant};
 use crate::telemetry::chain;
 use hyper::Uri;
 use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant as Shown, TenantKey, TenantRequest};
@@ -14,12 +14,12 @@ use konsul_api::time::rfc3339;
 use std::time::Duration;
 
 fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
-    let key = |key: &Key| TenantKey {
+    let key = |key: &StoredSigningKey| TenantKey {
         id: key.id(),
         stage: match key.stage {
-            Stage::Next => KeyStage::Next,
-            Stage::Active => KeyStage::Active,
-            Stage::Retired => KeyStage::Retired,
+            SigningKeyStage::Next => KeyStage::Next,
+            SigningKeyStage::Active => KeyStage::Active,
+            SigningKeyStage::Retired => KeyStage::Retired,
         },
         since: rfc3339(key.stage_since_ms),
     };
@@ -33,12 +33,13 @@ fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
 }
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let (tenant, keys) = context.cluster.issuer.records().tenant_with_keys(name(request)?).await.map_err(api_error)?;
+    let (tenant, keys) =
+        context.cluster.issuer.tenant_store().tenant_with_keys(name(request)?).await.map_err(api_error)?;
     Ok(request.respond_json(&to_api(&tenant, &keys)))
 }
 
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let all = context.cluster.issuer.records().tenants_with_keys().await.map_err(api_error)?;
+    let all = context.cluster.issuer.tenant_store().tenants_with_keys().await.map_err(api_error)?;
     Ok(request.respond_json(&all.iter().map(|(tenant, keys)| to_api(tenant, keys)).collect::<Vec<_>>()))
 }
 
@@ -68,9 +69,9 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, up
     })?;
     let token_lifetime = parse_lifetime(token_ttl.as_deref())?;
     // A single node that was started for a trial gets its certificate authority now.
-    if let Some(setup) = &context.cluster.certificates.join_setup {
+    if let Some(setup) = &context.cluster.certificates.join_prerequisites {
         setup.ensure_ca().await.map_err(|error| match error {
-            JoinSetupError::Stopping => ApiError::stopping(),
+            JoinPrerequisitesError::Stopping => ApiError::stopping(),
             error => ApiError::conflict(chain(&error)),
         })?;
     }
@@ -83,7 +84,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, up
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let TenantRequest { issuer, token_ttl } = parse_body(upload).await?;
     let name = name(request)?;
-    let (before, _) = context.cluster.issuer.records().tenant_with_keys(name).await.map_err(api_error)?;
+    let (before, _) = context.cluster.issuer.tenant_store().tenant_with_keys(name).await.map_err(api_error)?;
     if issuer.is_some_and(|issuer| issuer.trim_end_matches('/') != before.issuer_url) {
         let text = format!(
             "the issuer of {name:?} stays {}, because verifiers trust this address; create another tenant",
@@ -108,7 +109,7 @@ pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) ->
 pub(super) async fn rotate_keys(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let KeyRotationRequest { compromised } = parse_body(upload).await?;
     let name = name(request)?;
-    drop(context.cluster.issuer.records().tenant_with_keys(name).await.map_err(api_error)?);
+    drop(context.cluster.issuer.tenant_store().tenant_with_keys(name).await.map_err(api_error)?);
     let (how, what) = match compromised {
         true => (RotationReason::Compromised, "all signing keys replaced"),
         false => (RotationReason::Regular, "signing keys rotated"),

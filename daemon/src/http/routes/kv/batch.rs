@@ -1,6 +1,6 @@
 //! `/v1/batch`: many key/value writes in one log entry.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::go_format::object::{self, FieldVisitor, JsonError, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -61,7 +61,7 @@ impl<'b> Object<'b> for BatchBody<'b> {
 impl<'b> Object<'b> for BatchOpBody<'b> {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
         let ops = ["set", "cas", "delete", "delete-cas", "delete-tree"];
-        list.unchecked_enum_field("op", &mut self.op, &ops, "What the write does.");
+        list.schema_only_enum_field("op", &mut self.op, &ops, "What the write does.");
         list.field("key", &mut self.key, "The key; every write but `delete-tree` has one.");
         list.field("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
         list.field("value", &mut self.value, "The value, for `set` and `cas`.");
@@ -99,7 +99,7 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
     let ops = ops.ok_or_else(|| bad("`ops` is missing".to_owned()))?;
     let batch = KvBatch { atomic, ops: validate_writes(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
     if batch.ops.iter().any(|op| matches!(op, KvWrite::DeleteTree { .. })) {
-        command_cost::check(context, &Command::Batch(batch.clone())).await?;
+        command_cost::estimate_or_reject(context, &Command::Batch(batch.clone())).await?;
     }
     let is_undoable = api_request.query.has("undoable");
     let changes = context.client_proposer(api_request).with_history(if is_undoable {
@@ -110,9 +110,9 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
     if is_undoable {
         check_undoable(context, api_request, &batch).await?;
     }
-    let may_all = |guard: &Guard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
+    let may_all = |guard: &AclGuard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
     let proposed = changes.propose(&batch, may_all);
-    let trees = audited::deleted_trees(&batch.ops);
+    let trees = audited::deleted_prefixes(&batch.ops);
     let committed =
         audited::audit_deletion(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
     let committed = committed.map_err(ApiError::conflict_if_refused)?;
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_checked_before_it_is_proposed() {
+    fn a_batch_is_validated_before_it_is_proposed() {
         let error = |text: &str| {
             let ops: Vec<BatchOpBody<'_>> = object::parse_body(text.as_bytes()).unwrap();
             validate_writes(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))

@@ -1,7 +1,7 @@
 //! Changes of keys as JSON, one by one or in groups: what one client changed within a minute in one top-level prefix, or deleted at once. An
 //! import would otherwise fill a list, and a deleted prefix could only be put back key by key.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use konsul_api::history::{
     AuthorKind, ChangeAuthor, ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue,
 };
@@ -21,47 +21,49 @@ const OVERVIEW_GROUPS_MAX: usize = 5;
 const SCANNED_CHANGES_MAX: usize = 10_000;
 
 /// The newest groups of changes.
-pub(crate) struct NewestGroups<'v> {
-    items: Vec<Group<'v>>,
+pub(crate) struct NewestChangeGroups<'v> {
+    items: Vec<GroupedChanges<'v>>,
     count_max: usize,
 }
 
-struct Group<'v> {
+struct GroupedChanges<'v> {
     newest: konsul_state::KeyChange<'v>,
     oldest: konsul_state::KeyChange<'v>,
     keys: BTreeSet<&'v [u8]>,
 }
 
-impl<'v> NewestGroups<'v> {
-    pub(crate) fn new(count_max: usize) -> NewestGroups<'v> {
-        NewestGroups { items: Vec::new(), count_max }
+impl<'v> NewestChangeGroups<'v> {
+    pub(crate) fn new(count_max: usize) -> NewestChangeGroups<'v> {
+        NewestChangeGroups { items: Vec::new(), count_max }
     }
 
     /// Adds a change that is older than all others. Breaks if it would begin another group than the wanted ones.
     pub(crate) fn add(&mut self, change: konsul_state::KeyChange<'v>) -> ControlFlow<()> {
         let is_full = self.items.len() == self.count_max;
-        match self.items.last_mut().filter(|last| last.contains(&change)) {
+        match self.items.last_mut().filter(|last| last.should_include(&change)) {
             Some(last) => {
                 last.keys.insert(change.key);
                 last.oldest = change;
             }
             None if is_full => return ControlFlow::Break(()),
-            None => self.items.push(Group { newest: change, oldest: change, keys: BTreeSet::from([change.key]) }),
+            None => {
+                self.items.push(GroupedChanges { newest: change, oldest: change, keys: BTreeSet::from([change.key]) })
+            }
         }
         ControlFlow::Continue(())
     }
 
     /// Returns the newest change of each group, without old values.
     pub(crate) fn to_api(&self, view: &View) -> Result<Vec<KeyChange>, StateError> {
-        let one = |group: &Group<'v>| {
+        let one = |group: &GroupedChanges<'v>| {
             Ok(KeyChange { old: None, group: Some(group.summary()), ..to_api(view, &group.newest, 0)? })
         };
         self.items.iter().map(one).collect()
     }
 }
 
-impl Group<'_> {
-    fn contains(&self, change: &konsul_state::KeyChange<'_>) -> bool {
+impl GroupedChanges<'_> {
+    fn should_include(&self, change: &konsul_state::KeyChange<'_>) -> bool {
         let (own, other) = (&self.newest.write_info, &change.write_info);
         let is_deletion = |kind| kind == ChangeKind::Deleted;
         if own.author != other.author
@@ -72,7 +74,7 @@ impl Group<'_> {
         }
         let is_soon = own.time_ms.zip(other.time_ms).is_some_and(|(own, other)| own.abs_diff(other) < GROUP_WINDOW_MS);
         (is_deletion(change.kind) && own.index == other.index)
-            || (is_soon && top_prefix(self.newest.key) == top_prefix(change.key))
+            || (is_soon && top_level_prefix(self.newest.key) == top_level_prefix(change.key))
     }
 
     fn summary(&self) -> ChangeGroup {
@@ -101,14 +103,14 @@ impl Group<'_> {
 }
 
 /// Returns the key up to its first slash; empty: the key is in no prefix.
-fn top_prefix(key: &[u8]) -> &[u8] {
+fn top_level_prefix(key: &[u8]) -> &[u8] {
     key.iter().position(|byte| *byte == b'/').map_or(b"", |slash| &key[..=slash])
 }
 
 /// Returns the newest changes of all keys that the client may read, without old values. Konsul's own record of notifications would fill the
 /// list while something fails, so it is left out.
-pub(crate) fn newest_visible_changes(view: &View, guard: &Guard) -> Result<Vec<KeyChange>, StateError> {
-    let mut groups = NewestGroups::new(OVERVIEW_GROUPS_MAX);
+pub(crate) fn newest_visible_changes(view: &View, guard: &AclGuard) -> Result<Vec<KeyChange>, StateError> {
+    let mut groups = NewestChangeGroups::new(OVERVIEW_GROUPS_MAX);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
         if change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key) && groups.add(change).is_break()
@@ -197,10 +199,10 @@ mod tests {
             change("app/pool", Changed, 128, OTHER_AUTHOR),
             change("top", Changed, 1, OTHER_AUTHOR),
         ];
-        let mut groups = NewestGroups::new(5);
+        let mut groups = NewestChangeGroups::new(5);
         let taken = newest_first.iter().take_while(|change| groups.add(**change).is_continue()).count();
         assert_eq!(taken, 7);
-        let about: Vec<ChangeGroup> = groups.items.iter().map(Group::summary).collect();
+        let about: Vec<ChangeGroup> = groups.items.iter().map(GroupedChanges::summary).collect();
         let shown: Vec<(u64, &str, u64)> =
             about.iter().map(|group| (group.keys, group.folder.as_str(), group.oldest.index)).collect();
         assert_eq!(

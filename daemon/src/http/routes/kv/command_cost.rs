@@ -52,7 +52,10 @@ impl CommandCost {
 }
 
 /// Returns the weight of a transaction or a batch, based on this node's state. Fails if it is too large to be proposed.
-pub(crate) async fn check(context: &MemberContext, command: &Command<'_>) -> Result<CommandCost, ApiError> {
+pub(crate) async fn estimate_or_reject(
+    context: &MemberContext,
+    command: &Command<'_>,
+) -> Result<CommandCost, ApiError> {
     let consensus = &context.cluster.consensus;
     let permit = consensus.permit(Consistency::Stale).await?;
     let weight = CommandCost::estimate(command, &consensus.view(&permit)?, INLINE_LIMIT)?;

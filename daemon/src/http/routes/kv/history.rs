@@ -1,8 +1,8 @@
 //! `/v1/cluster/history/<key>`: who changed a key, and its old values.
 
-use super::changes::{NewestGroups, to_api};
+use super::changes::{NewestChangeGroups, to_api};
 use super::{LITERAL_KEY, bool_response, check_key};
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::cluster::audit::event;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -10,25 +10,25 @@ use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{QueryString, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_api::history::{History, KeyChange};
 use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, WatchKind};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, PATH_TEMPLATE, "Read the changes of a key, or of all keys under a prefix")
+    RouteBuilder::cluster_api(Method::Get, PATH_TEMPLATE, "Read the changes of a key, or of all keys under a prefix")
         .permission(RequiredPermission::Read(Resource::Key))
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .params(&[KEY, RECURSE, LIMIT, BEFORE_INDEX, BEFORE_KEY, SINCE_MS, FULL_VALUES, GROUPED, LITERAL_KEY, PRETTY])
         .handler(Handler::StateQuery(parse_query)),
-    RouteBuilder::cluster_write(
+    RouteBuilder::cluster_api_write(
         Method::Delete,
         PATH_TEMPLATE,
         "Delete the old values of a key, or of all keys under a prefix, but not the current ones",
     )
     .permission(RequiredPermission::Write(Resource::Key))
-    .params(&[KEY, RECURSE, FORGET_ALWAYS, LITERAL_KEY, PRETTY])
+    .params(&[KEY, RECURSE, STOP_KEEPING_VALUES, LITERAL_KEY, PRETTY])
     .handler(Handler::OnMember(|context, request, _| Box::pin(forget_old_values(context, request)))),
 ];
 
@@ -49,7 +49,7 @@ const GROUPED: Param = Param::new(
     "One change for all that a client changed within a minute in one top-level prefix, or deleted at once. Its `group` \
      has the number of keys, and the position of the oldest change for `before` and `before_key`.",
 );
-const FORGET_ALWAYS: Param =
+const STOP_KEEPING_VALUES: Param =
     Param::new("always", "Keep no old values from now on; `false`: keep them again, and delete none.");
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -118,12 +118,12 @@ impl Query for HistoryQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
         self.authorize(guard)?;
-        let index = self.index_of(view)?;
+        let index = self.response_index(view)?;
         // A list has to search all changes, and the old values of a key may be long.
         if (self.list_range.is_some() || self.wants_full_values) && index.get() > seen {
             return Ok(None);
@@ -131,30 +131,30 @@ impl Query for HistoryQuery {
         ReadResult::encode_if_newer(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         self.authorize(guard)?;
-        ReadResult::encode_if_newer(self.index_of(view)?, 0, || self.response(view, guard, limits))
+        ReadResult::encode_if_newer(self.response_index(view)?, 0, || self.response(view, guard, limits))
             .map(LargeRead::Complete)
     }
 }
 
 impl HistoryQuery {
     /// Old values need the same permission as the current one.
-    fn authorize(&self, guard: &Guard) -> Result<(), ApiError> {
+    fn authorize(&self, guard: &AclGuard) -> Result<(), ApiError> {
         match self.list_range {
             Some(_) => Ok(guard.require_list(&self.path)?),
             None => Ok(guard.require(Resource::Key, &self.path, Level::Read)?),
         }
     }
 
-    fn index_of(&self, view: &View) -> Result<Index, ApiError> {
+    fn response_index(&self, view: &View) -> Result<Index, ApiError> {
         Ok(match self.list_range {
             Some(_) => view.kv_changes_index()?,
             None => view.kv_get(&self.path)?.1.max(view.kv_history_forget_index()?),
         })
     }
 
-    fn response(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
+    fn response(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         let changes = match &self.list_range {
             Some(list) => self.list_changes(view, guard, list)?,
             None => {
@@ -168,14 +168,14 @@ impl HistoryQuery {
         QueryResponse::serialized(&history, self.pretty, limits)
     }
 
-    fn list_changes(&self, view: &View, guard: &Guard, list: &ListRange) -> Result<Vec<KeyChange>, ApiError> {
+    fn list_changes(&self, view: &View, guard: &AclGuard, list: &ListRange) -> Result<Vec<KeyChange>, ApiError> {
         if !guard.may_see_tree(&self.path) {
             // Also if nothing is left out. Otherwise the mark would reveal, prefix by prefix, the names of changed keys.
             guard.mark_filtered();
         }
         let before = list.before_change.as_ref().map(|(index, key)| (Index::new(*index), &**key));
         let (mut found, mut bytes) = (Vec::new(), 0);
-        let mut groups = NewestGroups::new(list.limit);
+        let mut groups = NewestChangeGroups::new(list.limit);
         for change in view.kv_changes(before)? {
             let change = change?;
             if change.write_info.time_ms.is_some_and(|time_ms| time_ms < list.since_ms) {
@@ -201,7 +201,7 @@ impl HistoryQuery {
 
     /// Returns the reason why old values of this key, or under this prefix, are not kept; `None`: they are, or the client may read no key
     /// there. An exclusion would reveal the location of secrets.
-    fn exclusion_reason(&self, view: &View, guard: &Guard) -> Result<Option<String>, StateError> {
+    fn exclusion_reason(&self, view: &View, guard: &AclGuard) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
             let why = "the history begins with cluster version 4: install the same version on every node, then run \
                        `konsulctl upgrade finalize`";
@@ -246,7 +246,7 @@ async fn forget_in_steps(
     request: &ApiRequest<'_>,
     command: ForgetHistory<'_>,
 ) -> Result<(), ApiError> {
-    let may_forget = |guard: &Guard, _: &View| {
+    let may_forget = |guard: &AclGuard, _: &View| {
         let allowed = if command.is_tree {
             guard.require_delete_tree(command.path)
         } else {
@@ -293,7 +293,7 @@ mod tests {
         let seen = |readable: &str, path: &str| {
             let (resource, level) = ("key".to_owned(), "read".to_owned());
             let rule = AgentEnforcedRule { resource, name: readable.to_owned(), is_prefix: true, level };
-            let guard = Guard::from_agent_permissions(&AgentEnforcedPermissions {
+            let guard = AclGuard::from_agent_permissions(&AgentEnforcedPermissions {
                 rules: vec![rule],
                 ..AgentEnforcedPermissions::default()
             });

@@ -2,12 +2,12 @@
 //! there are.
 
 use super::{KEY, LITERAL_KEY, changes, check_key};
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::route::{Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::session::id;
 use crate::watch::Topic;
 use konsul_api::key_page::{KeyPage, KeySummary};
@@ -16,12 +16,15 @@ use konsul_state::{Index, Resource, StateError, View, WatchKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-pub(crate) const ROUTES: &[Route] =
-    &[RouteBuilder::cluster(Method::Get, "/v1/cluster/keys/{key}", "List one level of the tree of keys, page by page")
-        .permission(RequiredPermission::Read(Resource::Key))
-        .read_params(ReadParams::Blocking)
-        .params(&[KEY, AFTER_KEY, LIMIT, LITERAL_KEY, PRETTY])
-        .handler(Handler::StateQuery(parse_query))];
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
+    Method::Get,
+    "/v1/cluster/keys/{key}",
+    "List one level of the tree of keys, page by page",
+)
+.permission(RequiredPermission::Read(Resource::Key))
+.read_params(ReadParamSupport::Blocking)
+.params(&[KEY, AFTER_KEY, LIMIT, LITERAL_KEY, PRETTY])
+.handler(Handler::StateQuery(parse_query))];
 
 const AFTER_KEY: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
 const LIMIT: Param = Param::new("limit", "Number of keys and prefixes per page, at most 1000. Default: 200.");
@@ -78,7 +81,7 @@ impl Query for KeyPageQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -92,18 +95,18 @@ impl Query for KeyPageQuery {
         ReadResult::encode_if_newer(index, seen, || self.response(view, guard, limits)).map(Some)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         guard.require_list(&self.prefix)?;
         ReadResult::encode_if_newer(index(view)?, 0, || self.response(view, guard, limits)).map(LargeRead::Complete)
     }
 }
 
 impl KeyPageQuery {
-    fn response(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
+    fn response(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         QueryResponse::serialized(&self.page(view, guard)?, self.pretty, limits)
     }
 
-    fn page(&self, view: &View, guard: &Guard) -> Result<KeyPage, StateError> {
+    fn page(&self, view: &View, guard: &AclGuard) -> Result<KeyPage, StateError> {
         let mut keys: Vec<&[u8]> = Vec::new();
         let mut has_more = false;
         if guard.may_list(&self.prefix) {
@@ -136,7 +139,7 @@ impl KeyPageQuery {
     }
 
     /// Returns whether the client may see this key, or anything in this prefix.
-    fn is_visible(&self, guard: &Guard, key: &[u8]) -> bool {
+    fn is_visible(&self, guard: &AclGuard, key: &[u8]) -> bool {
         if !self.is_prefix(key) {
             return guard.may_see_key(key);
         }
@@ -218,7 +221,7 @@ mod tests {
         let page = |prefix: &str, after_key: Option<&str>, limit| {
             let after_key = after_key.map(|after_key| after_key.as_bytes().into());
             KeyPageQuery { prefix: prefix.as_bytes().into(), after_key, limit, pretty: false }
-                .page(&view, &Guard::ALLOW_ALL)
+                .page(&view, &AclGuard::ALLOW_ALL)
                 .unwrap()
         };
         let first = page("app/", None, 3);
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn only_text_has_a_preview() {
+    fn only_text_values_have_a_preview() {
         let long = "é".repeat(1_000);
         let table = [
             (&b""[..], Some(String::new())),

@@ -8,7 +8,7 @@ pub(crate) mod history;
 pub(crate) mod key_page;
 mod query;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
@@ -18,7 +18,8 @@ use crate::http::protocol::query::QueryString;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::Query;
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+    ready_future,
 };
 use crate::http::routes::session::id;
 use bytes::Bytes;
@@ -30,23 +31,23 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get(PATH_TEMPLATE, "Read a key, a tree or a list of keys")
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
         .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL_KEY, DC, PRETTY])
         .permission(RequiredPermission::Read(Resource::Key))
         .handler(Handler::StateQuery(parse_query)),
     RouteBuilder::write(Method::Put, PATH_TEMPLATE, "Write a key; the body is the value")
-        .read_params(ReadParams::ValidatedOnly)
+        .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL_KEY, DC])
         .permission(RequiredPermission::Write(Resource::Key))
         .body(RequestBody::Bytes { description: "The value." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(put(context, request, body)))),
     RouteBuilder::write(Method::Delete, PATH_TEMPLATE, "Delete a key or a tree")
-        .read_params(ReadParams::ValidatedOnly)
+        .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL_KEY, DC])
         .permission(RequiredPermission::Write(Resource::Key))
         .handler(Handler::OnMember(|context, request, _| Box::pin(delete(context, request)))),
     RouteBuilder::get("/v1/internal/validate/key", "Check whether a key and a value of these sizes can be written")
-        .params(&[KEY_BYTES, VALUE_BYTES])
+        .params(&[KEY_LENGTH, VALUE_LENGTH])
         .permission(RequiredPermission::OwnToken)
         .with_json_errors()
         .handler(Handler::OnMember(|context, request, _| ready_future(validate_sizes(context, request)))),
@@ -71,8 +72,8 @@ const LITERAL_KEY: Param = Param::new(
 const UNDOABLE: Param =
     Param::new("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
 const RAW: Param = Param::new("raw", "Return the value itself instead of JSON.");
-const KEY_BYTES: Param = Param::new("key_bytes", "The length of the key.");
-const VALUE_BYTES: Param = Param::new("value_bytes", "The length of the value.");
+const KEY_LENGTH: Param = Param::new("key_bytes", "The length of the key.");
+const VALUE_LENGTH: Param = Param::new("value_bytes", "The length of the value.");
 
 /// `GET`: reads one entry, a value, a tree, or a list of keys.
 fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
@@ -129,7 +130,7 @@ fn lock_params(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiE
         (None, Some(session)) => (false, session),
         (None, None) => return Ok(None),
     };
-    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused_500)
+    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused_with_500)
 }
 
 /// `DELETE`: deletes a key, or with `?recurse` everything under a prefix.
@@ -168,15 +169,15 @@ async fn propose(
         // The history may refuse the write, which is a conflict and not an error of Consul's API.
         if is_undoable { written.map_err(ApiError::conflict_if_refused) } else { written }
     };
-    let trees = audited::deleted_trees([&write]);
+    let trees = audited::deleted_prefixes([&write]);
     let written = audited::audit_deletion(context, request, &trees, proposed, |written| written.outcome).await?;
     Ok(bool_response(written.outcome, request.wants_pretty()))
 }
 
 /// Checks sizes against the limits of a write, so that a client finds a mistake before its first write.
 fn validate_sizes(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
-    let key_bytes = request.query.uint(KEY_BYTES.name)?.unwrap_or(0);
-    let value_bytes = request.query.uint(VALUE_BYTES.name)?.unwrap_or(0);
+    let key_bytes = request.query.uint(KEY_LENGTH.name)?.unwrap_or(0);
+    let value_bytes = request.query.uint(VALUE_LENGTH.name)?.unwrap_or(0);
     let BodyLimit { bytes_max, error_advice } = context.value_limit();
     if key_bytes > to_u64(KEY_BYTES_MAX) {
         let text = format!("the key has {key_bytes} bytes; at most {KEY_BYTES_MAX} are accepted");
@@ -189,12 +190,12 @@ fn validate_sizes(context: &MemberContext, request: &ApiRequest<'_>) -> Result<R
     Ok(bool_response(true, false))
 }
 
-fn authorize_key_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
+fn authorize_key_write(guard: &AclGuard, key: &[u8]) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Key, key, Level::Write)?)
 }
 
 /// Checks whether the client has the permission to perform this write.
-pub(crate) fn authorize(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
+pub(crate) fn authorize(guard: &AclGuard, write: &KvWrite<'_>) -> Result<(), ApiError> {
     match *write {
         KvWrite::Set { key, .. }
         | KvWrite::Cas { key, .. }

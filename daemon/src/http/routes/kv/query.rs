@@ -1,6 +1,6 @@
 //! Reads of keys: an entry, its value, a tree, or a list of keys.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
@@ -49,7 +49,7 @@ impl Query for KvQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -99,7 +99,7 @@ impl Query for KvQuery {
         look.map(Some)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         let prefix = self.key.clone();
         let list = match &self.shape {
             ResponseShape::Entry | ResponseShape::Raw => {
@@ -142,7 +142,7 @@ impl KvQuery {
 /// Returns the index of an empty list for a client that may not see everything. The index is that of a prefix without keys, and the
 /// response has the same mark in both cases. Otherwise they would reveal whether there are keys, and, prefix by prefix, the names of the
 /// keys.
-fn hidden_list_index(view: &View, guard: &Guard) -> Result<Index, ApiError> {
+fn hidden_list_index(view: &View, guard: &AclGuard) -> Result<Index, ApiError> {
     guard.mark_filtered();
     Ok(view.kv_get(b"")?.1)
 }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_a_list_of_strings() {
+    fn a_keys_only_response_is_a_list_of_strings() {
         assert_eq!(text(keys_response(&[b"a/", "é\"".as_bytes()], false, &limits())), "[\"a/\",\"é\\\"\"]");
         assert_eq!(text(keys_response(&[], true, &limits())), "[]\n");
     }

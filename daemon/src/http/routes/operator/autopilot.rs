@@ -11,7 +11,7 @@ use crate::http::protocol::headers::value;
 use crate::http::protocol::query::{self, parse_nanos};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::operator::raft::member_uuid;
 use crate::leader::{CONSUL_VERSION, Report, ServerReport};
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] = &[
     read_route("/v1/operator/autopilot/configuration", "Read the configuration of autopilot")
-        .read_params(ReadParams::Consistency)
+        .read_params(ReadParamSupport::Consistency)
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_configuration(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/operator/autopilot/configuration", "Configure autopilot")
         .permission(RequiredPermission::Write(Resource::Operator))
@@ -126,7 +126,7 @@ async fn store_config(
             return Ok(true);
         }
     }
-    Err(ApiError::refused_500("other clients repeatedly changed the configuration of autopilot; try again"))
+    Err(ApiError::refused_with_500("other clients repeatedly changed the configuration of autopilot; try again"))
 }
 
 fn to_api_error(error: RecordWriteError) -> ApiError {
@@ -271,7 +271,7 @@ fn server_health(status: &Status, server: &ServerReport) -> ServerHealth {
 async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let (status, report) = fetch_leader_report(context).await?;
     let report =
-        report.ok_or_else(|| ApiError::refused_500("the leader is new and has not checked its servers yet"))?;
+        report.ok_or_else(|| ApiError::refused_with_500("the leader is new and has not checked its servers yet"))?;
     let ids = |chosen: fn(&ServerReport) -> bool| {
         report.servers.iter().filter(move |server| chosen(server)).map(|server| member_uuid(&status, server.id))
     };
@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_fields_have_defaults_and_names_have_any_case() {
+    fn missing_fields_get_defaults_and_field_names_are_case_insensitive() {
         assert_eq!(parse_config(b"{}"), Ok(AutopilotConfig::default()));
         let text = br#"{"cleanupdeadservers":false,"LASTCONTACTTHRESHOLD":"500ms","MaxTrailingLogs":100,
             "ServerStabilizationTime":5000000000,"MinQuorum":3,"DeadServerThreshold":"1m","CreateIndex":7,"ModifyIndex":9,

@@ -5,7 +5,9 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::query::quoted;
-use crate::http::route::{DC, Handler, Method, PRETTY, Param, ReadParams, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder,
+};
 use crate::http::routes::cluster::membership;
 use crate::leader::Report;
 use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
@@ -16,7 +18,7 @@ use std::collections::BTreeMap;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/operator/raft/configuration", "List the members, in Consul's format")
         .permission(RequiredPermission::Read(Resource::Operator))
-        .read_params(ReadParams::Consistency)
+        .read_params(ReadParamSupport::Consistency)
         .params(&[DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_configuration(context, request)))),
     RouteBuilder::new(Method::Delete, "/v1/operator/raft/peer", "Remove a member permanently")
@@ -102,7 +104,7 @@ async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> A
         _ => member.peer.info.peer_or_client_address().as_bytes() == wanted,
     });
     let Some(member) = found else {
-        return Err(ApiError::refused_500(format!(
+        return Err(ApiError::refused_with_500(format!(
             "{what} {} was not found in the Raft configuration",
             quoted(wanted)
         )));
@@ -110,7 +112,7 @@ async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> A
     let node_id_or_name = member.peer.id.to_string();
     let request = MembershipRequest { op: MembershipOp::Remove, node_id_or_name, force: false };
     let done = membership::apply_change(context, api_request, request).await;
-    done.map_err(|error| ApiError::refused_500(error.to_string()))?;
+    done.map_err(|error| ApiError::refused_with_500(error.to_string()))?;
     Ok(headers::empty_ok())
 }
 
@@ -127,11 +129,11 @@ async fn transfer_leader(context: &MemberContext, request: &ApiRequest<'_>) -> A
             let status = context.cluster.consensus.status();
             let found = status.members.iter().find(|member| matches_id(&status, member, id));
             let missing =
-                || ApiError::refused_500(format!("id {} was not found in the Raft configuration", quoted(id)));
+                || ApiError::refused_with_500(format!("id {} was not found in the Raft configuration", quoted(id)));
             Some(found.ok_or_else(missing)?.peer.id.to_string())
         }
     };
     let moved = audited::transfer_leadership(context, request, to.as_deref()).await;
-    moved.map_err(|error| ApiError::refused_500(error.to_string()))?;
+    moved.map_err(|error| ApiError::refused_with_500(error.to_string()))?;
     Ok(request.respond_json(&TransferLeaderResult { success: true }))
 }

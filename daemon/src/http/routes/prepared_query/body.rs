@@ -11,7 +11,7 @@ use uuid::Uuid;
 pub(super) fn parse(text: &[u8], datacenter: &str) -> Result<PreparedQuery, ApiError> {
     let query: PreparedQuery = object::parse_body(text)?;
     match validation_error(&query, datacenter) {
-        Some(why) => Err(ApiError::refused_500(why)),
+        Some(why) => Err(ApiError::refused_with_500(why)),
         None => Ok(query),
     }
 }
@@ -65,7 +65,7 @@ fn validation_error(query: &PreparedQuery, datacenter: &str) -> Option<String> {
     }
     let compiled = match template.kind.as_str() {
         "" => Ok(()),
-        PREFIX_MATCH_TYPE => template::check(query),
+        PREFIX_MATCH_TYPE => template::check_renderable(query),
         other => Err(format!("Bad Template.Type '{other}'")),
     };
     compiled.err().map(|why| format!("failed compiling template: {why}"))
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_that_cannot_be_stored_is_refused_in_consuls_words() {
+    fn an_invalid_prepared_query_is_refused_with_consuls_error_message() {
         let table = [
             (r#"{"Name":"x"}"#, "Invalid prepared query: Must provide a Service name to query"),
             (
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_query_has_the_fields_of_the_client_in_any_case() {
+    fn prepared_query_fields_are_parsed_case_insensitively_and_stored() {
         let text = r#"{"name":"q","token":"secret","template":{"type":"name_prefix_match"},"dns":{"ttl":"5s"},
             "service":{"service":"web","onlypassing":true,"tags":["a"],"failover":{"Targets":null},"Partition":""}}"#;
         let query = parse(text.as_bytes(), "dc1").unwrap();

@@ -1,7 +1,7 @@
 //! Executes prepared queries.
 
 use super::to_api;
-use crate::acl::{Caller, Guard};
+use crate::acl::{AclGuard, Caller};
 use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
@@ -12,7 +12,7 @@ use crate::http::routes::catalog::checks::{for_each_with_checks, write_with_chec
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::selection::client_location;
 use crate::prepared_query::near::{ClientLocation, Near};
-use crate::prepared_query::{find_and_render, selects_instance, token_holder};
+use crate::prepared_query::{caller_of_stored_token, find_and_render, selects_instance};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
@@ -41,7 +41,7 @@ impl ExecuteQuery {
         let limit = match request.query.non_empty("limit") {
             None => 0,
             Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
-                ApiError::refused_500(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
+                ApiError::refused_with_500(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
             })?,
         };
         let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
@@ -73,20 +73,20 @@ impl Query for ExecuteQuery {
 
     fn effective_caller(&self, client: Caller, view: &View) -> Caller {
         // If the query cannot be resolved, the client gets an error regardless of its permissions.
-        find_and_render(&self.name, view).ok().and_then(|query| token_holder(&query)).unwrap_or(client)
+        find_and_render(&self.name, view).ok().and_then(|query| caller_of_stored_token(&query)).unwrap_or(client)
     }
 
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
         self.resolve(view)?.read_inline(view, guard, seen, limits)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         self.resolve(view)?.read_large(view, guard, limits)
     }
 }
@@ -109,7 +109,7 @@ impl Lookup for ResolvedQuery {
         Ok(view.service_index(&self.query.service.service)?.max(view.prepared_query_index()?))
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let service = &self.query.service;
         page.write_literal("{\"Service\":");
         page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
@@ -148,7 +148,7 @@ impl Query for ExplainQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {

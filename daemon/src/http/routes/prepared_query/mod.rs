@@ -5,7 +5,7 @@
 mod body;
 mod execute;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;
 use crate::http::permissions;
@@ -74,7 +74,8 @@ fn parse_read_request(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiErr
 
 /// Parses the id in a path. `before` is the text that Consul puts before its error.
 fn parse_id(text: &[u8], before: &str) -> Result<[u8; 16], ApiError> {
-    let wrong = |why: &str| ApiError::refused_500(format!("{before}failed prepared query lookup: index error: {why}"));
+    let wrong =
+        |why: &str| ApiError::refused_with_500(format!("{before}failed prepared query lookup: index error: {why}"));
     if text.len() != uuid::fmt::Hyphenated::LENGTH {
         return Err(wrong("UUID must be 36 characters"));
     }
@@ -88,7 +89,7 @@ impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> ApiError {
         match error {
             QueryError::NotFound => ApiError::not_found(error.to_string()),
-            QueryError::Template(why) => ApiError::refused_500(why),
+            QueryError::Template(why) => ApiError::refused_with_500(why),
             QueryError::DamagedDefinition { .. } => ApiError::Unexpected { what: chain(&error) },
             QueryError::State(error) => error.into(),
         }
@@ -110,7 +111,7 @@ async fn parse_body(
         // A client that may change the query must not use a token that it does not know.
         TOKEN_PLACEHOLDER => {
             let text = "Invalid prepared query: Token is \"<hidden>\"; send the token itself, or leave it out";
-            return Err(ApiError::refused_500(text));
+            return Err(ApiError::refused_with_500(text));
         }
         secret => prepared_query::format_token_hash(permissions::hash_secret(secret.as_bytes())),
     };
@@ -126,11 +127,11 @@ fn to_api(query: PreparedQuery) -> PreparedQuery {
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let query = parse_body(context, request, body).await?;
     if !query.id.is_empty() {
-        return Err(ApiError::refused_500("ID must be empty when creating a new prepared query"));
+        return Err(ApiError::refused_with_500("ID must be empty when creating a new prepared query"));
     }
     let definition = body::definition_json(&query);
     let row = body::to_row(&query, id.into_bytes(), &definition);
-    let may_create = |guard: &Guard, _: &View| authorize_write(guard, &query.name);
+    let may_create = |guard: &AclGuard, _: &View| authorize_write(guard, &query.name);
     context.client_proposer(request).propose(&PreparedQueryWrite::Create(row), may_create).await?;
     Ok(request.respond_json(&json!({ "ID": id.to_string() })))
 }
@@ -148,7 +149,7 @@ async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     propose_change(context, request, (id, ""), &PreparedQueryWrite::Delete { id }).await
 }
 
-fn authorize_write(guard: &Guard, name: &str) -> Result<(), ApiError> {
+fn authorize_write(guard: &AclGuard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Query, name.as_bytes(), Level::Write)?)
 }
 
@@ -159,7 +160,7 @@ async fn propose_change(
     (id, name): ([u8; 16], &str),
     write: &PreparedQueryWrite<'_>,
 ) -> ApiResult {
-    let may_change = |guard: &Guard, view: &View| {
+    let may_change = |guard: &AclGuard, view: &View| {
         let before = view.prepared_query(id)?;
         let names = before.iter().map(|row| row.value.name).chain((!name.is_empty()).then_some(name));
         names.into_iter().try_for_each(|name| authorize_write(guard, name))
@@ -170,7 +171,7 @@ async fn propose_change(
         return Ok(headers::empty_ok());
     }
     let id = Uuid::from_bytes(id);
-    Err(ApiError::refused_500(format!("Cannot modify non-existent prepared query: '{id}'")))
+    Err(ApiError::refused_with_500(format!("Cannot modify non-existent prepared query: '{id}'")))
 }
 
 /// Up to this number of queries, the threads that serve requests read them. Each query is JSON that is parsed and written again.
@@ -194,7 +195,7 @@ impl Query for DefinitionQuery {
     fn read_inline(
         &self,
         view: &View,
-        guard: &Guard,
+        guard: &AclGuard,
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
@@ -204,13 +205,13 @@ impl Query for DefinitionQuery {
         self.read(view, guard, seen, limits).map(Some)
     }
 
-    fn read_large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
+    fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
         self.read(view, guard, 0, limits).map(LargeRead::Complete)
     }
 }
 
 impl DefinitionQuery {
-    fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
+    fn read(&self, view: &View, guard: &AclGuard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
         let (index, rows) = match self.id {
             Some(id) => {
                 let row = view.prepared_query(id)?.ok_or(QueryError::NotFound)?;

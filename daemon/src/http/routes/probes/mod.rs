@@ -1,12 +1,12 @@
 //! `/health/*` and `/metrics`: liveness, readiness, and the metrics of this process. A separate thread answers these routes
 //! (`server::probe_thread`).
 
+use crate::http::agent_api::ServerApi as _;
 use crate::http::context::{AgentNode, ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, value};
 use crate::http::route::{Handler, Route, RouteBuilder};
-use crate::http::servers::ServerApi as _;
 use hyper::Response;
 use konsul_api::health::Health;
 use konsul_api::number::to_u64;

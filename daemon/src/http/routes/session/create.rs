@@ -11,7 +11,7 @@ use std::time::Duration;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * NANOS_PER_SECOND);
 /// A numeric lock delay is in seconds up to this value, and in nanoseconds beyond it.
-const LOCK_DELAY_UNIT_THRESHOLD: i64 = 1_000;
+const LOCK_DELAY_AS_NANOS_MIN: i64 = 1_000;
 const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A session as described by the body of a request.
@@ -62,7 +62,7 @@ impl Object<'_> for NewSession {
             "The session ends if it is not renewed for twice this time, from `cluster.session_ttl_min` (10s) to 24h.",
         );
         let about = "What happens to the keys that the session holds when it ends. Default: release.";
-        list.unchecked_enum_field("Behavior", &mut self.behavior, &["release", "delete"], about);
+        list.schema_only_enum_field("Behavior", &mut self.behavior, &["release", "delete"], about);
         let about = "The time after its end for which no session can lock these keys. Default: 15s; at most 60s.";
         list.field_with_reader::<Nanos, _>("LockDelay", &mut self.lock_delay, parse_lock_delay, about);
         let about = "The session ends if one of these checks of the host is critical. Default: `serfHealth`.";
@@ -161,7 +161,7 @@ fn parse_ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
 /// Reads a lock delay. A number is in seconds if it is small, and in nanoseconds otherwise.
 fn parse_lock_delay(value: Value<'_>, place: FieldContext) -> Result<Nanos, JsonError> {
     let delay = Nanos::read(value, place)?;
-    let is_seconds = value.kind() == Kind::Number && (0..LOCK_DELAY_UNIT_THRESHOLD).contains(&delay.0);
+    let is_seconds = value.kind() == Kind::Number && (0..LOCK_DELAY_AS_NANOS_MIN).contains(&delay.0);
     Ok(if is_seconds { Nanos(delay.0 * NANOS_PER_SECOND) } else { delay })
 }
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_body_everything_has_consuls_defaults() {
+    fn a_session_created_without_a_body_has_consuls_defaults() {
         let nothing = r#"{"Name":null,"Node":null,"LockDelay":null,"TTL":null,"ServiceChecks":null}"#;
         for body in ["", "null", "{}", r#"{"Unknown":1}"#, nothing] {
             let session = parsed(body);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn either_field_for_checks_can_be_emptied() {
+    fn an_empty_checks_or_node_checks_field_removes_the_default_check() {
         let table = [
             (r#"{"Checks":[]}"#, "[] []"),
             (r#"{"NodeChecks":[]}"#, "[] []"),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_delay_is_a_text_or_a_number_of_seconds_or_nanoseconds() {
+    fn a_lock_delay_is_parsed_from_a_string_or_a_number_of_seconds_or_nanoseconds() {
         let table = [("\"5s\"", 5_000_000_000), ("20", 20_000_000_000), ("20000000000", 20_000_000_000)];
         for (given, expected) in table.into_iter().chain([("\"0s\"", 0), ("\"-1s\"", 0), ("null", 15_000_000_000)]) {
             assert_eq!(
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_consuls_texts() {
+    fn invalid_session_requests_get_consuls_error_messages() {
         let table = [
             (r#"{"TTL":"9s"}"#, "Invalid Session TTL '9000000000', must be between [10s=24h0m0s]"),
             (r#"{"TTL":"86401s"}"#, "Invalid Session TTL '86401000000000', must be between [10s=24h0m0s]"),

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_a_uuid_and_errors_have_consuls_texts() {
+    fn a_session_id_that_is_not_a_uuid_gets_consuls_error_message() {
         let id = "00000000-0000-4000-8000-0000000000ab";
         assert_eq!(parse(id.as_bytes()).map(to_text), Ok(id.to_owned()));
         assert!(parse(b"not-a-uuid").unwrap_err().ends_with("index error: UUID must be 36 characters"));

@@ -4,13 +4,13 @@ mod create;
 pub(crate) mod id;
 mod query;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::read::Query;
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    DC, Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::catalog::lookup::LookupQuery;
 use crate::http::routes::catalog::own_node;
@@ -25,7 +25,7 @@ use uuid::Uuid;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::write(Method::Put, "/v1/session/renew/{session}", "Renew a session")
         .permission(RequiredPermission::Write(Resource::Session))
-        .read_params(ReadParams::ValidatedOnly)
+        .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[SESSION, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(renew(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/session/create", "Create a session")
@@ -46,7 +46,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::StateQuery(info_query)),
     read_route("/v1/session/node/{node}", "List the sessions of a host")
         .params(&[NODE, DC, PRETTY])
-        .handler(Handler::StateQuery(node_sessions)),
+        .handler(Handler::StateQuery(node_sessions_query)),
     read_route("/v1/session/list", "List all sessions")
         .params(&[DC, PRETTY])
         .handler(Handler::StateQuery(|request| Ok(session_query(request, SessionLookup::All)))),
@@ -62,7 +62,7 @@ const BODY_LIMIT: BodyLimit =
 const fn read_route(template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::get(template, summary)
         .permission(RequiredPermission::Read(Resource::Session))
-        .read_params(ReadParams::Blocking)
+        .read_params(ReadParamSupport::Blocking)
 }
 
 fn info_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
@@ -70,7 +70,7 @@ fn info_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     Ok(session_query(request, which.map_or_else(|why| SessionLookup::InvalidId(why.into()), SessionLookup::One)))
 }
 
-fn node_sessions(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+fn node_sessions_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let node = String::from_utf8_lossy(request.path_param("Missing node name")?);
     Ok(session_query(request, SessionLookup::OfNode(node.into())))
 }
@@ -80,26 +80,27 @@ fn session_query(request: &ApiRequest<'_>, lookup: SessionLookup) -> Arc<dyn Que
 }
 
 /// Checks the permission to change sessions of this host.
-fn authorize_write(guard: &Guard, node: &str) -> Result<(), ApiError> {
+fn authorize_write(guard: &AclGuard, node: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Session, node.as_bytes(), Level::Write)?)
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let body = upload::read(body, BODY_LIMIT).await?;
     let wanted = NewSession::parse(&body, request.node_name)?;
-    let session = wanted.validate(id.into_bytes(), context.cluster.session_ttl_min).map_err(ApiError::refused_500)?;
+    let session =
+        wanted.validate(id.into_bytes(), context.cluster.session_ttl_min).map_err(ApiError::refused_with_500)?;
     if wanted.node().eq_ignore_ascii_case(request.node_name) {
         own_node::wait_until_registered(context, request.node_name).await?;
     }
-    let may_create = |guard: &Guard, _: &View| authorize_write(guard, wanted.node());
+    let may_create = |guard: &AclGuard, _: &View| authorize_write(guard, wanted.node());
     context.client_proposer(request).propose(&SessionWrite::Create(session), may_create).await?;
     Ok(request.respond_json(&SessionCreated { id: id.to_string() }))
 }
 
 /// Destroys a session. Also returns true if it does not exist, as Consul does.
 async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let id = id::parse(request.path_param("Missing session")?).map_err(ApiError::refused_500)?;
-    let may_end = |guard: &Guard, view: &View| match view.session(id)? {
+    let id = id::parse(request.path_param("Missing session")?).map_err(ApiError::refused_with_500)?;
+    let may_end = |guard: &AclGuard, view: &View| match view.session(id)? {
         Some(session) => authorize_write(guard, session.value.node),
         None => Ok(()),
     };
@@ -111,13 +112,13 @@ async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult
 
 async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.path_param("Missing session")?;
-    let id = id::parse(given).map_err(ApiError::refused_500)?;
+    let id = id::parse(given).map_err(ApiError::refused_with_500)?;
     let consensus = &context.cluster.consensus;
     let current = async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
     let session = tokio::select! {
         biased;
         session = current => session?,
-        Some(session) = authorize_stale_renewal(context, request, id) => Some(session),
+        Some(session) = authorize_renewal_while_behind(context, request, id) => Some(session),
     };
     let renewed = match session {
         Some(RenewableSession { session: shown, has_ttl })
@@ -151,7 +152,7 @@ fn authorize_renewal(
 
 /// Checks a renewal against the old state of a node that is behind, so that its clients keep their locks. The leader confirms the
 /// permissions here, and the session when it renews it. Returns `None` if only the current state can decide.
-async fn authorize_stale_renewal(
+async fn authorize_renewal_while_behind(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     id: [u8; 16],

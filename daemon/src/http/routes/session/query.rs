@@ -1,7 +1,7 @@
 //! Reads of sessions: one session, those of a host, or all.
 
 use super::id;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, ResponseWriter};
 use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
@@ -36,7 +36,7 @@ impl Lookup for SessionLookup {
         view.session_index()
     }
 
-    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), LookupError> {
+    fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let sessions = match self {
             SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
             SessionLookup::InvalidId(why) => return Err(LookupError::InvalidQuery(why.clone())),

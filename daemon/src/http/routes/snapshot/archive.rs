@@ -7,11 +7,11 @@
 
 use crate::acl::api_mode;
 use crate::backup::{
-    self, AclRestorePlan, AclSelection, Archive, ArchiveError, ArchiveFault, ArchiveOrigin, Chunker, CreatorInfo,
-    EphemeralKeys, Failure, JobResult, ReportError, RestoreError, RestoredState, SelectError,
+    self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
+    BackupJobFailure, ChunkSender, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoredState,
 };
 use crate::cluster::audit::event;
-use crate::cluster::identity::JoinSetup;
+use crate::cluster::identity::JoinPrerequisites;
 use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
@@ -21,7 +21,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{
-    Handler, Method, PRETTY, Param, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder,
+    Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
@@ -39,31 +39,39 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Get, "/v1/cluster/archive", "Save the whole state as a verifiable archive")
+    RouteBuilder::cluster_api(Method::Get, "/v1/cluster/archive", "Save the whole state as a verifiable archive")
         .permission(RequiredPermission::Management)
-        .read_params(ReadParams::Consistency)
+        .read_params(ReadParamSupport::Consistency)
         .params(&[])
         .handler(Handler::OnMember(|context, request, _| Box::pin(save(context, request)))),
-    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive", "Replace the state by that of an archive")
+    RouteBuilder::cluster_api_write(Method::Put, "/v1/cluster/archive", "Replace the state by that of an archive")
         .permission(RequiredPermission::Management)
         .params(&[DRY_RUN, ALLOW_CLUSTER_CHANGE, ALLOW_DATACENTER_CHANGE, PRETTY])
         .body(RequestBody::ARCHIVE)
         .handler(Handler::OnMember(|context, request, body| Box::pin(restore(context, request, body)))),
-    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive/acl", "Restore single policies, roles and tokens")
-        .permission(RequiredPermission::Management)
-        .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
-        .body(RequestBody::ARCHIVE)
-        .handler(Handler::OnMember(|context, request, body| Box::pin(restore_acl(context, request, body)))),
-    RouteBuilder::cluster(
+    RouteBuilder::cluster_api_write(
+        Method::Put,
+        "/v1/cluster/archive/acl",
+        "Restore single policies, roles and tokens",
+    )
+    .permission(RequiredPermission::Management)
+    .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
+    .body(RequestBody::ARCHIVE)
+    .handler(Handler::OnMember(|context, request, body| Box::pin(restore_acl(context, request, body)))),
+    RouteBuilder::cluster_api(
         Method::Get,
         "/v1/cluster/backup",
         "Read the last reported backup, and the last verified one",
     )
-    .read_params(ReadParams::Consistency)
+    .read_params(ReadParamSupport::Consistency)
     .handler(Handler::OnMember(|context, request, _| Box::pin(read_backup_status(context, request)))),
-    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/backup", "Report a saved or verified backup, or a failure")
-        .body(RequestBody::json::<BackupReport>())
-        .handler(Handler::OnMember(|context, request, body| Box::pin(record_backup_result(context, request, body)))),
+    RouteBuilder::cluster_api_write(
+        Method::Put,
+        "/v1/cluster/backup",
+        "Report a saved or verified backup, or a failure",
+    )
+    .body(RequestBody::json::<BackupReport>())
+    .handler(Handler::OnMember(|context, request, body| Box::pin(record_backup_result(context, request, body)))),
 ];
 
 const DRY_RUN: Param = Param::new("dry-run", "Verify everything, report what would change, and change nothing.");
@@ -123,7 +131,7 @@ impl From<ArchiveError> for ApiError {
             ArchiveFault::TooLarge => {
                 ApiError::too_large(format!("{text}. Raise `http.restore_bytes_max` to accept it."))
             }
-            ArchiveFault::LocalFailure => ApiError::refused_500(text),
+            ArchiveFault::LocalFailure => ApiError::refused_with_500(text),
         }
     }
 }
@@ -133,9 +141,9 @@ impl From<RestoreError> for ApiError {
         match error {
             RestoreError::Propose { source } => source.into(),
             RestoreError::ReadLockHolders(source) => source.into(),
-            RestoreError::Refused { why } => ApiError::refused_500(why),
+            RestoreError::Refused { why } => ApiError::refused_with_500(why),
             RestoreError::ReadArchive { .. } | RestoreError::AdvanceLogIndex { .. } => {
-                ApiError::refused_500(error.to_string())
+                ApiError::refused_with_500(error.to_string())
             }
         }
     }
@@ -158,7 +166,7 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let made = context.tasks.spawn_blocking(move || {
         let view = reader.view(&permit)?;
         let content = create_unnamed_file(&dir).map_err(io_error_mapper("make a temporary file", &dir))?;
-        backup::create(&view, maker, content).map_err(|error| ApiError::refused_500(chain(&error)))
+        backup::create(&view, maker, content).map_err(|error| ApiError::refused_with_500(chain(&error)))
     });
     let made = made.await??;
     let facts = made.info();
@@ -180,7 +188,7 @@ struct TrialRestore {
     cluster_id: [u8; 16],
     restored: RestoredState,
     /// The number of its keys that are not restored.
-    keys_left_out: u64,
+    skipped_key_count: u64,
 }
 
 impl TrialRestore {
@@ -188,12 +196,12 @@ impl TrialRestore {
         let mut archive = Archive::open(file)?;
         let restored = archive.test_restore(dir, bytes_max)?;
         let ephemeral = restored.store().view().and_then(|view| EphemeralKeys::find_in(&view));
-        let keys_left_out = ephemeral.map_err(|source| ArchiveError::LoadRecords { source })?.count();
+        let skipped_key_count = ephemeral.map_err(|source| ArchiveError::LoadRecords { source })?.count();
         Ok(TrialRestore {
             archive_info: archive.info(),
             cluster_id: archive.header.cluster_id,
             restored,
-            keys_left_out,
+            skipped_key_count,
         })
     }
 }
@@ -240,14 +248,16 @@ async fn restore_acl(context: &MemberContext, request: &ApiRequest<'_>, body: Up
     Ok(request.respond_json(&AclRestoreResponse { dry_run, restored }))
 }
 
-impl From<SelectError> for ApiError {
-    fn from(error: SelectError) -> ApiError {
+impl From<AclSelectionError> for ApiError {
+    fn from(error: AclSelectionError) -> ApiError {
         match error {
-            SelectError::State(source) => source.into(),
-            SelectError::AclDisabled
-            | SelectError::NotInArchive { .. }
-            | SelectError::NameInUse { .. }
-            | SelectError::LinkMissing { .. } => ApiError::conflict(format!("{error}; nothing was changed")),
+            AclSelectionError::State(source) => source.into(),
+            AclSelectionError::AclDisabled
+            | AclSelectionError::NotInArchive { .. }
+            | AclSelectionError::NameInUse { .. }
+            | AclSelectionError::LinkedObjectMissing { .. } => {
+                ApiError::conflict(format!("{error}; nothing was changed"))
+            }
         }
     }
 }
@@ -286,8 +296,8 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let origin = ArchiveOrigin { cluster_id: Some(cluster_id), index: archive_info.index };
     let (key_count, archive) = (before.keys, &archive_info.id);
     let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
-    let audit_attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
-    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, audit_attempt };
+    let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
+    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, audited_operation };
     let replaced = context.tasks.spawn(run_restore(context, replacement)).await??;
     let (replaced, RestoredCounts { services, tenants }) = replaced;
     let (key_count, index) = (replaced.key_count, replaced.index.get());
@@ -324,7 +334,7 @@ async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>,
             if let Some(kind) = counted {
                 context.host.metrics.backup.count_failure(kind);
             }
-            let failure = Failure {
+            let failure = BackupJobFailure {
                 node_id,
                 first_reported_ms: time_ms,
                 cause: reported.cause,
@@ -348,7 +358,7 @@ async fn read_backup_status(context: &MemberContext, request: &ApiRequest<'_>) -
 }
 
 fn backup_status_in_view(view: &View, context: &MemberContext) -> Result<BackupStatus, StateError> {
-    let log_index = context.host.metrics.backup.log_index();
+    let log_index = context.host.metrics.backup.archived_log_index();
     Ok(BackupStatus { log_index, ..backup::read_backup_status(view, &context.cluster.consensus)? })
 }
 
@@ -378,7 +388,7 @@ async fn plan_restore(
     trial: &TrialRestore,
     datacenter: &str,
 ) -> Result<(RestoreResponse, AclRestorePlan), ApiError> {
-    let TrialRestore { archive_info, cluster_id, restored, keys_left_out } = trial;
+    let TrialRestore { archive_info, cluster_id, restored, skipped_key_count } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
@@ -399,8 +409,8 @@ async fn plan_restore(
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
         dry_run: false,
         keys_before: view.key_count()?,
-        keys: archive_info.keys.saturating_sub(*keys_left_out),
-        keys_left_out: *keys_left_out,
+        keys: archive_info.keys.saturating_sub(*skipped_key_count),
+        keys_left_out: *skipped_key_count,
         index: view.applied_index()?.get(),
         services: 0,
         tenants: 0,
@@ -419,7 +429,7 @@ struct PreparedRestore {
     key_count: u64,
     restored: RestoredState,
     acl_plan: AclRestorePlan,
-    audit_attempt: AuditedOperation,
+    audited_operation: AuditedOperation,
 }
 
 /// The number of objects that were missing in the cluster and were restored.
@@ -431,7 +441,7 @@ struct RestoredCounts {
 
 async fn restore_tenants(
     issuer: &Issuer,
-    setup: Option<&JoinSetup>,
+    setup: Option<&JoinPrerequisites>,
     archive: &Store,
     origin: ArchiveOrigin,
 ) -> Result<u64, RestoreError> {
@@ -463,9 +473,9 @@ fn run_restore(
     replacement: PreparedRestore,
 ) -> impl Future<Output = Result<(backup::RestoreOutcome, RestoredCounts), RestoreError>> + Send + 'static {
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
-    let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_setup.clone());
+    let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_prerequisites.clone());
     async move {
-        let PreparedRestore { origin, key_count, restored, acl_plan, audit_attempt } = replacement;
+        let PreparedRestore { origin, key_count, restored, acl_plan, audited_operation } = replacement;
         // Runs first, because it only adds data: if it fails, every key is unchanged.
         let added = async {
             if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
@@ -477,7 +487,7 @@ fn run_restore(
         };
         let replaced = match added.await {
             Ok(added) => {
-                let (chunker, chunks) = Chunker::channel();
+                let (chunker, chunks) = ChunkSender::channel();
                 let walking = tasks.spawn_blocking(move || backup::send_entries(restored.store(), chunker));
                 // The task ends when its entries are no longer received.
                 drop(walking);
@@ -485,7 +495,7 @@ fn run_restore(
             }
             Err(error) => Err(error),
         };
-        audit_attempt.record_result(&replaced);
+        audited_operation.record_result(&replaced);
         replaced
     }
 }

@@ -3,9 +3,11 @@
 //! Saving streams one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
-use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits, Meta, Server, VerifiedState};
+use crate::backup::consul::container::{
+    self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
+};
 use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
-use crate::backup::{self, Chunker};
+use crate::backup::{self, ChunkSender};
 use crate::cluster::audit::event;
 use crate::durable::create_unnamed_file;
 use crate::http::audited::AuditedOperation;
@@ -14,7 +16,7 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::upload::{BodyLimit, Upload};
-use crate::http::route::{DC, Handler, Method, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{DC, Handler, Method, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::raft::{Consensus, Status};
 use crate::telemetry::chain;
@@ -32,7 +34,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/snapshot", "Save the whole state in Consul's format")
         .permission(RequiredPermission::Management)
-        .read_params(ReadParams::Consistency)
+        .read_params(ReadParamSupport::Consistency)
         .params(&[DC])
         .handler(Handler::OnMember(|context, request, _| Box::pin(save(context, request)))),
     RouteBuilder::write(Method::Put, "/v1/snapshot", "Replace all keys by those of an archive in Consul's format")
@@ -139,7 +141,7 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let limits = context.host.limits.current_owned();
     let dir = context.host.work_dir.clone();
     let archive = spool_upload(body, &dir, limits.restore_bytes_max).await?;
-    let limits = Limits { state_bytes_max: limits.restore_bytes_max, value_bytes_max: limits.value_bytes_max };
+    let limits = UnpackLimits { state_bytes_max: limits.restore_bytes_max, value_bytes_max: limits.value_bytes_max };
     let verified = context.tasks.spawn_blocking(move || container::unpack(archive, &dir, limits)).await?;
     let verified = verified.map_err(|error| to_api_error(&error))?;
     let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.record_count);
@@ -157,7 +159,7 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
 
 /// Returns the whole chain of causes as one text, with the status 500, as Consul does.
 fn to_api_error(error: &ArchiveError) -> ApiError {
-    ApiError::refused_500(chain(error))
+    ApiError::refused_with_500(chain(error))
 }
 
 /// Writes the body to an unnamed file.
@@ -179,10 +181,10 @@ pub(crate) async fn spool_upload(mut body: Upload, dir: &Path, bytes_max: u64) -
 }
 
 /// Replaces all data by the verified entries.
-async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: VerifiedState) -> Result<(), ApiError> {
+async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: VerifiedStateFile) -> Result<(), ApiError> {
     let (entries, origin) = (verified.record_count, verified.origin);
     let reader = verified.reader().map_err(|error| to_api_error(&error))?;
-    let (chunker, chunks) = Chunker::channel();
+    let (chunker, chunks) = ChunkSender::channel();
     let reading = tasks.spawn_blocking(move || send_records(reader, chunker));
     // The task ends when its entries are no longer received.
     drop(reading);
@@ -191,7 +193,7 @@ async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: Verif
 }
 
 /// Sends every record to the chunker.
-fn send_records(mut reader: StateReader<BufReader<File>>, mut to: Chunker) {
+fn send_records(mut reader: StateReader<BufReader<File>>, mut to: ChunkSender) {
     loop {
         match reader.next() {
             Ok(Some(record)) => {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) const ROUTES: &[Route] =
-    &[RouteBuilder::cluster(Method::Get, "/v1/cluster/log", "Read the next log segment; waits for new entries")
+    &[RouteBuilder::cluster_api(Method::Get, "/v1/cluster/log", "Read the next log segment; waits for new entries")
         .permission(RequiredPermission::Management)
         .params(&[AFTER_INDEX, EPOCH, PREVIOUS_SEGMENT, ARCHIVED_INDEX, SEGMENT_INTERVAL])
         .handler(Handler::OnMember(|context, request, _| Box::pin(serve_next_segment(context, request))))];
@@ -76,7 +76,7 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
     let entries = collect_segment_entries(context, after, every).await?;
     let lineage = Lineage { cluster_id: identity.cluster_id, epoch: identity.epoch, previous_segment_id };
     let made = context.tasks.spawn_blocking(move || create_segment(lineage, &entries));
-    let (file, facts) = made.await?.map_err(|error| ApiError::refused_500(format!("pack the log: {error}")))?;
+    let (file, facts) = made.await?.map_err(|error| ApiError::refused_with_500(format!("pack the log: {error}")))?;
     let mut response = headers::ok_response(value::MIME_OCTET_STREAM, Body::from(file));
     let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
     response.headers_mut().insert(name::LOG_SEGMENT_INFO, headers::text_value(&reported));
@@ -86,7 +86,7 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
 async fn read_entries(context: &MemberContext, after: u64, bytes_max: usize) -> Result<Option<Vec<Entry>>, ApiError> {
     let consensus = context.cluster.consensus.clone();
     let read = context.tasks.spawn_blocking(move || applied_entries_after(&consensus, after, bytes_max)).await;
-    read?.map_err(|error| ApiError::refused_500(format!("read the log: {error}")))
+    read?.map_err(|error| ApiError::refused_with_500(format!("read the log: {error}")))
 }
 
 /// Collects entries until the segment is large or old enough, or the node stops.

@@ -7,7 +7,7 @@ use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, TxnOp};
 
 /// An operation as received.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct RowOp {
+pub(super) struct ParsedCatalogOp {
     verb: String,
     row: RowBody,
 }
@@ -31,19 +31,19 @@ impl RowBody {
 
 /// The JSON of an operation. The row is in a field with the name of its type.
 #[derive(Debug, Default)]
-pub(super) struct OpBody<R> {
+pub(super) struct CatalogOpBody<R> {
     verb: String,
     /// The host of a service.
     node: String,
     row: R,
 }
 
-impl<'j, R: Object<'j>> Object<'j> for OpBody<R> {
+impl<'j, R: Object<'j>> Object<'j> for CatalogOpBody<R> {
     const GO_NAME: &'static str = "TxnOp";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'j>) {
         let verbs = ["get", "set", "cas", "delete", "delete-cas"];
-        list.unchecked_enum_field("Verb", &mut self.verb, &verbs, "What the operation does.");
+        list.schema_only_enum_field("Verb", &mut self.verb, &verbs, "What the operation does.");
         list.field(R::GO_NAME, &mut self.row, "The object of the operation.");
         if R::GO_NAME == ServiceBody::GO_NAME {
             list.field("Node", &mut self.node, "The name of the service's host.");
@@ -52,25 +52,25 @@ impl<'j, R: Object<'j>> Object<'j> for OpBody<R> {
     }
 }
 
-impl From<OpBody<NodeBody>> for RowOp {
-    fn from(OpBody { verb, row, .. }: OpBody<NodeBody>) -> RowOp {
-        RowOp { verb, row: RowBody::Node(row) }
+impl From<CatalogOpBody<NodeBody>> for ParsedCatalogOp {
+    fn from(CatalogOpBody { verb, row, .. }: CatalogOpBody<NodeBody>) -> ParsedCatalogOp {
+        ParsedCatalogOp { verb, row: RowBody::Node(row) }
     }
 }
 
-impl From<OpBody<ServiceBody>> for RowOp {
-    fn from(OpBody { verb, node, row }: OpBody<ServiceBody>) -> RowOp {
-        RowOp { verb, row: RowBody::Service { node, service: Box::new(row) } }
+impl From<CatalogOpBody<ServiceBody>> for ParsedCatalogOp {
+    fn from(CatalogOpBody { verb, node, row }: CatalogOpBody<ServiceBody>) -> ParsedCatalogOp {
+        ParsedCatalogOp { verb, row: RowBody::Service { node, service: Box::new(row) } }
     }
 }
 
-impl From<OpBody<CheckBody>> for RowOp {
-    fn from(OpBody { verb, row, .. }: OpBody<CheckBody>) -> RowOp {
-        RowOp { verb, row: RowBody::Check(Box::new(row)) }
+impl From<CatalogOpBody<CheckBody>> for ParsedCatalogOp {
+    fn from(CatalogOpBody { verb, row, .. }: CatalogOpBody<CheckBody>) -> ParsedCatalogOp {
+        ParsedCatalogOp { verb, row: RowBody::Check(Box::new(row)) }
     }
 }
 
-impl RowOp {
+impl ParsedCatalogOp {
     pub(super) fn is_write(&self) -> bool {
         matches!(self.verb.as_str(), "set" | "cas" | "delete" | "delete-cas")
     }
@@ -145,16 +145,16 @@ mod tests {
     use super::*;
     use crate::go_format::object;
 
-    fn op<R>(text: &str) -> RowOp
+    fn op<R>(text: &str) -> ParsedCatalogOp
     where
         R: for<'j> Object<'j>,
-        RowOp: From<OpBody<R>>,
+        ParsedCatalogOp: From<CatalogOpBody<R>>,
     {
-        object::parse_body::<OpBody<R>>(text.as_bytes()).unwrap().into()
+        object::parse_body::<CatalogOpBody<R>>(text.as_bytes()).unwrap().into()
     }
 
     #[test]
-    fn verbs_are_the_same_for_every_kind() {
+    fn service_and_check_operations_are_parsed_with_the_same_verbs() {
         let text = r#"{"Verb":"cas","Node":"n1","Service":{"Service":"web","ModifyIndex":7}}"#;
         let service = op::<ServiceBody>(text);
         let TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node, service: row } }) =

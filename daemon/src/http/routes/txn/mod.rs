@@ -5,7 +5,7 @@ mod operation;
 mod permissions;
 mod response;
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
@@ -14,11 +14,11 @@ use crate::http::protocol::gzip;
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::json;
 use crate::http::protocol::upload::{self, Upload};
-use crate::http::read::large::{PIECE_BYTES, QueryThrottle, SharedView};
+use crate::http::read::large::{PIECE_BYTES, QueryThrottle, SharedListView};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, ReadParams, RequestBody, RequiredPermission, Route, RouteBuilder, WritesState,
+    DC, Handler, Method, PRETTY, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder, WritesState,
 };
-use crate::http::routes::catalog::member;
+use crate::http::routes::catalog::host_protection;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
@@ -31,7 +31,7 @@ use std::time::Duration;
 pub(crate) const ROUTES: &[Route] =
     &[RouteBuilder::write(Method::Put, "/v1/txn", "Apply several operations, or none of them")
         .permission(RequiredPermission::PerOperation)
-        .read_params(ReadParams::Consistency)
+        .read_params(ReadParamSupport::Consistency)
         .writes_state(WritesState::DependsOnBody)
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<OpEnvelope<'static>>>())
@@ -53,7 +53,7 @@ async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
     for op in &mut ops {
         let Op::Catalog(row) = op else { continue };
         if let Some(node) = row.written_node() {
-            member::keep_address(context, node)?;
+            host_protection::keep_cluster_host_address(context, node)?;
         }
         // The state machine finds hosts only by name.
         if let Some(node) = row.node_read_by_id() {
@@ -85,7 +85,7 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
     let placed = |result: TxnOutcome| result.map_err(|failures| permissions::remap_positions(failures, &places));
     for _ in 0..TRIES_MAX {
         let ops = resolve_ops(context, &planned).await?;
-        let failures = permissions::identity_failures(context, request, &ops).await?;
+        let failures = permissions::node_takeover_failures(context, request, &ops).await?;
         if !failures.is_empty() {
             return respond(request, &placed(Err(failures)), None);
         }
@@ -133,28 +133,31 @@ async fn propose(
     planned: &[PlannedOp<'_>],
     ops: Vec<TxnOp<'_>>,
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
-    member::protect_hosts_in_txn(context, &ops).await?;
+    host_protection::protect_hosts_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
     let is_weighed = ops
         .iter()
         .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
-    let result_bytes =
-        if is_weighed { command_cost::check(context, &Command::Txn(ops.clone())).await?.result_bytes } else { 0 };
+    let result_bytes = if is_weighed {
+        command_cost::estimate_or_reject(context, &Command::Txn(ops.clone())).await?.result_bytes
+    } else {
+        0
+    };
     // Reserved until the results are encoded.
     let _share = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
-    let may_all = |guard: &Guard, view: &View| {
+    let may_all = |guard: &AclGuard, view: &View| {
         let failures = permissions::denied_op_failures(guard, view, planned)?;
         if failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(failures)) }
     };
     let changes = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
     let txn = replaced.owner_preserving_txn(&ops).map_err(ApiError::from)?;
-    let proposed = changes.propose_grouped(&txn.ops, may_share, may_all);
+    let proposed = changes.propose_with_grouping(&txn.ops, may_share, may_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
-    let trees = audited::deleted_trees(writes);
+    let trees = audited::deleted_prefixes(writes);
     let committed = audited::audit_deletion(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
-    let Some(outcome) = txn.client_response(committed.outcome) else { return Ok(None) };
+    let Some(outcome) = txn.outcome_of_client_ops(committed.outcome) else { return Ok(None) };
     let mut failures = match outcome {
         Ok(results) => {
             let guard = context.acl_guard(request)?;
@@ -168,7 +171,7 @@ async fn propose(
     let fails =
         |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(PlannedOp::GetOrEmpty(_)));
     failures.retain(|failure| fails(failure.op_index));
-    let failures = operation::with_reasons(failures, planned);
+    let failures = operation::with_planned_failure_reasons(failures, planned);
     if failures.is_empty() {
         // The next try must read a state that includes this change. If the state is not applied in time, the current one is used.
         let applied = consensus.watches().until_applied(committed.index);
@@ -191,8 +194,12 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
             let result = if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
             match result {
                 Some(result) => {
-                    let explained =
-                        |failures| permissions::remap_positions(operation::with_reasons(failures, &planned), &places);
+                    let explained = |failures| {
+                        permissions::remap_positions(
+                            operation::with_planned_failure_reasons(failures, &planned),
+                            &places,
+                        )
+                    };
                     let result = result.map_err(explained).map(|results| {
                         let mut results = response::add_empty_entries(results, &planned, &ops);
                         results.retain(|result| permissions::may_read(&guard, result));
@@ -201,8 +208,8 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
                     respond(request, &result, Some(known_leader))?
                 }
                 None => {
-                    let document = response::read_only_document(&planned, &view, guard, known_leader, request)?;
-                    let moment = Arc::new(SharedView::new(view, document, Arc::new(QueryThrottle::default())));
+                    let document = response::read_only_txn_document(&planned, &view, guard, known_leader, request)?;
+                    let moment = Arc::new(SharedListView::new(view, document, Arc::new(QueryThrottle::default())));
                     gzip::streamed_json_response(request.headers, |packed| {
                         context.large_reader.large_responses.stream_body(moment, packed)
                     })?

@@ -1,6 +1,6 @@
 //! The operations of a transaction: as received, and as the state machine executes them.
 
-use super::catalog::{OpBody, RowOp};
+use super::catalog::{CatalogOpBody, ParsedCatalogOp};
 use crate::go_format::json;
 use crate::go_format::object::{FieldContext, FieldVisitor, JsonType as _, NameMatching, Object};
 use crate::http::protocol::error::ApiError;
@@ -17,7 +17,7 @@ use std::borrow::Cow;
 pub(super) enum Op<'b> {
     Kv(KvOp<'b>),
     /// A node, service or check.
-    Catalog(RowOp),
+    Catalog(ParsedCatalogOp),
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -134,7 +134,10 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
 }
 
 /// Adds the reasons to the failures of operations that had to fail.
-pub(super) fn with_reasons(mut failures: Vec<TxnFailure>, planned: &[PlannedOp<'_>]) -> Vec<TxnFailure> {
+pub(super) fn with_planned_failure_reasons(
+    mut failures: Vec<TxnFailure>,
+    planned: &[PlannedOp<'_>],
+) -> Vec<TxnFailure> {
     for failure in &mut failures {
         if let Some(PlannedOp::AlwaysFails { reason, .. }) =
             planned.get(usize::try_from(failure.op_index).unwrap_or(usize::MAX))
@@ -154,7 +157,7 @@ pub(super) fn resolve_get_or_empty<'o>(planned: &[PlannedOp<'o>], view: &View) -
             PlannedOp::Executable(op) => op.clone(),
             PlannedOp::AlwaysFails { .. } => FAILING_OP,
             &PlannedOp::GetOrEmpty(key) => {
-                let is_there = match ops.iter().rev().find_map(|before| exists_after(before, key)) {
+                let is_there = match ops.iter().rev().find_map(|before| key_exists_after(before, key)) {
                     Some(is_there) => is_there,
                     None => view.kv_get(key)?.0.is_some(),
                 };
@@ -166,7 +169,7 @@ pub(super) fn resolve_get_or_empty<'o>(planned: &[PlannedOp<'o>], view: &View) -
 }
 
 /// Returns whether the key exists after this operation, or `None` if the operation does not change that.
-fn exists_after(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
+fn key_exists_after(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
     let write = match op {
         TxnOp::Write(write) => write,
         TxnOp::Lock(lock) => return (lock.key == key).then_some(true),
@@ -197,9 +200,9 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
 #[derive(Debug, Default)]
 pub(super) struct OpEnvelope<'b> {
     kv: Option<KvOp<'b>>,
-    node: Option<OpBody<NodeBody>>,
-    service: Option<OpBody<ServiceBody>>,
-    check: Option<OpBody<CheckBody>>,
+    node: Option<CatalogOpBody<NodeBody>>,
+    service: Option<CatalogOpBody<ServiceBody>>,
+    check: Option<CatalogOpBody<CheckBody>>,
 }
 
 impl<'b> Object<'b> for OpEnvelope<'b> {
@@ -215,8 +218,9 @@ impl<'b> Object<'b> for OpEnvelope<'b> {
 
 impl<'b> OpEnvelope<'b> {
     fn into_op(self) -> Option<Op<'b>> {
-        let node = self.node.map(RowOp::from);
-        let row = node.or_else(|| self.service.map(RowOp::from)).or_else(|| self.check.map(RowOp::from));
+        let node = self.node.map(ParsedCatalogOp::from);
+        let row =
+            node.or_else(|| self.service.map(ParsedCatalogOp::from)).or_else(|| self.check.map(ParsedCatalogOp::from));
         self.kv.map(Op::Kv).or_else(|| row.map(Op::Catalog))
     }
 }
@@ -225,7 +229,7 @@ impl<'b> Object<'b> for KvOp<'b> {
     const GO_NAME: &'static str = "KVTxnOp.KV";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'b>) {
-        list.unchecked_enum_field("Verb", &mut self.verb, &VERBS, "What the operation does.");
+        list.schema_only_enum_field("Verb", &mut self.verb, &VERBS, "What the operation does.");
         list.field("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
         list.field("Value", &mut self.value, "The value, in base64.");
         list.field("Flags", &mut self.flags, "A number that is stored with the value.");
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writing_verbs_write() {
+    fn only_mutating_verbs_are_classified_as_writes() {
         let writes = |verb: &str| Op::Kv(KvOp { verb: verb.as_bytes().to_vec().into(), ..KvOp::default() }).is_write();
         for verb in ["set", "cas", "delete", "delete-cas", "delete-tree", "lock", "unlock"] {
             assert!(writes(verb), "{verb}");
@@ -289,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mistake_in_each_invalid_operation_is_named() {
+    fn the_error_explains_why_each_operation_is_invalid() {
         let body = br#"[{"KV":{"Verb":"set","Key":""}},{"KV":{"Verb":"delete-tree","Key":""}},
             {"KV":{"Verb":"nonsense","Key":"k"}},{"Node":{"Verb":"set"}}]"#;
         let ops = parse(body).unwrap();
@@ -312,12 +316,12 @@ mod tests {
                 .map(|what| PlannedOp::AlwaysFails { key: b"k", reason: what.to_owned() })
         );
         let failure = |op_index| TxnFailure { op_index, what: "as the log says it".to_owned() };
-        let explained = with_reasons(vec![failure(0), failure(1)], &planned);
+        let explained = with_planned_failure_reasons(vec![failure(0), failure(1)], &planned);
         assert_eq!((&*explained[0].what, &*explained[1].what), ("as the log says it", "missing session"));
     }
 
     #[test]
-    fn sizes_are_limited_with_consuls_texts() {
+    fn an_oversized_transaction_is_refused_with_consuls_error_message() {
         let ops = parse(br#"[{"KV":{"Verb":"set","Key":"k","Value":"b25l"}}]"#).unwrap();
         check_sizes(&ops, 1, 3).unwrap();
         let error = |ops_max, bytes_max| check_sizes(&ops, ops_max, bytes_max).unwrap_err().to_string();
@@ -331,9 +335,9 @@ mod tests {
         let delete = TxnOp::Write(KvWrite::Delete { key: b"a/b" });
         let tree = TxnOp::Write(KvWrite::DeleteTree { prefix: b"a/" });
         for (op, expected) in [(set, Some(true)), (delete, Some(false)), (tree, Some(false))] {
-            assert_eq!(exists_after(&op, b"a/b"), expected, "{op:?}");
-            assert_eq!(exists_after(&op, b"b"), None, "{op:?}");
+            assert_eq!(key_exists_after(&op, b"a/b"), expected, "{op:?}");
+            assert_eq!(key_exists_after(&op, b"b"), None, "{op:?}");
         }
-        assert_eq!(exists_after(&TxnOp::Get { key: b"a/b" }, b"a/b"), None);
+        assert_eq!(key_exists_after(&TxnOp::Get { key: b"a/b" }, b"a/b"), None);
     }
 }

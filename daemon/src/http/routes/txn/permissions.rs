@@ -4,7 +4,7 @@
 //! results.
 
 use super::operation::PlannedOp;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions;
@@ -14,7 +14,7 @@ use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Level, Node, Resource, Tx
 
 /// Returns a failure for every operation that the client may not perform.
 pub(super) fn denied_op_failures(
-    guard: &Guard,
+    guard: &AclGuard,
     view: &View,
     planned: &[PlannedOp<'_>],
 ) -> Result<Vec<TxnFailure>, ApiError> {
@@ -36,7 +36,7 @@ pub(super) fn denied_op_failures(
 
 /// Removes reads of objects that the client may not see, and returns the position of each remaining operation in the request. Such a read
 /// has no result. It must not fail either, because that would reveal whether the object exists.
-pub(super) fn remove_hidden_reads<'o>(guard: &Guard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
+pub(super) fn remove_hidden_reads<'o>(guard: &AclGuard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
     let is_visible = |planned: &PlannedOp<'_>| match planned {
         PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => guard.may_see_key(key),
         PlannedOp::Executable(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
@@ -58,7 +58,7 @@ pub(super) fn remap_positions(failures: Vec<TxnFailure>, positions: &[u32]) -> V
 }
 
 /// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
-pub(super) async fn identity_failures(
+pub(super) async fn node_takeover_failures(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     ops: &[TxnOp<'_>],
@@ -67,7 +67,7 @@ pub(super) async fn identity_failures(
         (0..).zip(ops).filter_map(|(op_index, step)| Some((op_index, written_node(step)?))).collect();
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
-    for (node, error) in permissions::check_new_identities(context, request, &nodes).await? {
+    for (node, error) in permissions::refused_node_id_changes(context, request, &nodes).await? {
         let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op_index, _)| *op_index);
         failures.extend(ops.map(|op_index| TxnFailure { op_index, what: error.to_string() }));
     }
@@ -83,7 +83,7 @@ fn written_node<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
     }
 }
 
-fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), ApiError> {
+fn authorize(guard: &AclGuard, view: &View, planned: &PlannedOp<'_>) -> Result<(), ApiError> {
     let key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
     let op = match planned {
         PlannedOp::Executable(op) => op,
@@ -101,7 +101,7 @@ fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), 
         TxnOp::Catalog(CatalogOp { row, .. }) => match row {
             CatalogRow::Node(node) => {
                 guard.require(Resource::Node, node.name.as_bytes(), Level::Write)?;
-                written_node(op).map_or(Ok(()), |node| permissions::authorize_identity(guard, view, node))
+                written_node(op).map_or(Ok(()), |node| permissions::authorize_node_id_takeover(guard, view, node))
             }
             CatalogRow::Service { node, service } => {
                 permissions::authorize_service(guard, view, node, service.id, service.name)
@@ -114,7 +114,7 @@ fn authorize(guard: &Guard, view: &View, planned: &PlannedOp<'_>) -> Result<(), 
 }
 
 /// Returns whether the client may read this result.
-pub(super) fn may_read(guard: &Guard, result: &TxnResult) -> bool {
+pub(super) fn may_read(guard: &AclGuard, result: &TxnResult) -> bool {
     match result {
         TxnResult::Key(entry) => guard.may_see_key(&entry.key),
         // A row that cannot be decoded causes an error when it is written.

@@ -1,7 +1,7 @@
 //! The response of a transaction, in Consul's format.
 
 use super::operation::PlannedOp;
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::json;
 use crate::http::read::large::{DocumentPart, ListDocument};
@@ -137,7 +137,12 @@ fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>) {
 }
 
 /// Returns the JSON of a row of the catalog in its current state.
-fn current_row_json(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter: &str) -> Result<Vec<u8>, StateError> {
+fn current_row_json(
+    row: &CatalogRow<'_>,
+    view: &View,
+    guard: &AclGuard,
+    datacenter: &str,
+) -> Result<Vec<u8>, StateError> {
     let mut out = Vec::new();
     match row {
         CatalogRow::Node(node) => {
@@ -184,10 +189,10 @@ fn to_entry(entry: &TxnEntry) -> Entry<'_> {
 }
 
 /// Returns the same response for a transaction that only reads, and in which no operation fails. It is written while it is sent.
-pub(super) fn read_only_document(
+pub(super) fn read_only_txn_document(
     planned: &[PlannedOp<'_>],
     view: &View,
-    guard: Guard,
+    guard: AclGuard,
     known_leader: bool,
     request: &ApiRequest<'_>,
 ) -> Result<ListDocument, StateError> {
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_entry_has_the_position_of_its_operation() {
+    fn the_result_of_get_or_empty_for_a_missing_key_is_in_operation_order() {
         let tree = || PlannedOp::Executable(TxnOp::GetTree { prefix: b"t/" });
         let get = |key| PlannedOp::Executable(TxnOp::Get { key });
         let set = |key| PlannedOp::Executable(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));

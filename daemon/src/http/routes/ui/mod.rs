@@ -181,7 +181,7 @@ mod tests {
     const GZIPPED_BYTES_MAX: usize = 80 * 1024;
 
     #[test]
-    fn every_file_of_the_page_is_served_and_together_they_are_small() {
+    fn every_ui_file_is_served_and_their_total_size_is_within_the_limit() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("ui");
         let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let not_served = ["index.html", "runbook.html", "types.d.ts", "tsconfig.json"];
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_names_files_of_its_own_version_only() {
+    fn ui_assets_are_linked_and_served_only_under_the_current_hash() {
         let index = UI_ASSETS.index.as_str();
         let named: Vec<&str> =
             index.split('"').filter(|part| part.starts_with(&UI_ASSETS.hash) && part.contains('.')).collect();

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_link_leads_to_a_served_heading_and_directions_for_tests_are_hidden() {
+    fn rendered_runbooks_have_no_broken_links_and_no_test_directives() {
         let pages: BTreeMap<&str, String> =
             MARKDOWN_BY_FILE.iter().map(|(name, text)| (*name, render_page(text, "0"))).collect();
         for (name, page) in &pages {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn markup_stays_text_and_the_manual_is_named_by_its_path() {
+    fn html_in_a_runbook_is_escaped_and_links_to_the_manual_become_file_paths() {
         let page = render_page("# If `a<b` fails\n\nStop <node>. See [locks](../daemon/docs/locks.md#ttl).\n", "0");
         for part in [
             "<title>If a&lt;b fails",

@@ -7,8 +7,8 @@ use crate::http::filter::{Filter, LOGIN_CLAIM_FIELDS, MATCH_TIME_MAX, RegexTimeB
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::{
-    current_view, id_in_path, id_text, list_response, not_found_error, propose_change, read_body, read_response,
-    view_after_blocking,
+    current_view_if_enabled, id_in_path, id_text, list_response, not_found_error, propose_change, read_body,
+    read_response, view_after_blocking,
 };
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindType, AclBindingRule, AclWrite, Row, View};
@@ -64,7 +64,7 @@ impl Object<'_> for BindingRule {
         list.field("Description", &mut self.description, "A description for operators.");
         list.field("AuthMethod", &mut self.auth_method, "The auth method that the rule belongs to.");
         list.field("Selector", &mut self.selector, "Which logins it is for: `value.team == \"web\"`. Default: all.");
-        list.unchecked_enum_field(
+        list.schema_only_enum_field(
             "BindType",
             &mut self.bind_type,
             &BIND_TYPES_BY_NAME.map(|(word, _)| word),
@@ -113,10 +113,10 @@ pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Res
             continue;
         }
         let parts = parse_bind_name(bind_name)
-            .map_err(|why| ApiError::refused_500(format!("cannot compute bind name: {why}")))?;
+            .map_err(|why| ApiError::refused_with_500(format!("cannot compute bind name: {why}")))?;
         let name: String = parts.iter().map(|part| part.interpolate(identity)).collect();
         if !bind_type.accepts_computed_name(bind_name, &name) {
-            return Err(ApiError::refused_500(format!("computed bind name is invalid: {name:?}")));
+            return Err(ApiError::refused_with_500(format!("computed bind name is invalid: {name:?}")));
         }
         all.push(Grant { bind_type, name });
     }
@@ -125,7 +125,7 @@ pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Res
 
 fn parse_selector(text: &str) -> Result<Filter, ApiError> {
     Filter::new(text, LOGIN_CLAIM_FIELDS)
-        .map_err(|why| ApiError::refused_500(format!("invalid Binding Rule: invalid Selector: {why}")))
+        .map_err(|why| ApiError::refused_with_500(format!("invalid Binding Rule: invalid Selector: {why}")))
 }
 
 /// Checks a name that a rule has computed, by the rule for names of services and hosts. Role names have no other characters either.
@@ -186,7 +186,7 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted: BindingRule = object::parse_body(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
-        return Err(ApiError::refused_500("Cannot specify the ID when creating a new Binding Rule"));
+        return Err(ApiError::refused_with_500("Cannot specify the ID when creating a new Binding Rule"));
     }
     store_rule(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
 }
@@ -197,8 +197,11 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
     }
-    if current_view(context).await?.acl_binding_rule(&id)?.is_none() {
-        return Err(ApiError::refused_500(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
+    if current_view_if_enabled(context).await?.acl_binding_rule(&id)?.is_none() {
+        return Err(ApiError::refused_with_500(format!(
+            "Invalid Binding Rule: cannot find binding rule {}",
+            id_text(id)
+        )));
     }
     store_rule(context, request, &wanted, id, false).await
 }
@@ -210,7 +213,7 @@ async fn store_rule(
     id: [u8; 16],
     is_new: bool,
 ) -> ApiResult {
-    let invalid = |why: String| ApiError::refused_500(format!("Invalid Binding Rule: {why}"));
+    let invalid = |why: String| ApiError::refused_with_500(format!("Invalid Binding Rule: {why}"));
     let kind = BIND_TYPES_BY_NAME.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
     let bind_type = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
     if !wanted.selector.is_empty() {
@@ -218,7 +221,7 @@ async fn store_rule(
     }
     let parts = parse_bind_name(&wanted.bind_name).map_err(invalid)?;
     {
-        let view = current_view(context).await?;
+        let view = current_view_if_enabled(context).await?;
         let (method, _, _) = method::load(&view, &wanted.auth_method)?
             .ok_or_else(|| invalid(format!("the auth method {:?} does not exist", wanted.auth_method)))?;
         let known: Vec<&str> = method.mapped_claim_names().collect();
@@ -247,14 +250,14 @@ async fn store_rule(
     let is_there = |view: &View| Ok(is_new || view.acl_binding_rule(&id)?.is_some());
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::BindingRule(row), what, is_there).await?;
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let found = view.acl_binding_rule(&id)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
 /// Deletes a rule. Also returns true if the rule does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     let id = id_in_path(request.path_suffix)?;
     let what = format!("binding rule {} deleted", id_text(id));
     propose_change(context, request, &AclWrite::DeleteBindingRule(id), what, |_| Ok(true)).await?;
@@ -267,7 +270,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn names_may_have_claims_in_them() {
+    fn claims_are_interpolated_into_bind_names() {
         let identity = json!({ "value": { "team": "web", "n": "7" }, "list": {} });
         let name =
             |text| parse_bind_name(text).unwrap().iter().map(|part| part.interpolate(&identity)).collect::<String>();

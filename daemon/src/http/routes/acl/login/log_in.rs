@@ -2,7 +2,7 @@
 
 use super::binding::{self, BindType, Grant};
 use super::method;
-use crate::acl::{LoginError, Method};
+use crate::acl::{JwtLoginMethod, LoginError};
 use crate::cluster::audit::event;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
@@ -10,9 +10,9 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::routes::acl::named::NamedObject as _;
+use crate::http::routes::acl::named_object::NamedObject as _;
 use crate::http::routes::acl::token::{seal_secret, secret_response, to_api};
-use crate::http::routes::acl::{current_view, read_body};
+use crate::http::routes::acl::{current_view_if_enabled, read_body};
 use crate::telemetry::chain;
 use konsul_api::acl::{Login, Policy, Token};
 use konsul_api::sync::lock;
@@ -48,24 +48,24 @@ pub(super) async fn login(context: &MemberContext, request: &ApiRequest<'_>, bod
 
 /// Verifies the signed token and creates an access token.
 async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
-    let found = method::load(&current_view(context).await?, &wanted.auth_method)?;
+    let found = method::load(&current_view_if_enabled(context).await?, &wanted.auth_method)?;
     let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
-    let claims = match tenant_claims(context, &method, &wanted.bearer_token)? {
+    let claims = match claims_if_issued_by_tenant(context, &method, &wanted.bearer_token)? {
         Some(claims) => Ok(claims),
-        None => context.cluster.acl.issuers().verified_claims(&method, &wanted.bearer_token).await,
+        None => context.cluster.acl.issuer_keys().verified_claims(&method, &wanted.bearer_token).await,
     };
     let claims = claims.map_err(|error| match error {
         LoginError::TokenRejected(_) => denied_error(&error.to_string()),
-        LoginError::KeysUnavailable(_) => ApiError::refused_500(chain(&error)),
+        LoginError::KeysUnavailable(_) => ApiError::refused_with_500(chain(&error)),
     })?;
     check_rate(context, &wanted.bearer_token)?;
     let identity = method.map_claims(&claims).map_err(|why| denied_error(&why))?;
     let accessor = Uuid::new_v4();
     let secret_id = Uuid::new_v4().to_string();
     let sealed = seal_secret(context, &secret_id, accessor.into_bytes()).await?;
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let bound = binding::evaluate_rules(&view, &wanted.auth_method, &identity)?;
-    let granted = granted_token(&view, &bound, request.datacenter)?;
+    let granted = token_from_grants(&view, &bound, request.datacenter)?;
     if granted == AclToken::default() {
         return Err(denied_error(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
     }
@@ -86,7 +86,7 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
     drop(view);
     let is_there =
         |view: &View| view.acl_auth_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
-    let changes = context.client_proposer(request).checked_at_apply().with_anonymous_caller();
+    let changes = context.client_proposer(request).with_check_at_apply().with_anonymous_caller();
     let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
     audited::log_without_audit_row(
         context,
@@ -101,24 +101,24 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
 /// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
 fn check_rate(context: &MemberContext, token: &str) -> Result<(), ApiError> {
     let (proof, now) = (permissions::hash_secret(token.as_bytes()), context.host.clock.now());
-    let mut logins = lock(&context.logins_by_token_hash);
+    let mut logins = lock(&context.login_rate_limiter);
     if !logins.may_try(&proof, now) {
         return Err(ApiError::TooManyLogins);
     }
-    logins.failed(proof, now);
+    logins.record_failure(proof, now);
     Ok(())
 }
 
 /// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if the auth method trusts another issuer. The keys
 /// are in the state, which also shows whether the client has been disabled since.
-fn tenant_claims(
+fn claims_if_issued_by_tenant(
     context: &MemberContext,
-    method: &Method,
+    method: &JwtLoginMethod,
     token: &str,
 ) -> Result<Option<Map<String, Value>>, ApiError> {
     let issuer = &context.cluster.issuer;
     let Some((tenant, keys)) =
-        method.keys_url().map(|at| issuer.records().tenant_keys_at_url(at)).transpose()?.flatten()
+        method.keys_url().map(|at| issuer.tenant_store().tenant_keys_at_url(at)).transpose()?.flatten()
     else {
         return Ok(None);
     };
@@ -126,7 +126,7 @@ fn tenant_claims(
         .verified_claims(token, &keys)
         .map_err(|error| denied_error(&LoginError::TokenRejected(error).to_string()))?;
     let client = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
-    if !issuer.records().is_client_enabled(&tenant, client)? {
+    if !issuer.tenant_store().is_client_enabled(&tenant, client)? {
         return Err(denied_error(&format!("the client {client:?} of the tenant {tenant:?} is disabled or deleted")));
     }
     Ok(Some(claims))
@@ -142,7 +142,7 @@ fn token_description(login: &Login) -> String {
 }
 
 /// Returns a token with only what the binding rules grant. A role or policy that does not exist yet grants nothing, as in Consul.
-fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
+fn token_from_grants<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
     let mut token = AclToken::default();
     for Grant { bind_type, name } in bound {
         match bind_type {
@@ -160,7 +160,7 @@ fn granted_token<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Re
 }
 
 pub(super) async fn logout(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let accessor = context.cluster.acl.guard_for(request.caller, &view)?.accessor();
     let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
     let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.auth_method.is_empty());

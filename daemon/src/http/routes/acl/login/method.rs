@@ -1,6 +1,6 @@
 //! `auth-method`: the issuers whose signed tokens are accepted at a login.
 
-use crate::acl::{Method, MethodConfig};
+use crate::acl::{JwtLoginMethod, MethodConfig};
 use crate::go_format::duration;
 use crate::go_format::json as go;
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object};
@@ -9,7 +9,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::token::TOKEN_TTL_RANGE;
 use crate::http::routes::acl::{
-    check_name, current_view, not_found_error, propose_change, read_body, read_response, view_after_blocking,
+    check_name, current_view_if_enabled, not_found_error, propose_change, read_body, read_response, view_after_blocking,
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
@@ -25,7 +25,7 @@ impl Object<'_> for AuthMethod {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Name", &mut self.name, "A unique name: letters, digits, - and _.");
-        list.unchecked_enum_field("Type", &mut self.kind, &[TYPE_JWT], "The type of the method.");
+        list.schema_only_enum_field("Type", &mut self.kind, &[TYPE_JWT], "The type of the method.");
         list.field("DisplayName", &mut self.display_name, "A name for operators.");
         list.field("Description", &mut self.description, "A description for operators.");
         list.field_with_reader::<Nanos, _>(
@@ -34,7 +34,7 @@ impl Object<'_> for AuthMethod {
             parse_ttl_as_text,
             "A login's lifetime, to 24h.",
         );
-        list.unchecked_enum_field(
+        list.schema_only_enum_field(
             "TokenLocality",
             &mut self.token_locality,
             &["local", LOCALITY_GLOBAL],
@@ -53,7 +53,7 @@ impl Object<'_> for AuthMethod {
     }
 }
 
-/// Returns the configuration as it is stored. [`Method::parse`] checks it.
+/// Returns the configuration as it is stored. [`JwtLoginMethod::parse`] checks it.
 fn parse_config(value: go::Value<'_>, _: FieldContext) -> Result<Value, JsonError> {
     serde_json::from_slice(value.text()).map_err(|error| JsonError::invalid(value, error.to_string()))
 }
@@ -86,10 +86,11 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
 }
 
 /// Returns the auth method with this name, ready to verify tokens.
-pub(super) fn load(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
+pub(super) fn load(view: &View, name: &str) -> Result<Option<(JwtLoginMethod, Duration, bool)>, ApiError> {
     let Some(row) = view.acl_auth_method(name)? else { return Ok(None) };
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
-    let method = Method::parse(&config).map_err(|why| ApiError::refused_500(format!("Invalid Auth Method: {why}")))?;
+    let method = JwtLoginMethod::parse(&config)
+        .map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
     Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.is_global)))
 }
 
@@ -112,9 +113,9 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted: AuthMethod = object::parse_body(&read_body(context, body).await?)?;
-    if current_view(context).await?.acl_auth_method(&wanted.name)?.is_some() {
+    if current_view_if_enabled(context).await?.acl_auth_method(&wanted.name)?.is_some() {
         let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
-        return Err(ApiError::refused_500(text));
+        return Err(ApiError::refused_with_500(text));
     }
     store_method(context, request, wanted, true).await
 }
@@ -125,8 +126,8 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.name.is_empty() && wanted.name != name {
         return Err(ApiError::bad_request("Auth Method Name in URL and payload do not match"));
     }
-    if current_view(context).await?.acl_auth_method(name)?.is_none() {
-        return Err(ApiError::refused_500(format!("Invalid Auth Method: cannot find auth method {name}")));
+    if current_view_if_enabled(context).await?.acl_auth_method(name)?.is_none() {
+        return Err(ApiError::refused_with_500(format!("Invalid Auth Method: cannot find auth method {name}")));
     }
     store_method(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
 }
@@ -135,12 +136,13 @@ fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     if text.is_empty() {
         return Ok(Duration::ZERO);
     }
-    let nanos = duration::parse(text).map_err(|why| ApiError::refused_500(format!("Invalid Auth Method: {why}")))?;
+    let nanos =
+        duration::parse(text).map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
     if ttl.is_zero() || TOKEN_TTL_RANGE.contains(&ttl) {
         return Ok(ttl);
     }
-    Err(ApiError::refused_500(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
+    Err(ApiError::refused_with_500(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
 }
 
 async fn store_method(
@@ -150,7 +152,7 @@ async fn store_method(
     is_new: bool,
 ) -> ApiResult {
     check_name("Auth Method", &wanted.name)?;
-    let invalid = |why: String| ApiError::refused_500(format!("Invalid Auth Method: {why}"));
+    let invalid = |why: String| ApiError::refused_with_500(format!("Invalid Auth Method: {why}"));
     if wanted.kind != TYPE_JWT && (is_new || !wanted.kind.is_empty()) {
         return Err(invalid(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
     }
@@ -158,15 +160,15 @@ async fn store_method(
         return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned()));
     }
     let ttl = parse_ttl(&wanted.max_token_ttl)?;
-    let method = Method::parse(&wanted.config).map_err(invalid)?;
+    let method = JwtLoginMethod::parse(&wanted.config).map_err(invalid)?;
     // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
     let is_own = method
         .keys_url()
-        .map(|at| context.cluster.issuer.records().tenant_keys_at_url(at))
+        .map(|at| context.cluster.issuer.tenant_store().tenant_keys_at_url(at))
         .transpose()?
         .flatten()
         .is_some();
-    if !is_own && let Err(error) = context.cluster.acl.issuers().check_keys_available(&method).await {
+    if !is_own && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method).await {
         return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
@@ -181,14 +183,14 @@ async fn store_method(
     let is_there = |view: &View| Ok(is_new || view.acl_auth_method(&wanted.name)?.is_some());
     let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::AuthMethod(row), what, is_there).await?;
-    let view = current_view(context).await?;
+    let view = current_view_if_enabled(context).await?;
     let found = view.acl_auth_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
 /// Deletes an auth method. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view(context).await?);
+    drop(current_view_if_enabled(context).await?);
     let name = name_in_path(request)?;
     let what = format!("auth method {name} deleted, with the tokens of all who used it");
     propose_change(context, request, &AclWrite::DeleteAuthMethod(name), what, |_| Ok(true)).await?;

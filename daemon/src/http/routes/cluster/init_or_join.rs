@@ -1,8 +1,9 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
-use crate::cluster::entry_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, Requester};
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, Requester};
 use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldVisitor, Object};
+use crate::http::agent_api::ServerApi as _;
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext, ListenSocket, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, MemberContext};
 use crate::http::permissions::admin_only_error;
@@ -11,25 +12,27 @@ use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, ready_future};
-use crate::http::servers::ServerApi as _;
 use hyper::Response;
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::cluster(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster").handler(
-        Handler::OnAnyNode {
+    RouteBuilder::cluster_api(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster")
+        .handler(Handler::OnAnyNode {
             on_member: |context, _, _| ready_future(Err(already_member_error(context))),
             before_join: |waiting, request, _| Box::pin(init_or_join(waiting, request, InitOrJoin::Init)),
-        },
-    ),
-    RouteBuilder::cluster(Method::Post, "/v1/cluster/join", "Join a cluster with a token, on a node without a cluster")
-        .body(RequestBody::json::<JoinClusterRequest>())
-        .handler(Handler::OnAnyNode {
-            on_member: |context, request, body| Box::pin(replace_cluster(context, request, body)),
-            before_join: |waiting, request, body| {
-                Box::pin(async move { init_or_join(waiting, request, parse_join(body).await?).await })
-            },
         }),
+    RouteBuilder::cluster_api(
+        Method::Post,
+        "/v1/cluster/join",
+        "Join a cluster with a token, on a node without a cluster",
+    )
+    .body(RequestBody::json::<JoinClusterRequest>())
+    .handler(Handler::OnAnyNode {
+        on_member: |context, request, body| Box::pin(join_from_empty_cluster(context, request, body)),
+        before_join: |waiting, request, body| {
+            Box::pin(async move { init_or_join(waiting, request, parse_join(body).await?).await })
+        },
+    }),
 ];
 
 impl Object<'_> for JoinClusterRequest {
@@ -45,7 +48,7 @@ const JOIN_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 8192, error_advice: "The body consists of a token and a few addresses." };
 
 /// Lets a node join that has formed a cluster of its own, as it does without a configuration. Its cluster must have no data.
-async fn replace_cluster(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn join_from_empty_cluster(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let view = consensus.state().view()?;
     // The node itself is a service.
@@ -59,7 +62,7 @@ async fn replace_cluster(context: &MemberContext, request: &ApiRequest<'_>, body
     }
     let kind = parse_join(body).await?;
     let by = require_administrator(&context.host, request)?;
-    context.cluster.entry_handle.request(kind, by).await.map_err(to_api_error)?;
+    context.cluster.init_or_join.request(kind, by).await.map_err(to_api_error)?;
     let identity = consensus.identity();
     let found = InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
     Ok(joined_response(request, &context.host, &found, true))
@@ -78,10 +81,10 @@ pub(crate) async fn join_from_agent(
     if restarts {
         agent.admit_to_route(route, request).await?;
         agent.remove_host(request, None).await?;
-    } else if !agent.upstream.is_cut_off() {
+    } else if !agent.upstream.is_leader_unreachable() {
         return Err(already_joined_error());
     }
-    let found = agent.entry_handle.request(kind, by).await.map_err(to_api_error)?;
+    let found = agent.init_or_join.request(kind, by).await.map_err(to_api_error)?;
     Ok(joined_response(request, &agent.host, &found, restarts))
 }
 
@@ -122,7 +125,7 @@ async fn parse_join(body: Upload) -> Result<InitOrJoin, ApiError> {
 }
 
 /// Returns whether konsulctl finds the admin socket of this host by itself.
-fn has_default_socket(host: &HostContext) -> bool {
+fn has_default_admin_socket(host: &HostContext) -> bool {
     host.admin_sockets()
         .any(|listening: &ListenSocket| listening.is_from_systemd || listening.address == DEFAULT_ADMIN_SOCKET)
 }
@@ -130,14 +133,14 @@ fn has_default_socket(host: &HostContext) -> bool {
 /// Returns the client of a host that is in no cluster yet. Every client may let it enter one.
 fn requester(host: &HostContext, request: &ApiRequest<'_>) -> Requester {
     // Elsewhere, the commands that follow `init` must work without the socket, as they did before.
-    let used_admin_socket = matches!(request.client, Client::AdminSocket(_)) || has_default_socket(host);
+    let used_admin_socket = matches!(request.client, Client::AdminSocket(_)) || has_default_admin_socket(host);
     Requester { actor: request.client.audit_name(), address: request.client.to_string(), used_admin_socket }
 }
 
 /// Returns the client of a host that leaves its cluster for another one. Where konsulctl finds the admin socket by itself, that takes an
 /// administrator of the host.
 fn require_administrator(host: &HostContext, request: &ApiRequest<'_>) -> Result<Requester, ApiError> {
-    if !matches!(request.client, Client::AdminSocket(_)) && has_default_socket(host) {
+    if !matches!(request.client, Client::AdminSocket(_)) && has_default_admin_socket(host) {
         return Err(admin_only_error(host, "let it join another cluster", ""));
     }
     Ok(requester(host, request))
@@ -148,14 +151,14 @@ fn to_api_error(error: InitOrJoinError) -> ApiError {
     match error {
         InitOrJoinError::Busy { .. } | InitOrJoinError::Refused { .. } => ApiError::conflict(text),
         InitOrJoinError::Unreachable { .. } => ApiError::timed_out(text),
-        InitOrJoinError::Failed { .. } => ApiError::refused_500(text),
+        InitOrJoinError::Failed { .. } => ApiError::refused_with_500(text),
         InitOrJoinError::Stopping => ApiError::no_cluster(text),
     }
 }
 
 async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: InitOrJoin) -> ApiResult {
     let by = requester(&waiting.host, request);
-    let found = waiting.entry_handle.request(kind, by).await.map_err(to_api_error)?;
+    let found = waiting.init_or_join.request(kind, by).await.map_err(to_api_error)?;
     Ok(joined_response(request, &waiting.host, &found, false))
 }
 

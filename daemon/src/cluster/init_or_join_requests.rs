@@ -72,14 +72,14 @@ pub enum InitOrJoinError {
 #[derive(Debug, Clone)]
 pub struct InitOrJoinHandle {
     requests: mpsc::Sender<InitOrJoinRequest>,
-    activity: Arc<Mutex<Activity>>,
+    activity: Arc<Mutex<InitOrJoinActivity>>,
     /// The client whose request was accepted last.
     requester: Arc<Mutex<Option<Requester>>>,
 }
 
 /// The current activity of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Activity {
+pub struct InitOrJoinActivity {
     /// Description for the health check and the status.
     pub description: String,
     /// Whether the node would accept a request now.
@@ -100,8 +100,12 @@ pub struct InitOrJoinReceiver {
 pub fn init_or_join_channel() -> (InitOrJoinHandle, InitOrJoinReceiver) {
     // With a capacity of one, a second client gets the error that the node is busy.
     let (requests, queue) = mpsc::channel(1);
-    let doing =
-        Activity { description: "starting".to_owned(), is_idle: false, contacts: Vec::new(), has_joined: false };
+    let doing = InitOrJoinActivity {
+        description: "starting".to_owned(),
+        is_idle: false,
+        contacts: Vec::new(),
+        has_joined: false,
+    };
     (
         InitOrJoinHandle { requests, activity: Arc::new(Mutex::new(doing)), requester: Arc::default() },
         InitOrJoinReceiver { queue },
@@ -130,7 +134,7 @@ impl InitOrJoinHandle {
     }
 
     /// Returns the current activity of the node.
-    pub fn activity(&self) -> Activity {
+    pub fn activity(&self) -> InitOrJoinActivity {
         lock(&self.activity).clone()
     }
 
@@ -169,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_idle_node_accepts_one_request_at_a_time() {
+    async fn an_idle_node_accepts_one_init_or_join_request_at_a_time() {
         let (entry_handle, mut wishes) = init_or_join_channel();
         let by = |who: &str| Requester {
             actor: who.to_owned(),

@@ -71,12 +71,12 @@ impl HostProcesses {
     }
 
     /// Returns whether one of them may run on a copy.
-    pub(super) fn may_include_copy(&self) -> bool {
+    pub(super) fn may_include_clone(&self) -> bool {
         self.0.len() > 1
     }
 
     /// Returns the numbers of the processes that run on copies.
-    pub(super) fn ids_of_copies(&self) -> Vec<u64> {
+    pub(super) fn process_ids_on_clones(&self) -> Vec<u64> {
         let is_copy = |heard: &&LiveProcess| {
             self.0.iter().any(|other| other.is_older_than(heard) && other.overlap(heard) >= OVERLAP_THRESHOLD)
         };
@@ -100,18 +100,18 @@ mod tests {
     type Heartbeat = (u64, u64, u64);
 
     /// Returns the copies that a leader finds. Its clock reads 1,000 s at second 0, so that processes can be older than the heartbeats.
-    fn detect_copies(heartbeats: &[Heartbeat]) -> Vec<u64> {
+    fn detect_clones(heartbeats: &[Heartbeat]) -> Vec<u64> {
         let mut processes = HostProcesses::default();
         for (second, number, started) in heartbeats {
             let now = Timestamp::from_start(Duration::from_secs(1_000 + second));
             processes
                 .record_heartbeat(AgentProcess { random_id: *number, age: Duration::from_secs(second - started) }, now);
         }
-        processes.ids_of_copies()
+        processes.process_ids_on_clones()
     }
 
     #[test]
-    fn the_process_that_started_later_runs_on_a_copy_if_the_older_one_is_still_heard() {
+    fn a_newer_agent_process_counts_as_a_clone_if_the_older_one_still_sends_heartbeats() {
         let table: [(&str, &[Heartbeat], &[u64]); 9] = [
             ("one process", &[(10, 1, 0), (12, 1, 0), (14, 1, 0)], &[]),
             ("a restart", &[(10, 1, 0), (11, 2, 11), (13, 2, 11), (15, 2, 11), (17, 2, 11)], &[]),
@@ -139,12 +139,12 @@ mod tests {
             ("a new leader", &[(20, 2, 11), (21, 1, 0), (22, 2, 11), (23, 1, 0), (24, 2, 11), (25, 1, 0)], &[2]),
         ];
         for (what, heartbeats, expected) in table {
-            assert_eq!(detect_copies(heartbeats), expected, "{what}");
+            assert_eq!(detect_clones(heartbeats), expected, "{what}");
         }
     }
 
     #[test]
-    fn a_later_process_may_run_on_a_copy_until_the_first_one_is_silent() {
+    fn a_newer_agent_process_is_a_suspected_clone_until_the_older_one_stops_sending_heartbeats() {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
         let process = |random_id, age| AgentProcess { random_id, age: Duration::from_secs(age) };
         let mut processes = HostProcesses::default();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_reported_with_its_present_age() {
+    fn the_reported_age_of_an_agent_process_includes_the_time_since_its_last_heartbeat() {
         let at = |second| Timestamp::from_start(Duration::from_secs(second));
         let aged = |seconds| AgentProcess { random_id: 7, age: Duration::from_secs(seconds) };
         let mut processes = HostProcesses::default();

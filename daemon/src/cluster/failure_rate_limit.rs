@@ -48,7 +48,7 @@ impl<O: Eq + Hash> FailureRateLimiter<O> {
     }
 
     /// Records a failed attempt. Returns whether the origin must wait from now on.
-    pub fn failed(&mut self, from: O, now: Timestamp) -> bool {
+    pub fn record_failure(&mut self, from: O, now: Timestamp) -> bool {
         if self.failed.len() >= ORIGINS_MAX && !self.failed.contains_key(&from) {
             self.evict(now);
         }
@@ -84,16 +84,16 @@ mod tests {
         let mut attempts = FailureRateLimiter::default();
         let tried = (0..1000).filter(|_| {
             let may = attempts.may_try(&bad, at(0));
-            attempts.failed(bad, at(0));
+            attempts.record_failure(bad, at(0));
             may
         });
         assert_eq!(tried.count(), 10);
         assert!(
-            attempts.may_try(&good, at(0)) && !attempts.failed(bad, at(0)),
+            attempts.may_try(&good, at(0)) && !attempts.record_failure(bad, at(0)),
             "it has to wait from the tenth failure on"
         );
         assert!(!attempts.may_try(&bad, at(5)) && attempts.may_try(&bad, at(6)));
-        attempts.failed(bad, at(6));
+        attempts.record_failure(bad, at(6));
         assert!(!attempts.may_try(&bad, at(11)) && attempts.may_try(&bad, at(12)));
         assert!(attempts.may_try(&bad, at(3600)));
     }
@@ -103,10 +103,10 @@ mod tests {
         let mut attempts = FailureRateLimiter::default();
         let guesser = IpAddr::from([10, 0, 0, 1]);
         for _ in 0..20 {
-            attempts.failed(guesser, at(0));
+            attempts.record_failure(guesser, at(0));
         }
         for n in 0..10_000u32 {
-            attempts.failed(IpAddr::from((0x0b00_0000 + n).to_be_bytes()), at(0));
+            attempts.record_failure(IpAddr::from((0x0b00_0000 + n).to_be_bytes()), at(0));
         }
         assert!(attempts.failed.len() <= ORIGINS_MAX);
         assert!(!attempts.may_try(&guesser, at(0)), "who guesses most is forgotten last");

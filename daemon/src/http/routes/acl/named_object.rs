@@ -2,7 +2,7 @@
 
 use super::body::AclObjectBody as Wanted;
 use super::{
-    check_name, current_view, id_in_path, id_text, list_response, propose_change, read_body, read_response,
+    check_name, current_view_if_enabled, id_in_path, id_text, list_response, propose_change, read_body, read_response,
     view_after_blocking,
 };
 use crate::http::context::{ApiRequest, MemberContext};
@@ -75,9 +75,9 @@ pub(super) async fn create<N: NamedObject>(
     let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
         let (title, word) = (N::KIND_TITLE, N::KIND);
-        return Err(ApiError::refused_500(format!("Cannot specify the {title} ID when creating a new {word}")));
+        return Err(ApiError::refused_with_500(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
-    let id = N::new_id(&current_view(context).await?, &wanted.name)?;
+    let id = N::new_id(&current_view_if_enabled(context).await?, &wanted.name)?;
     store_object::<N>(context, request, &wanted, id, true).await
 }
 
@@ -91,8 +91,8 @@ pub(super) async fn update<N: NamedObject>(
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request(format!("{} ID in URL and payload do not match", N::KIND_TITLE)));
     }
-    if N::find(&current_view(context).await?, id)?.is_none() {
-        return Err(ApiError::refused_500(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
+    if N::find(&current_view_if_enabled(context).await?, id)?.is_none() {
+        return Err(ApiError::refused_with_500(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
     }
     store_object::<N>(context, request, &wanted, id, false).await
 }
@@ -109,10 +109,10 @@ async fn store_object<N: NamedObject>(
     // A role has none.
     check_rules(&wanted.rules)?;
     let write = {
-        let view = current_view(context).await?;
+        let view = current_view_if_enabled(context).await?;
         if N::id_of(&view, &wanted.name)?.is_some_and(|known| known != id) {
             let text = format!("Invalid {title}: A {title} with Name {:?} already exists", wanted.name);
-            return Err(ApiError::refused_500(text));
+            return Err(ApiError::refused_with_500(text));
         }
         N::write_command(&view, id, wanted)?
     };
@@ -120,7 +120,7 @@ async fn store_object<N: NamedObject>(
     let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT_POLICY_ID && N::name_of(view, id)?.is_some()));
     let what = format!("{} {} {}", N::KIND, wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &write, what, is_there).await?;
-    let found = N::find(&current_view(context).await?, id)?;
+    let found = N::find(&current_view_if_enabled(context).await?, id)?;
     Ok(request.respond_json(&found.ok_or(ApiError::UnknownToken)?))
 }
 
@@ -128,19 +128,19 @@ async fn store_object<N: NamedObject>(
 fn check_rules(rules: &str) -> Result<(), ApiError> {
     let bytes = rules.len();
     if bytes > ROW_BYTES_MAX {
-        return Err(ApiError::refused_500(format!(
+        return Err(ApiError::refused_with_500(format!(
             "Invalid Policy: its rules have {bytes} bytes; at most {ROW_BYTES_MAX} are accepted. Create several policies instead."
         )));
     }
-    Rule::parse(rules).map(drop).map_err(|why| ApiError::refused_500(format!("Failed to parse ACL rules: {why}")))
+    Rule::parse(rules).map(drop).map_err(|why| ApiError::refused_with_500(format!("Failed to parse ACL rules: {why}")))
 }
 
 /// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let (view, id) = (current_view(context).await?, id_in_path(request.path_suffix)?);
+    let (view, id) = (current_view_if_enabled(context).await?, id_in_path(request.path_suffix)?);
     let name = match N::name_of(&view, id)? {
         Some(name) if id == READ_ONLY_POLICY_ID => {
-            return Err(ApiError::refused_500(format!("the policy {name} cannot be deleted")));
+            return Err(ApiError::refused_with_500(format!("the policy {name} cannot be deleted")));
         }
         name => name.unwrap_or_else(|| id_text(id)),
     };

@@ -1,6 +1,6 @@
 //! Looks up the permissions of a client.
 
-use super::guard::{Denied, Guard, WatchMode};
+use super::guard::{AclGuard, Denied, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
@@ -63,7 +63,7 @@ struct ResolverState {
     datacenter: String,
     clock: Clock,
     refusals: Refusals,
-    issuers: IssuerKeyCache,
+    issuer_keys: IssuerKeyCache,
     is_watch_mode: AtomicBool,
     cache: Mutex<TokenCache>,
 }
@@ -84,7 +84,7 @@ impl AclResolver {
             datacenter: datacenter.to_owned(),
             clock,
             refusals,
-            issuers: IssuerKeyCache::new(clock),
+            issuer_keys: IssuerKeyCache::new(clock),
             is_watch_mode: AtomicBool::new(false),
             cache: Mutex::default(),
         }))
@@ -96,12 +96,12 @@ impl AclResolver {
     }
 
     /// Returns the issuers whose signed tokens clients log in with.
-    pub fn issuers(&self) -> &IssuerKeyCache {
-        &self.0.issuers
+    pub fn issuer_keys(&self) -> &IssuerKeyCache {
+        &self.0.issuer_keys
     }
 
     /// Returns the same client with its address, if the address matters (see [`Caller`]).
-    pub fn with_address(&self, caller: Caller, from: Option<IpAddr>) -> Caller {
+    pub fn add_address_in_watch_mode(&self, caller: Caller, from: Option<IpAddr>) -> Caller {
         Caller { address: from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed)), ..caller }
     }
 
@@ -117,14 +117,14 @@ impl AclResolver {
     }
 
     /// Returns what the client may do, as of this view of the state.
-    pub fn guard_for(&self, caller: Caller, view: &View) -> Result<Guard, AccessError> {
+    pub fn guard_for(&self, caller: Caller, view: &View) -> Result<AclGuard, AccessError> {
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
         if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
             self.0.is_watch_mode.store(is_watched, Ordering::Relaxed);
         }
         if mode == AclMode::Off || caller.principal == Principal::Administrator {
-            return Ok(Guard::ALLOW_ALL);
+            return Ok(AclGuard::ALLOW_ALL);
         }
         let index = view.acl_index()?;
         let now_ms = self.0.clock.wall().as_millis();
@@ -134,11 +134,14 @@ impl AclResolver {
             let nobody =
                 || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
             let holder = holder.unwrap_or_else(nobody);
-            let watch =
-                WatchMode { refusals: self.0.refusals.clone(), client_address: caller.address, clock: self.0.clock };
-            return Ok(Guard::for_token(holder, index, Some(watch)));
+            let watch = WatchModeRecorder {
+                refusals: self.0.refusals.clone(),
+                client_address: caller.address,
+                clock: self.0.clock,
+            };
+            return Ok(AclGuard::for_token(holder, index, Some(watch)));
         }
-        Ok(Guard::for_token(holder.ok_or(AccessError::UnknownToken)?, index, None))
+        Ok(AclGuard::for_token(holder.ok_or(AccessError::UnknownToken)?, index, None))
     }
 
     fn resolve_token(

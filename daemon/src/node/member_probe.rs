@@ -77,7 +77,7 @@ mod tests {
     struct WrappingError(#[source] io::Error);
 
     #[test]
-    fn an_expired_certificate_of_either_side_is_found_among_the_causes() {
+    fn an_expired_certificate_of_either_peer_is_detected_in_the_error_chain() {
         let table = [
             (rustls::Error::AlertReceived(AlertDescription::CertificateExpired), true),
             (rustls::Error::InvalidCertificate(CertificateError::Expired), true),

@@ -32,12 +32,12 @@ impl StoredDestination {
 struct ServerSettings {
     node_id: u64,
     destination: Option<StoredDestination>,
-    has_own_copy: bool,
+    is_extra_copy: bool,
     log_destination: Option<StoredDestination>,
     notification_receiver: Option<String>,
 }
 
-fields!(ServerSettings { node_id, destination, has_own_copy, log_destination, notification_receiver });
+fields!(ServerSettings { node_id, destination, is_extra_copy, log_destination, notification_receiver });
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct SettingsRecord {
@@ -55,13 +55,13 @@ impl ServerSettings {
         self.destination
             .as_ref()
             .map(StoredDestination::to_api)
-            .filter(|shown| shown.is_configured() && !self.has_own_copy)
+            .filter(|shown| shown.is_configured() && !self.is_extra_copy)
     }
 
     fn merge(&mut self, settings: &BackupSettings) {
         if let Some(destination) = &settings.destination {
             self.destination = Some(StoredDestination::of(destination));
-            self.has_own_copy = settings.own_copy;
+            self.is_extra_copy = settings.own_copy;
         }
         if let Some(log) = &settings.log {
             self.log_destination = (!log.location.is_empty()).then(|| StoredDestination::of(log));
@@ -74,7 +74,7 @@ impl ServerSettings {
     fn settings(&self) -> BackupSettings {
         BackupSettings {
             destination: self.destination.as_ref().map(StoredDestination::to_api),
-            own_copy: self.has_own_copy,
+            own_copy: self.is_extra_copy,
             log: self.log_destination.as_ref().map(StoredDestination::to_api),
             receiver: self.notification_receiver.clone(),
         }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_changes_only_what_it_names_and_the_record_keeps_the_bytes_of_its_first_version() {
+    fn merging_a_report_changes_only_the_given_settings_and_the_version_1_encoding_is_stable() {
         let destination = Some(BackupDestination { location: "/b".to_owned(), encryption: "k".to_owned() });
         let mut server = ServerSettings { node_id: 2, ..ServerSettings::default() };
         server.merge(&BackupSettings { log: destination.clone(), destination, own_copy: true, receiver: None });

@@ -1,7 +1,7 @@
 //! Links from a token or a role to policies, roles and identities.
 
 use super::id_text;
-use super::named::NamedObject;
+use super::named_object::NamedObject;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
 use konsul_state::{Identities, View};
@@ -18,7 +18,7 @@ pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink
             id.filter(|id| N::name_of(view, *id).is_ok_and(|name| name.is_some()))
         };
         let by = if link.id.is_empty() { ("name", &link.name) } else { ("ID", &link.id) };
-        let unknown = || ApiError::refused_500(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
+        let unknown = || ApiError::refused_with_500(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
         let id = id.ok_or_else(unknown)?;
         if !ids.contains(&id) {
             ids.push(id);
@@ -41,10 +41,10 @@ pub(super) fn identities_from_api<'b>(
     nodes: &'b [NodeIdentity],
 ) -> Result<Identities<'b>, ApiError> {
     if services.iter().any(|service| service.service_name.is_empty()) {
-        return Err(ApiError::refused_500("Service identity is missing the service name field on this token"));
+        return Err(ApiError::refused_with_500("Service identity is missing the service name field on this token"));
     }
     if nodes.iter().any(|node| node.node_name.is_empty() || node.datacenter.is_empty()) {
-        return Err(ApiError::refused_500(
+        return Err(ApiError::refused_with_500(
             "Node identity is missing the node name or the datacenter field on this token",
         ));
     }

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_source_address_is_advertised_for_both_families() {
+    fn the_advertised_address_is_the_source_address_of_the_route_for_ipv4_and_ipv6() {
         let (v4, v6) = ("0.0.0.0:8300", "[::]:8300");
         let table = [
             // Columns: addresses, whether there is a route, the listener, and the published address.
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_an_ipv6_address_listens_for_it_before_the_host_has_it() {
+    fn a_member_listens_for_its_ipv6_address_before_the_address_is_assigned_to_the_host() {
         let listener = |addresses, published| {
             simulated_host(addresses, false).effective_listen_address(socket_addr("0.0.0.0:8300"), published)
         };
@@ -357,13 +357,13 @@ mod tests {
     }
 
     #[test]
-    fn bridges_for_containers_are_known_by_name() {
+    fn container_bridges_are_recognized_by_interface_name() {
         assert!(["docker0", "br-0123456789ab", "podman1", "virbr0"].into_iter().all(is_container_bridge));
         assert!(!["eth0", "br0", "br-lan", "vmbr0"].into_iter().any(is_container_bridge));
     }
 
     #[test]
-    fn temporary_addresses_are_known_from_the_kernel() {
+    fn temporary_ipv6_addresses_are_recognized_from_kernel_data() {
         let list = "00000000000000000000000000000001 01 80 10 80       lo\n\
                     20010db8000100000000000000000099 02 40 00 01     eth0\n\
                     20010db8000100000000000000000001 02 40 00 00     eth0\n";

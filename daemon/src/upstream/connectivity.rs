@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leaderless_server_differs_from_no_server() {
+    fn connectivity_distinguishes_a_leaderless_server_from_no_reachable_server() {
         for (with_leader, without_leader, expected) in [
             (None, None, Connectivity::Starting),
             (None, Some(10), Connectivity::Starting),

@@ -33,7 +33,7 @@ pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker
 /// Follows the addresses of this host, if this node has determined its own and listens on all of them.
 fn spawn_address_updater(consensus: &Consensus, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
     let listen = config.peer.listen.filter(|listen| listen.ip().is_unspecified() && config.peer.advertise.is_none());
-    let current = build::detected_address(config).and_then(|address| address.parse().ok());
+    let current = build::load_detected_address(config).and_then(|address| address.parse().ok());
     if let (Some(listen), Some(current)) = (listen, current) {
         let address = MemberAddressUpdater {
             consensus: consensus.clone(),

@@ -6,7 +6,7 @@
 //! Sessions are not restored, so they end first. That releases their keys, and deletes those that exist only while a session holds them.
 
 use super::registrations::{absent_host_registration, member_hosts};
-use super::restore::KeyEntry;
+use super::restore::OwnedKvEntry;
 use konsul_state::{
     AdmitMember, AuditEvent, CatalogWrite, Command, DecodeError, ExpireSessions, Index, Outcome, Proposal as _,
     Restore, StateError, Store,
@@ -19,7 +19,7 @@ const SESSIONS_PER_TXN: usize = 1_000;
 
 /// The reason why a state could not be carried forward.
 #[derive(Debug, thiserror::Error)]
-pub enum CarryForwardError {
+pub enum ReindexError {
     #[error("write the restored state")]
     State(#[from] StateError),
     #[error("read the catalog")]
@@ -30,7 +30,7 @@ pub enum CarryForwardError {
 
 /// The result of carrying a state forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CarryForwardOutcome {
+pub struct ReindexOutcome {
     /// The id of the node that was admitted.
     pub node_id: u64,
     /// The last index that was used.
@@ -43,7 +43,7 @@ pub fn reindex_restored_state(
     first: Index,
     name: &str,
     row: AuditEvent<'_>,
-) -> Result<CarryForwardOutcome, CarryForwardError> {
+) -> Result<ReindexOutcome, ReindexError> {
     let id = *uuid::Uuid::new_v4().as_bytes();
     let mut log = CommandApplier { store, next_index: first };
     log.end_sessions()?;
@@ -53,14 +53,14 @@ pub fn reindex_restored_state(
     let (mut chunk, mut bytes) = (Vec::new(), 0);
     view.kv_each(b"", |entry| {
         bytes += entry.key.len() + entry.value.len();
-        chunk.push(KeyEntry::of(&entry));
+        chunk.push(OwnedKvEntry::of(&entry));
         if bytes < STAGE_BYTES_MAX {
-            return Ok::<(), CarryForwardError>(());
+            return Ok::<(), ReindexError>(());
         }
         bytes = 0;
-        log.stage(id, &std::mem::take(&mut chunk))
+        log.stage_keys(id, &std::mem::take(&mut chunk))
     })?;
-    log.stage(id, &chunk)?;
+    log.stage_keys(id, &chunk)?;
     let members = member_hosts(&view)?;
     drop(view);
     log.apply(&Command::Restore(Restore::Commit { id, entries }))?;
@@ -72,8 +72,8 @@ pub fn reindex_restored_state(
     log.apply(&Command::Audit(vec![row]))?;
     let last_index = log.next_index;
     match log.apply(&Command::Admit(AdmitMember { requested_id: 0, name }))? {
-        Outcome::Admitted { node_id } => Ok(CarryForwardOutcome { node_id, last_index }),
-        other => Err(CarryForwardError::UnexpectedOutcome { outcome: format!("{other:?}") }),
+        Outcome::Admitted { node_id } => Ok(ReindexOutcome { node_id, last_index }),
+        other => Err(ReindexError::UnexpectedOutcome { outcome: format!("{other:?}") }),
     }
 }
 
@@ -84,12 +84,12 @@ struct CommandApplier<'s> {
 }
 
 impl CommandApplier<'_> {
-    fn stage(&mut self, id: [u8; 16], chunk: &[KeyEntry]) -> Result<(), CarryForwardError> {
-        let entries = chunk.iter().map(KeyEntry::as_staged).collect();
+    fn stage_keys(&mut self, id: [u8; 16], chunk: &[OwnedKvEntry]) -> Result<(), ReindexError> {
+        let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
         self.apply(&Command::Restore(Restore::Stage { id, entries })).map(drop)
     }
 
-    fn end_sessions(&mut self) -> Result<(), CarryForwardError> {
+    fn end_sessions(&mut self) -> Result<(), ReindexError> {
         let view = self.store.view()?;
         let sessions: Vec<[u8; 16]> = view.sessions()?.iter().map(|session| session.value.id).collect();
         drop(view);
@@ -101,19 +101,19 @@ impl CommandApplier<'_> {
         Ok(())
     }
 
-    fn apply(&mut self, command: &Command<'_>) -> Result<Outcome, CarryForwardError> {
+    fn apply(&mut self, command: &Command<'_>) -> Result<Outcome, ReindexError> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         self.apply_encoded(&bytes)
     }
 
-    fn apply_encoded(&mut self, command: &[u8]) -> Result<Outcome, CarryForwardError> {
+    fn apply_encoded(&mut self, command: &[u8]) -> Result<Outcome, ReindexError> {
         let mut batch = self.store.batch()?;
         let outcome = batch.apply(self.next_index, command)?;
         batch.commit()?;
         self.next_index = Index::new(self.next_index.get() + 1);
         match outcome {
-            Outcome::Refused(why) => Err(CarryForwardError::UnexpectedOutcome { outcome: why }),
+            Outcome::Refused(why) => Err(ReindexError::UnexpectedOutcome { outcome: why }),
             done => Ok(done),
         }
     }
@@ -128,7 +128,7 @@ mod tests {
     };
 
     #[test]
-    fn no_session_is_carried_forward_nor_a_key_that_ends_with_it() {
+    fn carrying_a_state_forward_drops_all_sessions_and_their_ephemeral_keys() {
         let dir = tempfile::tempdir().unwrap();
         let scratch = ScratchState::create(dir.path()).unwrap();
         let mut log = CommandApplier { store: scratch.store(), next_index: Index::new(1) };

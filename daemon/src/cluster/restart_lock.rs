@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// The restart lock of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RestartPermit {
+pub struct RestartLockRecord {
     pub node_id: u64,
     pub name: String,
     /// When it expires, by the clock of the node that took it; 0: it was released.
@@ -42,9 +42,9 @@ pub enum RestartLockError {
     TooManyContenders,
 }
 
-fields!(RestartPermit { node_id, name, expires_at_ms });
+fields!(RestartLockRecord { node_id, name, expires_at_ms });
 
-impl RestartPermit {
+impl RestartLockRecord {
     /// Returns how long the lock still lasts; `None`: it has expired or was released.
     fn remaining_ms(&self, now_ms: u64) -> Option<u64> {
         let left = self.expires_at_ms.checked_sub(now_ms)?;
@@ -53,7 +53,7 @@ impl RestartPermit {
 }
 
 /// Returns the last lock and the index of its record.
-fn read_lock(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
+fn read_lock(view: &View) -> Result<(Option<RestartLockRecord>, u64), StateError> {
     let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok((None, 0)) };
     let lock = decode_versioned(FORMAT_VERSION, "restart lock", record);
     let lock = lock.map_err(|source| StateError::DamagedRecord { table: "records", source })?;
@@ -61,7 +61,7 @@ fn read_lock(view: &View) -> Result<(Option<RestartPermit>, u64), StateError> {
 }
 
 /// Takes the lock for this node, unless another node holds it. A second call renews it.
-pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartPermit, RestartLockError> {
+pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartLockRecord, RestartLockError> {
     let identity = consensus.identity();
     for _ in 0..ATTEMPTS_MAX {
         // Read with the leader's confirmation, because the state of this node may be out of date.
@@ -72,8 +72,11 @@ pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartPermit
         {
             return Err(RestartLockError::HeldByOtherNode { name: held.name, remaining_s: left_ms.div_ceil(1_000) });
         }
-        let lock =
-            RestartPermit { node_id: identity.node_id, name: identity.name.clone(), expires_at_ms: now_ms + TTL_MS };
+        let lock = RestartLockRecord {
+            node_id: identity.node_id,
+            name: identity.name.clone(),
+            expires_at_ms: now_ms + TTL_MS,
+        };
         if write_lock_if_unchanged(consensus, &lock, index).await? {
             return Ok(lock);
         }
@@ -88,7 +91,7 @@ pub async fn release(consensus: &Consensus) -> Result<(), RestartLockError> {
         let (held, index) = read_lock(&consensus.view(&permit)?)?;
         let own = held.filter(|held| held.node_id == consensus.identity().node_id && held.expires_at_ms > 0);
         let Some(own) = own else { return Ok(()) };
-        if write_lock_if_unchanged(consensus, &RestartPermit { expires_at_ms: 0, ..own }, index).await? {
+        if write_lock_if_unchanged(consensus, &RestartLockRecord { expires_at_ms: 0, ..own }, index).await? {
             return Ok(());
         }
     }
@@ -98,7 +101,7 @@ pub async fn release(consensus: &Consensus) -> Result<(), RestartLockError> {
 /// Writes the lock. Returns false if another member changed it since `index`.
 async fn write_lock_if_unchanged(
     consensus: &Consensus,
-    lock: &RestartPermit,
+    lock: &RestartLockRecord,
     index: u64,
 ) -> Result<bool, ProposeError> {
     let value = encode_versioned(FORMAT_VERSION, lock);
@@ -109,13 +112,13 @@ async fn write_lock_if_unchanged(
 mod tests {
     use super::*;
 
-    fn permit_until(expires_at_ms: u64) -> RestartPermit {
-        RestartPermit { node_id: 3, name: "n3".to_owned(), expires_at_ms }
+    fn lock_expiring_at(expires_at_ms: u64) -> RestartLockRecord {
+        RestartLockRecord { node_id: 3, name: "n3".to_owned(), expires_at_ms }
     }
 
     #[test]
     fn a_restart_lock_round_trips() {
-        for lock in [permit_until(0), permit_until(1_800_000_000_000)] {
+        for lock in [lock_expiring_at(0), lock_expiring_at(1_800_000_000_000)] {
             assert_eq!(decode_versioned(FORMAT_VERSION, "turn", &encode_versioned(FORMAT_VERSION, &lock)), Ok(lock));
         }
     }
@@ -132,7 +135,7 @@ mod tests {
             (now + TTL_MS_MAX + 1, None),
         ];
         for (until_ms, left) in table {
-            assert_eq!(permit_until(until_ms).remaining_ms(now), left, "{until_ms}");
+            assert_eq!(lock_expiring_at(until_ms).remaining_ms(now), left, "{until_ms}");
         }
     }
 }

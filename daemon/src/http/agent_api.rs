@@ -1,7 +1,7 @@
 //! The parts of a node that the handlers of `/v1/agent/*` receive. These handlers write to the log only through the catalog of the agent. For
 //! everything else they ask the servers, so they can also serve a host that is not a member of the cluster.
 
-use crate::acl::Guard;
+use crate::acl::AclGuard;
 use crate::checks::HostChecks;
 use crate::http::change::RequestedChange;
 use crate::http::config::HostContext;
@@ -17,7 +17,7 @@ pub(crate) const PEER_ADDRESS_TAG: &str = "peer_addr";
 
 /// A host that belongs to a cluster.
 #[derive(Clone, Copy)]
-pub(crate) struct AgentContext<'c> {
+pub(crate) struct AgentApiContext<'c> {
     pub(crate) host: &'c HostContext,
     /// The services and checks of this host.
     pub(crate) host_checks: &'c HostChecks,
@@ -35,10 +35,10 @@ pub(crate) type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 /// (`remote_view`).
 pub(crate) trait ServerApi: Send + Sync {
     /// Returns the permissions of the client, as far as this host knows them.
-    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
+    fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard>;
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
-    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, Guard>;
+    fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard>;
 
     /// Returns whether the cluster checks the permissions of clients.
     fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool>;

@@ -168,7 +168,7 @@ mod tests {
 </DescribeInstancesResponse>"#;
 
     #[test]
-    fn an_answer_gives_the_private_address_of_each_instance() {
+    fn the_private_address_of_each_instance_is_parsed_from_the_response() {
         let expected = Page {
             addresses: vec!["192.168.1.88".parse().unwrap(), "fd00::2".parse().unwrap()],
             warnings: vec!["the instance i-3 has no private address".into()],
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_contains_the_text_of_ec2() {
+    fn the_error_for_a_refused_request_contains_the_ec2_message() {
         let body = br#"<Response><Errors><Error><Code>UnauthorizedOperation</Code><Message>You are not authorized.</Message></Error></Errors><RequestID>x</RequestID></Response>"#;
         assert_eq!(
             parse_error(403, body).to_string(),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn china_has_its_own_domain() {
+    fn endpoints_of_china_regions_use_their_own_domain() {
         assert_eq!(endpoint("eu-west-1"), "https://ec2.eu-west-1.amazonaws.com");
         assert_eq!(endpoint("cn-north-1"), "https://ec2.cn-north-1.amazonaws.com.cn");
     }

@@ -1,6 +1,6 @@
 //! Reads the definitions in files, by which the administrator of this host registers services and checks.
 
-use super::definition::{CheckDefinition, Document, Probe, ServiceDefinition};
+use super::definition::{CheckDefinition, DefinitionFile, Probe, ServiceDefinition};
 use crate::text_file;
 use nix::unistd::{User, getgrouplist};
 use rustix::fs::{Gid, Uid};
@@ -100,7 +100,7 @@ impl Definitions {
             Ok(text) => text,
             Err(error) => return self.add_error(path, 1, format!("{FILE_READ_ERROR_PREFIX}: {error}")),
         };
-        match Document::parse(extension, &text) {
+        match DefinitionFile::parse(extension, &text) {
             None => {}
             Some(Err(error)) => self.add_error(path, error.line, error.why),
             Some(Ok(document)) => self.add(path, document),
@@ -108,7 +108,7 @@ impl Definitions {
     }
 
     /// Adds either everything that the file defines, or nothing.
-    fn add(&mut self, path: &Path, document: Document) {
+    fn add(&mut self, path: &Path, document: DefinitionFile) {
         let services = document.services.iter().flat_map(service_and_check_ids);
         let checks = document.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
         let mut own = HashSet::new();
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_file_is_named_and_the_others_are_read() {
+    fn an_invalid_definition_file_is_reported_and_the_other_files_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &[u8]| std::fs::write(dir.path().join(name), text).unwrap();
         write("a.json", b"\xef\xbb\xbf{\"service\": {\r\n\"name\": \"a\"}}\r\n");
@@ -211,13 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn without_a_directory_nothing_is_defined() {
+    fn a_missing_directory_yields_no_definitions() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Definitions::read(&dir.path().join("none")), Definitions::default());
     }
 
     #[test]
-    fn a_file_that_the_node_cannot_read_is_a_mistake_also_for_root() {
+    fn validation_as_root_reports_a_file_that_the_daemon_user_cannot_read() {
         use std::os::unix::fs::{PermissionsExt as _, chown};
         let [dir, data_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let file = dir.path().join("a.json");

@@ -1,6 +1,6 @@
 //! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
 
-use crate::cluster::take_over::QuorumLossRecovery;
+use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
 

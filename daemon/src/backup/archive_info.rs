@@ -1,6 +1,6 @@
 //! The description of an archive that users and programs receive.
 
-use super::archive::{Archive, FORMAT_VERSION, NewArchive};
+use super::archive::{Archive, CreatedArchive, FORMAT_VERSION};
 use super::header::Header;
 use konsul_api::archive::{ArchiveCreator, ArchiveInfo};
 use konsul_api::time::rfc3339;
@@ -18,7 +18,7 @@ impl Archive {
     }
 }
 
-impl NewArchive {
+impl CreatedArchive {
     pub fn info(&self) -> ArchiveInfo {
         archive_info(
             &self.header,

@@ -4,7 +4,7 @@
 //! failed, and the last writes may never have been acknowledged.
 
 use super::{network_runtime, open_storage};
-use crate::cluster::take_over::{LastRetainedEntry, QuorumLossRecovery, ReportedRetainedEntry};
+use crate::cluster::quorum_loss_recovery::{LastRetainedEntry, QuorumLossRecovery, ReportedRetainedEntry};
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::{Entry, EntryPayload, LogId};
@@ -35,22 +35,22 @@ pub(super) fn save_list(
     joined: &Identity,
     reported: ReportedRetainedEntry,
 ) -> DiscardedWrites {
-    let Some(before) = &left.identity else { return unknown_writes("its log cannot be read".to_owned()) };
+    let Some(before) = &left.identity else { return incomplete_summary("its log cannot be read".to_owned()) };
     let dir = &config.storage.data_dir;
     // This node may give up a take-over of its own, of which the cluster knows nothing.
     let own = QuorumLossRecovery::load_file(dir)
         .ok()
         .flatten()
         .filter(|own| (own.epoch, own.last_retained_entry.ended_epoch) == (before.epoch, joined.epoch));
-    let fork = match log_divergence(
+    let fork = match find_fork_point(
         before,
         joined,
         own.map_or(reported, |own| ReportedRetainedEntry(Some(own.last_retained_entry))),
     ) {
-        Ok(None) if has_list_file(dir) => return writes_of_earlier_run(dir),
-        Ok(Some(fork)) if left.last.is_some_and(|last| is_after_divergence(last, fork)) => fork,
+        Ok(None) if has_list_file(dir) => return summary_citing_earlier_run(dir),
+        Ok(Some(fork)) if left.last.is_some_and(|last| is_after_fork_point(last, fork)) => fork,
         Ok(_) => return DiscardedWrites::default(),
-        Err(why) => return unknown_writes(why.to_owned()),
+        Err(why) => return incomplete_summary(why.to_owned()),
     };
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
     let indexes = next(left.last_purged)..next(left.last);
@@ -59,13 +59,13 @@ pub(super) fn save_list(
     let path = dir.join(format!("{LIST_FILE_PREFIX}-e{}.jsonl", before.epoch));
     match write_list(config, indexes, fork, &path) {
         Ok(count) => DiscardedWrites { count, file: (count > 0).then(|| path.display().to_string()), incomplete },
-        Err(error) => unknown_writes(format!("list them in {}: {}", path.display(), chain(&error))),
+        Err(error) => incomplete_summary(format!("list them in {}: {}", path.display(), chain(&error))),
     }
 }
 
 /// Describes the writes if an earlier run may have set the data aside.
-pub(super) fn writes_of_earlier_run(dir: &Path) -> DiscardedWrites {
-    unknown_writes(format!("an earlier run has listed any in {}/{LIST_FILE_PREFIX}-*", dir.display()))
+pub(super) fn summary_citing_earlier_run(dir: &Path) -> DiscardedWrites {
+    incomplete_summary(format!("an earlier run has listed any in {}/{LIST_FILE_PREFIX}-*", dir.display()))
 }
 
 fn has_list_file(dir: &Path) -> bool {
@@ -73,12 +73,12 @@ fn has_list_file(dir: &Path) -> bool {
     files.any(|file| file.file_name().to_string_lossy().starts_with(LIST_FILE_PREFIX))
 }
 
-fn unknown_writes(why: String) -> DiscardedWrites {
+fn incomplete_summary(why: String) -> DiscardedWrites {
     DiscardedWrites { incomplete: Some(why), ..DiscardedWrites::default() }
 }
 
 /// Returns where the log of this node and that of the cluster part; `None`: they do not. The error is the reason why that is unknown.
-fn log_divergence(
+fn find_fork_point(
     before: &Identity,
     joined: &Identity,
     ReportedRetainedEntry(reported): ReportedRetainedEntry,
@@ -98,7 +98,7 @@ fn log_divergence(
 }
 
 /// The survivor may have had entries that a later leader has replaced here, so the index alone does not decide.
-fn is_after_divergence(id: LogId, fork: LastRetainedEntry) -> bool {
+fn is_after_fork_point(id: LogId, fork: LastRetainedEntry) -> bool {
     id.index > fork.index || id.committed_leader_id().term > fork.term
 }
 
@@ -124,7 +124,7 @@ fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: LastRetainedEntry,
         let entries = log.entries(indexes.start, indexes.end, LOG_READ_BYTES_MAX)?.unwrap_or_default();
         let last = entries.last().ok_or_else(|| io::Error::other(format!("the log lacks entry {}", indexes.start)))?;
         indexes.start = last.log_id.index + 1;
-        for entry in entries.iter().filter(|entry| is_after_divergence(entry.log_id, fork)) {
+        for entry in entries.iter().filter(|entry| is_after_fork_point(entry.log_id, fork)) {
             for line in log_entry_lines(entry).map_err(io::Error::other)? {
                 writeln!(file, "{line}")?;
                 count += 1;
@@ -153,8 +153,8 @@ fn client_write_lines(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, 
             members.into_iter().map(|member| client_write_lines(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
         }
         Command::AclChecked { command, .. } => client_write_lines(command, true)?,
-        Command::Kv(write) => vec![key_line(write)],
-        Command::Batch(batch) => batch.ops.into_iter().map(key_line).collect(),
+        Command::Kv(write) => vec![kv_write_line(write)],
+        Command::Batch(batch) => batch.ops.into_iter().map(kv_write_line).collect(),
         Command::Txn(ops) => ops.iter().filter_map(txn_line).collect(),
         Command::Lock(lock) => vec![lock_line(&lock)],
         Command::Session(_) => other("session"),
@@ -168,7 +168,7 @@ fn client_write_lines(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, 
 
 fn txn_line(op: &TxnOp<'_>) -> Option<Value> {
     match op {
-        TxnOp::Write(write) => Some(key_line(*write)),
+        TxnOp::Write(write) => Some(kv_write_line(*write)),
         TxnOp::Lock(lock) => Some(lock_line(lock)),
         TxnOp::Catalog(_) => Some(json!({ "op": "catalog" })),
         TxnOp::Get { .. }
@@ -179,7 +179,7 @@ fn txn_line(op: &TxnOp<'_>) -> Option<Value> {
     }
 }
 
-fn key_line(write: KvWrite<'_>) -> Value {
+fn kv_write_line(write: KvWrite<'_>) -> Value {
     match write {
         KvWrite::Set { key, value, flags } => with_value(op_and_key_line("set", key), value, flags),
         KvWrite::Cas { key, value, flags, .. } => with_value(op_and_key_line("cas", key), value, flags),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn each_write_of_a_client_has_a_line_and_those_of_nodes_have_none() {
+    fn the_list_of_discarded_writes_has_client_writes_but_no_internal_ones() {
         let set = encoded(&Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 7 }));
         let txn =
             encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }, TxnOp::Write(KvWrite::Delete { key: b"\xff" })]));
@@ -235,12 +235,12 @@ mod tests {
     }
 
     #[test]
-    fn the_fork_applies_to_the_epoch_that_it_ended_and_to_rivals() {
+    fn the_fork_point_applies_to_the_ended_epoch_and_to_concurrent_recoveries() {
         let identity =
             |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), is_founder: false, epoch };
         let fork = LastRetainedEntry { ended_epoch: 1_000_001, term: 3, index: 9 };
         let found = |epoch, reported| {
-            log_divergence(&identity(epoch), &identity(2_000_002), ReportedRetainedEntry(reported)).ok()
+            find_fork_point(&identity(epoch), &identity(2_000_002), ReportedRetainedEntry(reported)).ok()
         };
         let table = [
             (2_000_002, Some(None)),

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_collector_is_trusted_only_with_the_configured_ca() {
+    async fn a_trace_collector_is_trusted_only_with_the_configured_ca() {
         let dir = tempfile::tempdir().unwrap();
         let ca = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();

@@ -19,12 +19,12 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(600);
 /// Largest number of rows of refused attempts in the table.
 const REFUSAL_ROW_QUOTA: usize = 1_000;
 /// Rows per day that are allowed beyond the share, so that the table also shows an attack that follows a long one.
-const EXTRA_ROWS_PER_DAY: usize = 8;
+const OVER_QUOTA_ROWS_PER_DAY: usize = 8;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Refused attempts since the last sums.
 #[derive(Debug, Default)]
-pub(super) struct RepeatLimiter {
+pub(super) struct RefusalRowLimiter {
     last_summary_at: Timestamp,
     attempts_by_client: HashMap<AttemptKey, u64>,
     untracked_attempts: u64,
@@ -51,7 +51,7 @@ impl AttemptKey {
     }
 }
 
-impl RepeatLimiter {
+impl RefusalRowLimiter {
     /// Counts an attempt. Returns whether it gets a row of its own. `why`: the kind of the refusal; empty: all kinds count together.
     pub(super) fn try_claim_row(&mut self, event: &Event, why: &str) -> bool {
         let origin = AttemptKey::of(event, why);
@@ -136,7 +136,7 @@ fn refusal_rows_left(view: &View, now_ms: u64) -> Result<usize, StateError> {
 
 fn quota_left(times: &[u64], now_ms: u64) -> usize {
     let of_today = times.iter().filter(|time_ms| now_ms.saturating_sub(**time_ms) < DAY_MS).count();
-    REFUSAL_ROW_QUOTA.saturating_sub(times.len()).max(EXTRA_ROWS_PER_DAY.saturating_sub(of_today))
+    REFUSAL_ROW_QUOTA.saturating_sub(times.len()).max(OVER_QUOTA_ROWS_PER_DAY.saturating_sub(of_today))
 }
 
 #[cfg(test)]
@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn the_first_attempts_get_rows_and_the_rest_are_summarized() {
         let at = |secs| Timestamp::from_start(Duration::from_secs(secs));
-        let mut repeats = RepeatLimiter::default();
-        let with_row = |repeats: &mut RepeatLimiter, n: u16| {
+        let mut repeats = RefusalRowLimiter::default();
+        let with_row = |repeats: &mut RefusalRowLimiter, n: u16| {
             (0..n).filter(|port| repeats.try_claim_row(&attempt_from(&format!("10.0.0.9:{port}")), "")).count()
         };
         assert_eq!(with_row(&mut repeats, 1000), 3);

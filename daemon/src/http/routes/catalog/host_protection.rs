@@ -53,12 +53,12 @@ pub(crate) async fn protect_hosts_in_txn(context: &MemberContext, ops: &[TxnOp<'
 
 /// Replaces the address in the request by that of the host, if the host belongs to the cluster. As in Consul, clients may send another
 /// address, which has no effect.
-pub(crate) fn keep_address(context: &MemberContext, node: &mut NodeBody) -> Result<(), ApiError> {
+pub(crate) fn keep_cluster_host_address(context: &MemberContext, node: &mut NodeBody) -> Result<(), ApiError> {
     let view = context.cluster.consensus.state().view()?;
     if let Some(known) = view.node(&node.name)?
         && find_cluster_host(context, &view, &node.name)?.is_some()
     {
-        node.keep_identity(&known.value);
+        node.adopt_stored_identity(&known.value);
     }
     Ok(())
 }

@@ -9,11 +9,11 @@ impl Config {
     /// configuration were invalid then, systemd would open sockets with default addresses and keep them. Therefore the
     /// configuration counts as valid if it is valid for any of its nodes.
     pub fn load_for_units(args: &Args) -> Result<Config, ConfigError> {
-        build_for_any_node(&read_layers(args)?).map_err(|problems| ConfigError::Invalid { problems })
+        build_with_any_node_name(&read_layers(args)?).map_err(|problems| ConfigError::Invalid { problems })
     }
 }
 
-fn build_for_any_node(layers: &MergedLayers) -> Result<Config, Vec<super::Problem>> {
+fn build_with_any_node_name(layers: &MergedLayers) -> Result<Config, Vec<super::Problem>> {
     layers.build().or_else(|problems| {
         let peers = layers.settings.get(&keys::CLUSTER_PEERS);
         let mut names = peers.iter().map(|peer| peer.name.as_str()).chain(["unnamed"]);
@@ -24,7 +24,7 @@ fn build_for_any_node(layers: &MergedLayers) -> Result<Config, Vec<super::Proble
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Sources, merge_layers};
+    use crate::config::{UnparsedLayers, merge_layers};
     use clap::Parser;
     use std::path::Path;
 
@@ -33,12 +33,12 @@ mod tests {
         let file = Some((Path::new("/etc/konsul/konsul.toml"), text));
         let (env_variables, credentials) = (Vec::new(), Vec::new());
         let layers =
-            merge_layers(Sources { file, env_variables, credentials, args: &args, host_name: host_name.into() });
-        build_for_any_node(&layers).map_err(|problems| problems[0].to_string())
+            merge_layers(UnparsedLayers { file, env_variables, credentials, args: &args, host_name: host_name.into() });
+        build_with_any_node_name(&layers).map_err(|problems| problems[0].to_string())
     }
 
     #[test]
-    fn addresses_are_known_before_the_host_has_its_name() {
+    fn listen_addresses_for_units_are_derived_even_before_the_host_name_is_set() {
         let peers = "[cluster]\npeers = [\"1=n1@10.0.0.1:8300\", \"2=n2@10.0.0.2:8300\"]\n[tls]\nmode = \"off\"\n";
         for more in ["", "[node]\nid = 2\n"] {
             let text = format!("{peers}{more}[http]\nlisten = [\"10.0.0.2:8500\"]\n");
