@@ -14,46 +14,46 @@ pub(crate) const ANONYMOUS_POLICY: &str = "anonymous-discovery";
 pub(crate) const ANONYMOUS_TOKEN_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The properties of a kind of object.
-pub(crate) struct AclKind {
+pub(crate) struct AclObjectKind {
     pub(crate) noun: &'static str,
     /// The path of the list.
     pub(crate) list_path: &'static str,
     /// The path of a single object.
     pub(crate) object_path: &'static str,
     /// The field that identifies an object in paths. If it is the id, objects also have a name.
-    pub(crate) key_field: &'static str,
+    pub(crate) identifying_field: &'static str,
     pub(crate) columns: &'static [(&'static str, &'static str)],
 }
 
-pub(crate) const POLICY_KIND: AclKind = AclKind {
+pub(crate) const POLICY_KIND: AclObjectKind = AclObjectKind {
     noun: "policy",
     list_path: "/v1/acl/policies",
     object_path: "/v1/acl/policy",
-    key_field: "ID",
+    identifying_field: "ID",
     columns: &[("NAME", "Name"), ("ID", "ID"), ("DESCRIPTION", "Description")],
 };
 
-pub(crate) const ROLE_KIND: AclKind = AclKind {
+pub(crate) const ROLE_KIND: AclObjectKind = AclObjectKind {
     noun: "role",
     list_path: "/v1/acl/roles",
     object_path: "/v1/acl/role",
-    key_field: "ID",
+    identifying_field: "ID",
     columns: POLICY_KIND.columns,
 };
 
-pub(crate) const AUTH_METHOD_KIND: AclKind = AclKind {
+pub(crate) const AUTH_METHOD_KIND: AclObjectKind = AclObjectKind {
     noun: "method",
     list_path: "/v1/acl/auth-methods",
     object_path: "/v1/acl/auth-method",
-    key_field: "Name",
+    identifying_field: "Name",
     columns: &[("NAME", "Name"), ("TYPE", "Type"), ("DESCRIPTION", "Description")],
 };
 
-pub(crate) const BINDING_RULE_KIND: AclKind = AclKind {
+pub(crate) const BINDING_RULE_KIND: AclObjectKind = AclObjectKind {
     noun: "rule",
     list_path: "/v1/acl/binding-rules",
     object_path: "/v1/acl/binding-rule",
-    key_field: "ID",
+    identifying_field: "ID",
     columns: &[
         ("ID", "ID"),
         ("METHOD", "AuthMethod"),
@@ -64,9 +64,9 @@ pub(crate) const BINDING_RULE_KIND: AclKind = AclKind {
     ],
 };
 
-impl AclKind {
+impl AclObjectKind {
     pub(crate) fn path(&self, object: &Value) -> Path {
-        Path::new(&format!("{}/{}", self.object_path, str_field(object, self.key_field)))
+        Path::new(&format!("{}/{}", self.object_path, str_field(object, self.identifying_field)))
     }
 
     /// Returns all objects, without their long fields.
@@ -77,7 +77,7 @@ impl AclKind {
     /// Returns the object that has one of these names or ids, without its long fields.
     pub(crate) async fn find_summary(&self, names: &[&str], context: &Context) -> anyhow::Result<Option<Value>> {
         let is_named = |object: &Value| {
-            let own = [self.key_field, "Name"].map(|member| str_field(object, member));
+            let own = [self.identifying_field, "Name"].map(|member| str_field(object, member));
             own.iter().any(|name| !name.is_empty() && names.contains(name))
         };
         Ok(self.list_summaries(&context.client).await?.into_iter().find(is_named))

@@ -1,6 +1,6 @@
 //! The command line: its commands, and a help text that lists them in groups.
 
-use crate::{cmd::Command, global_options::Global};
+use crate::{cmd::Command, global_options::GlobalArgs};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use std::fmt::Write as _;
 
@@ -37,7 +37,7 @@ part";
 #[command(name = "konsulctl", bin_name = "konsulctl", version, after_help = EXAMPLES_HELP, arg_required_else_help = true, max_term_width = 120)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -86,7 +86,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_readme_installs_this_version() {
+    fn the_package_names_in_the_readme_have_the_current_version() {
         let readme = include_str!("../../README.md");
         // As in scripts/package.
         let version = env!("CARGO_PKG_VERSION").replacen('-', "~", 1);

@@ -14,11 +14,11 @@ use crate::{
     connection::{self, ConnectionTask},
     duration,
     path::Path,
-    server::{AddressOrigin, Server},
+    server::{AddressOrigin, ServerAddress},
 };
 use anyhow::Context as _;
 use bytes::Bytes;
-use error::{CallInfo, io_reason};
+use error::{RequestInfo, io_reason};
 use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     Method, StatusCode,
@@ -116,7 +116,7 @@ impl ApiRequest {
         if after == 0 {
             return self;
         }
-        let path = self.path.with_param("index", &after).with_param("wait", &duration::to_query(wait));
+        let path = self.path.with_param("index", &after).with_param("wait", &duration::to_query_value(wait));
         // A server extends the wait by up to a sixteenth, so that not all watchers return at the same time.
         Self { path, extra_timeout: wait + wait / 16, ..self }
     }
@@ -126,8 +126,8 @@ impl ApiRequest {
         Self { extra_timeout, ..self }
     }
 
-    fn describe_call(&self, server: &Server) -> CallInfo {
-        CallInfo { server: server.clone(), method: self.method.clone(), path: self.path.as_str().to_owned() }
+    fn request_info(&self, server: &ServerAddress) -> RequestInfo {
+        RequestInfo { server: server.clone(), method: self.method.clone(), path: self.path.as_str().to_owned() }
     }
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct PendingRequest {
 
 /// Sends requests to one of several servers.
 pub(crate) struct Client {
-    servers: Vec<Server>,
+    servers: Vec<ServerAddress>,
     source: AddressOrigin,
     timeout: Duration,
     /// Sent in place of the configured token.
@@ -166,7 +166,7 @@ pub(crate) struct Client {
     last_server_index: AtomicUsize,
     /// Whether a server is a Consul agent, by its position in the list. Contains only servers that were checked.
     is_consul_by_server: Mutex<HashMap<usize, bool>>,
-    pending: Mutex<Option<PendingRequest>>,
+    pending_request: Mutex<Option<PendingRequest>>,
     /// Whether the last response that reported the state of the leader reported none.
     is_leaderless: AtomicBool,
     /// Whether a response omitted entries that the client's token may not read.
@@ -175,7 +175,7 @@ pub(crate) struct Client {
 
 impl Client {
     /// Creates a client. `servers` must not be empty.
-    pub(crate) fn new(servers: Vec<Server>, timeout: Duration) -> Self {
+    pub(crate) fn new(servers: Vec<ServerAddress>, timeout: Duration) -> Self {
         assert!(!servers.is_empty(), "a client needs a server");
         Self {
             servers,
@@ -187,14 +187,14 @@ impl Client {
             idle_connections: Mutex::default(),
             last_server_index: AtomicUsize::new(0),
             is_consul_by_server: Mutex::default(),
-            pending: Mutex::default(),
+            pending_request: Mutex::default(),
             is_leaderless: AtomicBool::new(false),
             was_acl_filtered: AtomicBool::new(false),
         }
     }
 
     /// Sets where the servers are configured. The client writes to a Consul agent only if the command line names it.
-    pub(crate) fn with_server_source(self, source: AddressOrigin) -> Self {
+    pub(crate) fn with_address_origin(self, source: AddressOrigin) -> Self {
         Self { source, ..self }
     }
 
@@ -214,7 +214,7 @@ impl Client {
     }
 
     /// Returns a client for these servers, some or all of the current ones.
-    pub(crate) fn with_servers(&self, servers: Vec<Server>, timeout: Duration) -> Self {
+    pub(crate) fn with_servers(&self, servers: Vec<ServerAddress>, timeout: Duration) -> Self {
         Self {
             port_owner_check: self.port_owner_check.clone(),
             source: self.source,
@@ -224,20 +224,23 @@ impl Client {
 
     /// Returns a new client for the same servers. If none was configured, the default server is determined again.
     pub(crate) fn recreate(&self) -> Self {
-        let servers =
-            if self.source == AddressOrigin::Default { vec![Server::of_this_host()] } else { self.servers.clone() };
+        let servers = if self.source == AddressOrigin::Default {
+            vec![ServerAddress::of_this_host()]
+        } else {
+            self.servers.clone()
+        };
         self.with_servers(servers, self.timeout)
     }
 
     /// Begins with another server for the next request, because the last one did not answer.
-    pub(crate) fn skip_server(&self) {
+    pub(crate) fn switch_to_next_server(&self) {
         self.last_server_index.fetch_add(1, Ordering::Relaxed);
         lock(&self.idle_connections).clear();
     }
 
     /// Returns the request that waits for its response: the latest one, if there are several.
-    pub(crate) fn pending(&self) -> Option<PendingRequest> {
-        lock(&self.pending).clone()
+    pub(crate) fn pending_request(&self) -> Option<PendingRequest> {
+        lock(&self.pending_request).clone()
     }
 
     /// Returns whether the last response that reported the state of the leader reported none.
@@ -266,7 +269,7 @@ impl Client {
 
     /// Returns an error if a server is a Consul agent that the command line does not name. For commands that write over their own
     /// connections.
-    pub(crate) async fn refuse_consul(&self) -> Result<(), ClientError> {
+    pub(crate) async fn reject_unintended_consul(&self) -> Result<(), ClientError> {
         for at in 0..self.servers.len() {
             self.check_not_consul(at, &Method::PUT).await?;
         }
@@ -274,7 +277,7 @@ impl Client {
     }
 
     async fn check_not_consul(&self, at: usize, method: &Method) -> Result<(), ClientError> {
-        let is_meant = self.source == AddressOrigin::Flag || matches!(self.servers[at], Server::Unix(_));
+        let is_meant = self.source == AddressOrigin::Flag || matches!(self.servers[at], ServerAddress::Unix(_));
         if is_meant || !self.is_consul(at).await || method == Method::GET {
             return Ok(());
         }
@@ -300,7 +303,7 @@ impl Client {
         found
     }
 
-    pub(crate) fn servers(&self) -> &[Server] {
+    pub(crate) fn servers(&self) -> &[ServerAddress] {
         &self.servers
     }
 
@@ -310,14 +313,14 @@ impl Client {
 
     /// Sends a request and returns the response, whatever its status.
     pub(crate) async fn send(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
-        *lock(&self.pending) = Some(PendingRequest {
+        *lock(&self.pending_request) = Some(PendingRequest {
             sent_at: Instant::now(),
             description: format!("{} {}", request.method, request.path.without_query()),
             is_blocking: request.path.has_param("index"),
             timeout: self.timeout + request.extra_timeout,
         });
         let response = self.send_to_any(request).await;
-        *lock(&self.pending) = None;
+        *lock(&self.pending_request) = None;
         response
     }
 
@@ -333,13 +336,13 @@ impl Client {
         }
         let connection = self.connect().await?;
         self.check_not_consul(connection.server_index, &request.method).await?;
-        let call = request.describe_call(&self.servers[connection.server_index]);
+        let call = request.request_info(&self.servers[connection.server_index]);
         let closed = || ClientError::ConnectionLost { call, reason: "closed before the request".to_owned() };
         self.send_on_connection(connection, request).await?.ok_or_else(closed)
     }
 
     /// Returns the response if its status is 2xx, otherwise an error with the server's message.
-    pub(crate) async fn send_ok(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
+    pub(crate) async fn send_expecting_success(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
         self.send_allowing_status(request, StatusCode::OK).await
     }
 
@@ -369,7 +372,7 @@ impl Client {
 
     /// Returns the decoded body of the response.
     pub(crate) async fn send_for_json<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, ClientError> {
-        self.send_ok(request).await?.json().await
+        self.send_expecting_success(request).await?.json().await
     }
 
     /// Sends a request that may be repeated until it is answered, for up to `timeout`, while another attempt may succeed.
@@ -421,7 +424,7 @@ impl Client {
         api_request: &ApiRequest,
     ) -> Result<Option<ApiResponse<'_>>, ClientError> {
         let server = &self.servers[connection.server_index];
-        let call = api_request.describe_call(server);
+        let call = api_request.request_info(server);
         let request = build_http_request(server, api_request, self).await?;
         let waited = self.timeout + api_request.extra_timeout;
         match time::timeout(waited, connection.sender.try_send_request(request)).await {
@@ -444,7 +447,7 @@ impl Client {
 
 /// Returns whether the server is a Consul agent, which does not know Konsul's own paths. A Konsul node answers OPTIONS at once in any
 /// state.
-async fn is_consul(server: &Server, within: Duration) -> bool {
+async fn is_consul(server: &ServerAddress, within: Duration) -> bool {
     let client = Client::new(vec![server.clone()], within);
     // Boxed, because each request may begin with this check.
     let status = async |request| Box::pin(client.send(&request)).await.ok().map(|response| response.status);
@@ -452,7 +455,10 @@ async fn is_consul(server: &Server, within: Duration) -> bool {
         && status(ApiRequest::get("/v1/status/leader")).await == Some(StatusCode::OK)
 }
 
-async fn open_connection(server: &Server, within: Duration) -> Result<(SendRequest<Body>, ConnectionTask), String> {
+async fn open_connection(
+    server: &ServerAddress,
+    within: Duration,
+) -> Result<(SendRequest<Body>, ConnectionTask), String> {
     let stream = match time::timeout(within, server.connect()).await {
         Err(_) => return Err(format!("no connection within {within:?}")),
         Ok(Err(e)) => return Err(io_reason(&e)),
@@ -462,7 +468,7 @@ async fn open_connection(server: &Server, within: Duration) -> Result<(SendReque
 }
 
 async fn build_http_request(
-    server: &Server,
+    server: &ServerAddress,
     api_request: &ApiRequest,
     client: &Client,
 ) -> Result<hyper::Request<Body>, ClientError> {
@@ -484,7 +490,7 @@ async fn build_http_request(
             file_body(path, bar).await?
         }
     };
-    builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.describe_call(server), source })
+    builder.body(body).map_err(|source| ClientError::InvalidRequest { call: api_request.request_info(server), source })
 }
 
 async fn file_body(path: &PathBuf, bar: &ProgressBar) -> Result<Body, ClientError> {

@@ -6,7 +6,7 @@
 use crate::{
     client::Client,
     path::Path,
-    server::{self, Server},
+    server::{self, ServerAddress},
 };
 use clap::{Arg, Command};
 use clap_complete::{
@@ -27,7 +27,7 @@ const SUGGESTED_KEYS_MAX: usize = 200;
 const SUGGESTED_NAMES_MAX: usize = 2_000;
 
 /// Answers a completion request for the commands that `whole` returns. Returns `false` if this is not such a request.
-pub(crate) fn handle_request(whole: fn() -> Command) -> bool {
+pub(crate) fn complete_if_requested(whole: fn() -> Command) -> bool {
     let requested = CompleteEnv::with_factory(|| with_completers(whole())).var(SHELL_VARIABLE);
     let dir = std::env::current_dir().ok();
     // No error is reported, because a shell would show it in the middle of the line that the user is typing.
@@ -98,7 +98,7 @@ fn fetch<T: serde::de::DeserializeOwned>(path: Path) -> Option<T> {
     runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, response).await }).ok()?.ok()
 }
 
-fn servers_from_args(mut args: impl Iterator<Item = String>) -> Option<Vec<Server>> {
+fn servers_from_args(mut args: impl Iterator<Item = String>) -> Option<Vec<ServerAddress>> {
     while let Some(arg) = args.next() {
         let named = match arg.strip_prefix("--server") {
             Some("") => args.next(),

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_equal_length_that_are_not_utf8_look_different() {
+    fn the_diff_distinguishes_non_utf8_values_of_equal_length() {
         assert_eq!(diff_lines(Some(b"caf\xe9\nt=30"), b"caf\xe9\nt=90"), ["  caf\\xe9", "- t=30", "+ t=90"]);
         let shown = diff_lines(Some(b"\0\x01"), b"\0\x02");
         assert!(shown[0].starts_with("- (2 bytes, not text") && shown[0][1..] != shown[1][1..], "{shown:?}");

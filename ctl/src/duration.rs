@@ -42,18 +42,18 @@ pub(crate) fn parse_go(text: &str) -> Option<Duration> {
 }
 
 /// Checks a duration, and returns it unchanged for the server, which also accepts Go's fractions.
-pub(crate) fn validate(given: &str) -> Result<String, String> {
+pub(crate) fn validate_go_syntax(given: &str) -> Result<String, String> {
     if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(parse_error_message(given)) }
 }
 
 /// Formats a duration for a query string.
-pub(crate) fn to_query(duration: Duration) -> String {
+pub(crate) fn to_query_value(duration: Duration) -> String {
     format!("{}ms", duration.as_millis())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{parse, parse_seconds, parse_with_days, validate};
+    use super::{parse, parse_seconds, parse_with_days, validate_go_syntax};
     use std::time::Duration;
 
     #[test]
@@ -77,17 +77,20 @@ mod tests {
     }
 
     #[test]
-    fn scripts_may_leave_out_the_unit_of_seconds() {
+    fn parse_seconds_accepts_a_whole_number_without_a_unit() {
         for (text, s) in [("60", Some(60)), ("2m", Some(120)), ("0", Some(0)), ("-1", None), ("1.5", None)] {
             assert_eq!(parse_seconds(text).ok(), s.map(Duration::from_secs), "{text}");
         }
     }
 
     #[test]
-    fn a_duration_for_the_server_needs_a_unit() {
+    fn validation_refuses_a_duration_without_a_unit() {
         for given in ["200ms", "60s", "1.5s", "1h30m"] {
-            assert_eq!(validate(given), Ok(given.to_owned()));
+            assert_eq!(validate_go_syntax(given), Ok(given.to_owned()));
         }
-        assert_eq!(validate("60"), Err("'60' is not a duration; write it like 500ms, 10s or 1m30s".to_owned()));
+        assert_eq!(
+            validate_go_syntax("60"),
+            Err("'60' is not a duration; write it like 500ms, 10s or 1m30s".to_owned())
+        );
     }
 }

@@ -35,7 +35,7 @@ struct WatchedQuery {
 }
 
 /// The body of a response, or `None` if nothing was found.
-pub(crate) type Body = Option<Vec<u8>>;
+pub(crate) type OptionalBody = Option<Vec<u8>>;
 
 impl<'c> ChangeFeed<'c> {
     pub(crate) fn new(paths: Vec<Path>, context: &'c Context) -> Self {
@@ -49,7 +49,7 @@ impl<'c> ChangeFeed<'c> {
     }
 
     /// Reads all responses.
-    pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<Body>> {
+    pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<OptionalBody>> {
         let mut bodies = Vec::new();
         for source in &mut self.queries {
             let (body, index) =
@@ -61,7 +61,7 @@ impl<'c> ChangeFeed<'c> {
     }
 
     /// Reads all responses, and retries until a server can answer.
-    pub(crate) async fn read_with_retry(&mut self) -> anyhow::Result<Vec<Body>> {
+    pub(crate) async fn read_with_retry(&mut self) -> anyhow::Result<Vec<OptionalBody>> {
         let mut pause = RETRY_DELAY_MIN;
         loop {
             match self.read().await {
@@ -117,7 +117,7 @@ pub(crate) async fn blocking_query(
     wait: Duration,
     rejects_filtered: bool,
     context: &Context,
-) -> anyhow::Result<(Body, u64)> {
+) -> anyhow::Result<(OptionalBody, u64)> {
     let response = context.client.send(&ApiRequest::get(path.clone()).blocking(after, wait)).await?;
     let response = if rejects_filtered { response.require_unfiltered()? } else { response };
     let is_absent = response.status == StatusCode::NOT_FOUND;
@@ -134,7 +134,7 @@ pub(crate) async fn blocking_query(
 }
 
 /// Decodes a response. A missing response becomes an empty value.
-pub(crate) fn decode_or_default<T: DeserializeOwned + Default>(body: &Body) -> anyhow::Result<T> {
+pub(crate) fn decode_or_default<T: DeserializeOwned + Default>(body: &OptionalBody) -> anyhow::Result<T> {
     match body {
         Some(bytes) => serde_json::from_slice(bytes).context("read the server's response"),
         None => Ok(T::default()),

@@ -2,17 +2,17 @@
 
 use crate::{
     duration,
-    server::{self, AddressOrigin, Server},
+    server::{self, AddressOrigin, ServerAddress},
 };
 use std::time::Duration;
 
 /// Options of every command.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// Server to use; repeat the option, or separate servers by commas, to use the first that can be reached [default:
     /// unix:///run/konsul/admin.sock if this user may open it, else http://127.0.0.1:8500]
     #[arg(long, global = true, value_name = "URL", value_delimiter = ',', help_heading = "Global options")]
-    server: Vec<Server>,
+    server: Vec<ServerAddress>,
     /// How long to wait for a response
     #[arg(
         long,
@@ -31,9 +31,9 @@ pub(crate) struct Global {
     pub(crate) wide: bool,
 }
 
-impl Global {
+impl GlobalArgs {
     /// Returns the servers to use, at least one, and where they are configured.
-    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<Server>, AddressOrigin)> {
+    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<ServerAddress>, AddressOrigin)> {
         if !self.server.is_empty() {
             return Ok((self.server.clone(), AddressOrigin::Flag));
         }

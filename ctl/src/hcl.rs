@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_line_and_not_the_text() {
+    fn a_syntax_error_gives_the_line_number_without_quoting_the_input() {
         for (text, expected) in [
             ("a = 1\nb = \"secret", "line 2: a text is not closed: \" is missing"),
             ("a {\n b = [1", "line 2: a list is not closed: ] is missing"),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn written_fields_are_read_unchanged() {
+    fn serialized_fields_parse_back_unchanged() {
         let fields = parse(r#"a "b" { c = [{ d = 1 }, {}] } a { e = "${f "g"}\n\x01" h = [true, 1.5] }"#).unwrap();
         for format in [Format::Hcl, Format::Json] {
             assert_eq!(parse(&serialize(&fields, format)).unwrap(), fields);

@@ -55,7 +55,7 @@ use crate::{
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    if complete::handle_request(args::command) {
+    if complete::complete_if_requested(args::command) {
         return ExitCode::SUCCESS;
     }
     let args = match args::parse() {
@@ -89,7 +89,7 @@ async fn run(args: Args, output: Output) -> Exit {
         output.error(&wrong);
         return Exit::Usage;
     }
-    let client = Client::new(servers, args.global.timeout).with_server_source(source);
+    let client = Client::new(servers, args.global.timeout).with_address_origin(source);
     let context = Context::new(client, output);
     let done = tokio::select! {
         done = Box::pin(cmd::run(args.command, args::command(), &context)) => done,

@@ -64,7 +64,7 @@ impl Output {
     #[expect(clippy::unused_self, reason = "only the holder of an Output prints")]
     pub(crate) fn print_raw(self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut out = io::stdout().lock();
-        check_write(out.write_all(bytes).and_then(|()| out.flush()))
+        map_stdout_error(out.write_all(bytes).and_then(|()| out.flush()))
     }
 
     /// Prints one line of text.
@@ -77,7 +77,7 @@ impl Output {
     /// Prints a result: as JSON if requested, otherwise as the text that `text` returns. Most commands end successfully with it.
     pub(crate) fn print_result<T: Serialize>(self, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
         if self.json {
-            self.json(value)?
+            self.print_json(value)?
         } else {
             self.print_line(text())?
         }
@@ -95,12 +95,12 @@ impl Output {
     }
 
     /// Prints indented JSON.
-    pub(crate) fn json<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
+    pub(crate) fn print_json<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
         self.print_line(serde_json::to_vec_pretty(value).context("encode the result as JSON")?)
     }
 
     /// Prints JSON on one line.
-    pub(crate) fn json_line<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
+    pub(crate) fn print_json_line<T: Serialize>(self, value: &T) -> anyhow::Result<()> {
         self.print_line(serde_json::to_vec(value).context("encode the result as JSON")?)
     }
 
@@ -155,13 +155,13 @@ impl Output {
     }
 
     /// Prints the end of one step of a long operation: the text that `text` returns, or one line of JSON with the step's name.
-    pub(crate) fn print_step<T: Serialize>(
+    pub(crate) fn print_step_result<T: Serialize>(
         self,
         step: &str,
         result: &T,
         text: impl FnOnce() -> String,
     ) -> anyhow::Result<()> {
-        if self.json { self.json_line(&StepJsonLine { step, result }) } else { self.print_line(text()) }
+        if self.json { self.print_json_line(&StepJsonLine { step, result }) } else { self.print_line(text()) }
     }
 
     /// Returns a spinner with this text, which is visible until it is dropped or finished. Hidden unless stderr is a terminal.
@@ -188,7 +188,7 @@ impl Output {
     }
 }
 
-/// One line of `Output::print_step`.
+/// One line of `Output::print_step_result`.
 #[derive(Serialize)]
 struct StepJsonLine<'a, T> {
     step: &'a str,
@@ -201,7 +201,7 @@ fn error_prefix(program: Option<OsString>) -> String {
     name.filter(|name| name.starts_with("scripts/")).unwrap_or_else(|| "Error".to_owned())
 }
 
-fn check_write(written: io::Result<()>) -> anyhow::Result<()> {
+fn map_stdout_error(written: io::Result<()>) -> anyhow::Result<()> {
     match written {
         Ok(()) => Ok(()),
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(StdoutClosed.into()),
@@ -275,9 +275,9 @@ impl ToCell for Cell {
 }
 
 /// Shows a value as the word that it has in the API, such as `learner`.
-pub(crate) struct ApiName<T>(pub(crate) T);
+pub(crate) struct ApiNameCell<T>(pub(crate) T);
 
-impl<T: Serialize> fmt::Display for ApiName<T> {
+impl<T: Serialize> fmt::Display for ApiNameCell<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.serialize(f)
     }
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_begin_with_the_name_of_the_script() {
+    fn errors_are_prefixed_with_the_script_name_if_konsulctl_runs_under_that_name() {
         for (program, prefix) in [("scripts/backup", "scripts/backup"), ("/usr/bin/konsulctl", "Error")] {
             assert_eq!(error_prefix(Some(program.into())), prefix);
         }
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_can_be_copied_from_a_narrow_table() {
+    fn a_narrow_table_does_not_truncate_ids() {
         let id = "5f2c8a4e-0b1d-4c3e-9a7f-1234567890ab";
         let row = [id, "2026-12-22T01:22:41Z", "a long description of many words", "operator"].map(Cell::new).to_vec();
         let header = ["ID", "TIME", "DESCRIPTION", "POLICIES"];

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_a_server_would_clean_is_named_literally() {
+    fn a_key_that_a_server_would_normalize_is_sent_with_the_literal_parameter() {
         /// A key, its path, and the key that Consul's clients would send.
         type KeyPathCase = (&'static [u8], &'static str, Option<&'static [u8]>);
         let table: [KeyPathCase; 11] = [

@@ -69,12 +69,12 @@ pub(crate) fn require_program(name: &str, package: &str, purpose: &str) -> anyho
 /// Checks that a server answers, and that its cluster has a leader.
 pub(crate) async fn require_working_cluster(context: &Context) -> anyhow::Result<ClusterStatus> {
     let response = context.client.get("/v1/cluster/status").await;
-    let status: ClusterStatus = response.map_err(|error| no_server_error(&error.to_string()))?;
+    let status: ClusterStatus = response.map_err(|error| servers_unreachable_error(&error.to_string()))?;
     require_leader(&status)?;
     Ok(status)
 }
 
-pub(crate) fn no_server_error(why: &str) -> anyhow::Error {
+pub(crate) fn servers_unreachable_error(why: &str) -> anyhow::Error {
     precondition_error(format!("no server answers: {why}; specify one with --server"))
 }
 

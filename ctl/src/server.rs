@@ -48,7 +48,7 @@ impl fmt::Display for AddressOrigin {
 
 /// The address of one HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Server {
+pub(crate) enum ServerAddress {
     Tcp {
         /// A name or an IP address, without brackets.
         host: String,
@@ -59,7 +59,7 @@ pub(crate) enum Server {
     Unix(PathBuf),
 }
 
-impl Server {
+impl ServerAddress {
     /// Returns the default server: the admin socket if this user may use it, otherwise the HTTP port of this host.
     pub(crate) fn of_this_host() -> Self {
         let may_use = |path: &&str| access(*path, Access::WRITE_OK).is_ok();
@@ -128,7 +128,7 @@ pub(crate) fn host_name() -> String {
 }
 
 /// Returns the servers that the environment names, otherwise that of this host.
-pub(crate) fn default_servers() -> anyhow::Result<(Vec<Server>, AddressOrigin)> {
+pub(crate) fn default_servers() -> anyhow::Result<(Vec<ServerAddress>, AddressOrigin)> {
     // Consul's own variable is read second. A host that is set up for Consul's clients needs no other setting.
     if let Some((variable, addresses)) = tls::first_set_variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
         // Consul's clients use `https://` for such an address if another variable enables TLS.
@@ -137,14 +137,14 @@ pub(crate) fn default_servers() -> anyhow::Result<(Vec<Server>, AddressOrigin)> 
             false if is_tls => format!("https://{address}").parse(),
             _ => address.parse(),
         };
-        let servers: Result<Vec<Server>, String> = addresses.split(',').map(server).collect();
+        let servers: Result<Vec<ServerAddress>, String> = addresses.split(',').map(server).collect();
         let servers = servers.map_err(|e| usage_error(format!("{variable}: {e}")))?;
         return Ok((servers, AddressOrigin::Variable(variable)));
     }
-    Ok((vec![Server::of_this_host()], AddressOrigin::Default))
+    Ok((vec![ServerAddress::of_this_host()], AddressOrigin::Default))
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp { tls, .. } => write!(f, "{}://{}", if *tls { "https" } else { "http" }, self.authority()),
@@ -153,7 +153,7 @@ impl fmt::Display for Server {
     }
 }
 
-impl FromStr for Server {
+impl FromStr for ServerAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -200,7 +200,7 @@ fn split_host_port(authority: &str) -> Option<(&str, Option<&str>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Server, connect_unix};
+    use super::{ServerAddress, connect_unix};
 
     #[tokio::test]
     async fn the_path_of_a_socket_may_be_long() {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_read_in_every_usual_spelling() {
+    fn server_addresses_are_parsed_in_every_common_notation() {
         for (text, expected) in [
             ("http://10.0.0.1:8501", "http://10.0.0.1:8501"),
             ("http://10.0.0.1:8501/", "http://10.0.0.1:8501"),
@@ -226,10 +226,10 @@ mod tests {
             ("https://[::1]:443/", "https://[::1]:443"),
             ("unix:///run/konsul/admin.sock", "unix:///run/konsul/admin.sock"),
         ] {
-            let server: Result<Server, String> = text.parse();
+            let server: Result<ServerAddress, String> = text.parse();
             assert_eq!(server.map(|s| s.to_string()), Ok(expected.to_owned()), "{text}");
         }
-        let hint = |text: &str| text.parse::<Server>().expect("a server").correction_hint();
+        let hint = |text: &str| text.parse::<ServerAddress>().expect("a server").correction_hint();
         assert_eq!(hint("http://::1:8500").as_deref(), Some("did you mean http://[::1]:8500?"));
         assert_eq!(hint("n1:8300").as_deref(), Some("port 8300 is for connections between nodes; clients use 8500"));
         for fine in ["n1", "[::1]:8500", "http://[2001:db8::5]:8501", "2001:db8::5", "unix:///run/konsul/admin.sock"] {
@@ -237,7 +237,7 @@ mod tests {
         }
         let wrong = ["", "http://", "ftp://x", "http://x:port", "http://x:70000", "http://x/v1", "[::1"];
         for text in wrong.into_iter().chain(["unix://", "unix://run/konsul/admin.sock"]) {
-            assert!(text.parse::<Server>().is_err(), "{text} was accepted");
+            assert!(text.parse::<ServerAddress>().is_err(), "{text} was accepted");
         }
     }
 }

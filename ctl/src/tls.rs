@@ -18,7 +18,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// Created for the first server whose address begins with `https`.
 static CLIENT_CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
 /// Set if all servers are processes on this host.
-static LOCAL_ONLY_IDENTITY: OnceLock<Option<ClientCertFiles>> = OnceLock::new();
+static LOCAL_ONLY_CLIENT_CERT: OnceLock<Option<ClientCertFiles>> = OnceLock::new();
 
 /// The files of a certificate for clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub(crate) struct ClientCertFiles {
 
 /// Declares that no connection of this process leaves the host. They then need no more proof than those without TLS, so the certificate
 /// of a server need not have its local address. `identity` applies unless the environment names another one.
-pub(crate) fn set_local_only(identity: Option<ClientCertFiles>) {
-    LOCAL_ONLY_IDENTITY.get_or_init(|| identity);
+pub(crate) fn assume_local_connections(identity: Option<ClientCertFiles>) {
+    LOCAL_ONLY_CLIENT_CERT.get_or_init(|| identity);
 }
 
 /// Returns the first of these variables that is set and not empty.
@@ -106,7 +106,7 @@ fn client_config_from_env() -> Result<ClientConfig, String> {
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?;
     let is_waived = first_set_variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
-    let builder = if is_waived || LOCAL_ONLY_IDENTITY.get().is_some() {
+    let builder = if is_waived || LOCAL_ONLY_CLIENT_CERT.get().is_some() {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
     } else {
         builder.with_root_certificates(load_root_cas()?)
@@ -115,7 +115,7 @@ fn client_config_from_env() -> Result<ClientConfig, String> {
     let ((of_cert, cert), (of_key, key)) = match (
         file(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
         file(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
-        LOCAL_ONLY_IDENTITY.get().cloned().flatten(),
+        LOCAL_ONLY_CLIENT_CERT.get().cloned().flatten(),
     ) {
         (Some(cert), Some(key), _) => (cert, key),
         (None, None, Some(ClientCertFiles { cert, key })) => (("cert_file", cert), ("key_file", key)),

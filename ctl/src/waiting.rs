@@ -16,11 +16,11 @@ pub(crate) async fn report_slow_request(context: &Context) -> Infallible {
     loop {
         time::sleep(POLL_INTERVAL).await;
         let waits = |since: std::time::Instant| since.elapsed() >= NOTICE_DELAY;
-        let Some(pending) = context.client.pending().filter(|pending| waits(pending.sent_at)) else { continue };
+        let Some(pending) = context.client.pending_request().filter(|pending| waits(pending.sent_at)) else { continue };
         let timeout = pending.timeout;
         let leaderless = leaderless::fetch_status(&context.client).await.filter(|status| !status.has_quorum);
         // The request may have been answered in the meantime.
-        if context.client.pending().is_none_or(|now| now.sent_at != pending.sent_at) {
+        if context.client.pending_request().is_none_or(|now| now.sent_at != pending.sent_at) {
             continue;
         }
         let text = match leaderless {

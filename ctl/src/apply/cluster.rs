@@ -1,14 +1,14 @@
 //! Reads the keys of the cluster, and applies the steps of a plan.
 
 use super::{
-    directory::{Directory, UnappliableFile},
+    directory::{ConfigDirectory, UnappliableFile},
     permissions,
-    plan::{ClusterEntries, Step},
+    plan::{ApplyStep, ClusterKvEntries},
 };
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
-    keys::writes::{BATCH_WRITES_MAX, Write, send, split_into_batches},
+    keys::writes::{BATCH_WRITES_MAX, KeyWrite, send, split_into_batches},
     path::Path,
 };
 use anyhow::bail;
@@ -24,12 +24,12 @@ use std::collections::HashMap;
 /// Maximum number of permissions in one request.
 const PERMISSIONS_PER_REQUEST_MAX: usize = 512;
 /// Maximum number of differences of which the authors are shown.
-const SHOWN_AUTHORS_MAX: usize = 100;
+const AUTHOR_LOOKUPS_MAX: usize = 100;
 
 /// Reads the keys that the directory covers. Fails if the client may not read one that has a file. Other keys that it may not read, such as
 /// secrets, are in no plan, so they are never changed.
-pub(crate) async fn read_entries(directory: &Directory, context: &Context) -> anyhow::Result<ClusterEntries> {
-    let mut entries = ClusterEntries::new();
+pub(crate) async fn read_entries(directory: &ConfigDirectory, context: &Context) -> anyhow::Result<ClusterKvEntries> {
+    let mut entries = ClusterKvEntries::new();
     let prefixes = directory.scope.prefixes().iter().map(|prefix| Path::kv(prefix).with_flag("recurse", true));
     for path in prefixes.chain(directory.unscoped_keys().map(Path::kv)) {
         let listed: Vec<KvEntry> = context.client.list(path).await?;
@@ -45,11 +45,11 @@ pub(crate) async fn read_entries(directory: &Directory, context: &Context) -> an
 
 /// Returns the files that count as differences, but are not written. `entries`: the result of [`read_entries`].
 pub(crate) async fn unappliable_files(
-    directory: &Directory,
-    entries: &ClusterEntries,
+    directory: &ConfigDirectory,
+    entries: &ClusterKvEntries,
     context: &Context,
 ) -> anyhow::Result<Vec<UnappliableFile>> {
-    let mut outside = ClusterEntries::new();
+    let mut outside = ClusterKvEntries::new();
     // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
     for key in directory
         .ignored_paths_by_key
@@ -70,9 +70,12 @@ pub(crate) async fn unappliable_files(
 }
 
 /// Returns who made the first of these differences: the change that wrote or deleted each key, as far as the history has it.
-pub(crate) async fn last_changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
+pub(crate) async fn last_changes(
+    steps: &[ApplyStep],
+    context: &Context,
+) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
     let keys = steps.iter().filter_map(|step| Some((step.key()?, step.index() > 0)));
-    let newest = keys.take(SHOWN_AUTHORS_MAX).map(async |(key, exists)| {
+    let newest = keys.take(AUTHOR_LOOKUPS_MAX).map(async |(key, exists)| {
         let history: History = context.client.get(Path::history(key)).await?;
         let newest = history.changes.into_iter().next();
         let newest = newest.filter(|change| change.time.is_some() && exists != (change.kind == ChangeKind::Deleted));
@@ -82,12 +85,12 @@ pub(crate) async fn last_changes(steps: &[Step], context: &Context) -> anyhow::R
 }
 
 /// Fails if the client lacks a permission for one of these steps, before the first of them is applied.
-pub(crate) async fn check_permissions(steps: &[Step], context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn check_permissions(steps: &[ApplyStep], context: &Context) -> anyhow::Result<()> {
     // Otherwise, the server refuses nothing for lack of a permission.
     if context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
-    let needed_for = |step: &Step| match step.key() {
+    let needed_for = |step: &ApplyStep| match step.key() {
         Some(key) => permission_query("key", "write", key),
         None => permission_query("acl", "write", b""),
     };
@@ -113,21 +116,21 @@ async fn require_permissions(permissions: &[PermissionCheck], context: &Context)
 }
 
 /// Applies all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are applied then.
-pub(crate) async fn apply_steps(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
+pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
     let mut puts = Vec::new();
     let mut deletions = Vec::new();
     for step in steps {
         let is_written = match step {
-            Step::WriteAcl { subject: (kind, _), stored, wanted } => {
+            ApplyStep::WriteAcl { subject: (kind, _), stored, wanted } => {
                 permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await?
             }
-            Step::Put { key, stored, value } => {
+            ApplyStep::Put { key, stored, value } => {
                 let index = Some(stored.map_or(0, |stored| stored.modify_index));
-                puts.push(Write { key, value_and_flags: Some((value.bytes, value.flags)), index });
+                puts.push(KeyWrite { key, value_and_flags: Some((value.bytes, value.flags)), index });
                 continue;
             }
-            Step::Delete { stored, .. } => {
-                deletions.push(Write {
+            ApplyStep::Delete { stored, .. } => {
+                deletions.push(KeyWrite {
                     key: stored.name().to_vec(),
                     value_and_flags: None,
                     index: Some(stored.modify_index),

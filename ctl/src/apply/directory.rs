@@ -2,8 +2,8 @@
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
-use super::scope::{MANIFEST_FILE, Scope, read_manifest};
-use crate::{exit::usage_error, file, keys::entries::Entry, output::count_with_noun};
+use super::scope::{MANIFEST_FILE, ManagedKeyScope, read_manifest};
+use crate::{exit::usage_error, file, keys::entries::ExportedEntry, output::count_with_noun};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use konsul_api::{number::to_u64, text};
 use std::{
@@ -32,7 +32,7 @@ pub(crate) struct KvValue {
 }
 
 /// The kind of an ACL object, `policy` or `role`, and its name. Policies come first.
-pub(crate) type AclName = (&'static str, String);
+pub(crate) type AclKindAndName = (&'static str, String);
 
 /// The file of a policy or a role.
 #[derive(Debug, Clone)]
@@ -50,11 +50,11 @@ pub(crate) struct UnappliableFile {
 
 /// The content of a directory.
 #[derive(Debug, Default)]
-pub(crate) struct Directory {
+pub(crate) struct ConfigDirectory {
     /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
-    pub(crate) scope: Scope,
+    pub(crate) scope: ManagedKeyScope,
     pub(crate) keys: BTreeMap<Vec<u8>, KvValue>,
-    pub(crate) acl_files: BTreeMap<AclName, AclFile>,
+    pub(crate) acl_files: BTreeMap<AclKindAndName, AclFile>,
     /// Files that stand for nothing.
     pub(crate) ignored_files: Vec<PathBuf>,
     pub(crate) unappliable_files: Vec<UnappliableFile>,
@@ -63,7 +63,7 @@ pub(crate) struct Directory {
     /// The stray files and directories that are keys with `--literal`, as they were in 0.3.0, by key.
     pub(crate) ignored_paths_by_key: BTreeMap<Vec<u8>, PathBuf>,
     /// The values with `--literal`, for the files whose text was converted. A key with such a value does not differ.
-    pub(crate) unconverted_values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) literal_values_by_key: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(crate) is_literal_mode: bool,
     pub(crate) has_manifest: bool,
 }
@@ -75,7 +75,7 @@ struct DirItem {
     is_dir: bool,
 }
 
-impl Directory {
+impl ConfigDirectory {
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
         Self::read_with_mode(dir, false)
     }
@@ -88,11 +88,11 @@ impl Directory {
         let mut directory = Self { is_literal_mode, has_manifest: manifest.is_some(), ..Self::default() };
         check_top_level_names(dir, manifest.is_some())?;
         if let Some(text) = &manifest {
-            directory.scope = Scope::parse(text, dir)?;
+            directory.scope = ManagedKeyScope::parse(text, dir)?;
         }
         let with_files = directory.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
-            directory.scope = Scope::from_prefixes(with_files);
+            directory.scope = ManagedKeyScope::from_prefixes(with_files);
         }
         for DirItem { path, name, is_dir } in directory.list_relevant_items(&dir.join("acl"), None)? {
             match name.as_str() {
@@ -178,7 +178,7 @@ impl Directory {
                 let key = format!("{prefix}{name}").into_bytes();
                 let converted = decode_bom_text(&content).filter(|_| !self.is_literal_mode);
                 if converted.is_some() {
-                    self.unconverted_values.insert(key.clone(), without_line_end(content.clone()));
+                    self.literal_values_by_key.insert(key.clone(), without_line_end(content.clone()));
                 }
                 self.add_key(key, KvValue { bytes: without_line_end(converted.unwrap_or(content)), flags: 0 }, &path)?;
             }
@@ -302,7 +302,7 @@ pub(crate) fn read_ndjson_keys(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, KvVa
         // The error of the parser may quote a value, which can be a secret.
         let invalid =
             |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
-        let entry: Entry<'_> = serde_json::from_str(line).map_err(invalid)?;
+        let entry: ExportedEntry<'_> = serde_json::from_str(line).map_err(invalid)?;
         if entry.value.is_none() {
             // `null` is an empty value, but a misspelt field must not empty the key.
             let fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
@@ -318,7 +318,7 @@ pub(crate) fn read_ndjson_keys(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, KvVa
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
 /// becomes UTF-8 without one.
-pub(crate) fn value_from_content(content: Vec<u8>) -> Vec<u8> {
+pub(crate) fn value_from_file_content(content: Vec<u8>) -> Vec<u8> {
     without_line_end(decode_bom_text(&content).unwrap_or(content))
 }
 
@@ -345,17 +345,17 @@ fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {
 mod tests {
     use super::{super::scope::MANIFEST_FILE, *};
 
-    fn directory_with(files: &[(&str, &str)]) -> anyhow::Result<Directory> {
+    fn directory_with(files: &[(&str, &str)]) -> anyhow::Result<ConfigDirectory> {
         let dir = tempfile::tempdir().expect("directory");
         for (name, content) in files {
             let path = dir.path().join(name);
             fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
             fs::write(path, content).expect("a file");
         }
-        Directory::read(dir.path())
+        ConfigDirectory::read(dir.path())
     }
 
-    fn key_names(directory: &Directory) -> Vec<String> {
+    fn key_names(directory: &ConfigDirectory) -> Vec<String> {
         directory.keys.keys().map(|key| text::escape_single_line(key)).collect()
     }
 
@@ -364,17 +364,17 @@ mod tests {
         for (content, value) in
             [("blue", "blue"), ("blue\n", "blue"), ("blue\r\n", "blue"), ("a\nb\n", "a\nb\n"), ("", ""), ("\n", "")]
         {
-            assert_eq!(value_from_content(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
+            assert_eq!(value_from_file_content(content.as_bytes().to_vec()), value.as_bytes(), "{content:?}");
         }
     }
 
     #[test]
     fn windows_text_files_are_converted() {
         for content in [&b"\xef\xbb\xbfred\r\n"[..], b"\xff\xfer\0e\0d\0\r\0\n\0", b"\xfe\xff\0r\0e\0d"] {
-            assert_eq!(value_from_content(content.to_vec()), b"red", "{content:x?}");
+            assert_eq!(value_from_file_content(content.to_vec()), b"red", "{content:x?}");
         }
         for binary in [&b"\xff\xfe\x01\0\0\0"[..], b"\xff\xfe\x3d\xd8", b"r\0e\0"] {
-            assert_eq!(value_from_content(binary.to_vec()), binary);
+            assert_eq!(value_from_file_content(binary.to_vec()), binary);
         }
     }
 
@@ -400,13 +400,13 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_among_the_keys_is_refused() {
+    fn a_manifest_inside_the_kv_directory_is_refused() {
         let error = directory_with(&[("kv/konsul-apply.toml", "ignore = ['a']")]).expect_err("misplaced");
         assert!(error.to_string().contains("belongs beside the directory kv"), "{error:#}");
     }
 
     #[test]
-    fn with_a_manifest_no_file_changes_the_scope() {
+    fn with_a_manifest_key_files_add_no_prefix_to_the_scope() {
         let manifest = "prefixes = ['team/a/', 'team/gone/']\nignore = ['team/a/password']";
         let files = [(MANIFEST_FILE, manifest), ("kv/team/notes", ""), ("kv/team/a/x", ""), ("kv/team/a/password", "")];
         let read = directory_with(&files).expect("read");

@@ -1,11 +1,13 @@
 //! `konsulctl apply --init`: writes keys of the cluster into a directory.
 
 use super::{
-    directory::{Directory, EXTRA_KEYS_FILE, KvValue, is_ignored_name, read_ndjson_keys, value_from_content},
+    directory::{
+        ConfigDirectory, EXTRA_KEYS_FILE, KvValue, is_ignored_name, read_ndjson_keys, value_from_file_content,
+    },
     plan::is_coordination_key,
-    scope::{EMPTY_MANIFEST, MANIFEST_FILE, Scope, extend_manifest, read_manifest},
+    scope::{EMPTY_MANIFEST, MANIFEST_FILE, ManagedKeyScope, extend_manifest, read_manifest},
 };
-use crate::{context::Context, file, keys::entries::Entry, output::count_with_noun, path::Path as ApiPath};
+use crate::{context::Context, file, keys::entries::ExportedEntry, output::count_with_noun, path::Path as ApiPath};
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};
@@ -23,9 +25,9 @@ type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 /// Returns the number of keys that were written.
 pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
     let name = prefix.trim_matches('/');
-    let prefix = prefix_of(name);
+    let prefix = key_prefix_for_dir(name);
     let manifest = manifest_with_prefix(dir, name, ignore)?;
-    let scope = Scope::parse(&manifest, dir)?;
+    let scope = ManagedKeyScope::parse(&manifest, dir)?;
     let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).with_flag("recurse", true)).await?;
     // A token with more permissions would later prune the keys that this one cannot see.
     if context.client.was_acl_filtered() {
@@ -34,7 +36,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     if entries.is_empty() {
         bail!("no key begins with {prefix}; to begin with a file, write {}/kv/{prefix}NAME", dir.display());
     }
-    check_patterns(ignore, &entries, dir)?;
+    check_ignore_patterns(ignore, &entries, dir)?;
     let all = entries.len();
     entries.retain(|entry| !is_coordination_key(entry) && !scope.ignores(entry.name()));
     if entries.is_empty() {
@@ -52,11 +54,11 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
 }
 
 /// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the directory.
-fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
+fn check_ignore_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
     for pattern in ignore {
         // The empty prefix contains every key.
         let manifest = extend_manifest(EMPTY_MANIFEST, &[String::new()], std::slice::from_ref(pattern))?;
-        let scope = Scope::parse(&manifest, dir)?;
+        let scope = ManagedKeyScope::parse(&manifest, dir)?;
         ensure!(
             entries.iter().any(|entry| scope.ignores(entry.name())),
             "--ignore {pattern} matches no key, so nothing was written; for a key that does not exist yet, add the \
@@ -66,16 +68,16 @@ fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow:
     Ok(())
 }
 
-fn prefix_of(name: &str) -> String {
+fn key_prefix_for_dir(name: &str) -> String {
     if name.is_empty() { String::new() } else { format!("{name}/") }
 }
 
 /// Returns the manifest of the directory with a further prefix. A directory without a manifest keeps the prefixes that its files imply.
 fn manifest_with_prefix(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<String> {
-    let mut prefixes = vec![prefix_of(name)];
+    let mut prefixes = vec![key_prefix_for_dir(name)];
     let before = read_manifest(dir)?;
     if before.is_none() && dir.exists() {
-        prefixes.extend_from_slice(Directory::read(dir)?.scope.prefixes());
+        prefixes.extend_from_slice(ConfigDirectory::read(dir)?.scope.prefixes());
     }
     extend_manifest(before.as_deref().unwrap_or(EMPTY_MANIFEST), &prefixes, ignore)
 }
@@ -86,7 +88,7 @@ fn write_keys_and_manifest(dir: &Path, name: &str, keys: &ValuesByKey, manifest:
     let root = dir.join("kv");
     let aside = dir.join(".apply-init");
     // Without it, no key below the name can be a file.
-    let place = (name.is_empty() || file_path(name.as_bytes()).is_some()).then(|| root.join(name));
+    let place = (name.is_empty() || file_path_for_key(name.as_bytes()).is_some()).then(|| root.join(name));
     if let Some(place) = place.as_ref().filter(|place| place.exists()) {
         bail!("{} exists already; to replace it by the keys of the cluster, remove it first", place.display());
     }
@@ -133,11 +135,14 @@ fn write_files(root: &Path, keys: &ValuesByKey, more: &Path) -> anyhow::Result<(
         let below = [key.as_slice(), b"/"].concat();
         // A file cannot have the name of a directory.
         let is_prefix = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
-        let content = if value.flags == 0 && !is_prefix { content_for_value(&value.bytes) } else { None };
-        match file_path(key).zip(content).filter(|(name, _)| record_unless_case_clash(&mut spellings, name)) {
+        let content = if value.flags == 0 && !is_prefix { file_content_for_value(&value.bytes) } else { None };
+        match file_path_for_key(key).zip(content).filter(|(name, _)| record_unless_case_clash(&mut spellings, name)) {
             Some((name, content)) => write_file(&root.join(name), &content)?,
             None => {
-                serde_json::to_writer(&mut lines, &Entry::new(key, &STANDARD.encode(&value.bytes), value.flags))?;
+                serde_json::to_writer(
+                    &mut lines,
+                    &ExportedEntry::new(key, &STANDARD.encode(&value.bytes), value.flags),
+                )?;
                 lines.push(b'\n');
             }
         }
@@ -159,7 +164,7 @@ fn record_unless_case_clash<'p>(spellings: &mut HashMap<String, &'p str>, path: 
 }
 
 /// Returns the path of the file for a key, if it can have one.
-fn file_path(key: &[u8]) -> Option<&str> {
+fn file_path_for_key(key: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(key).ok()?;
     let is_name = |name: &str| {
         !name.is_empty()
@@ -174,10 +179,10 @@ fn file_path(key: &[u8]) -> Option<&str> {
 }
 
 /// Returns the content of a file that stands for this value, if there is one.
-fn content_for_value(value: &[u8]) -> Option<Vec<u8>> {
+fn file_content_for_value(value: &[u8]) -> Option<Vec<u8>> {
     let end: &[u8] = if value.is_empty() { b"" } else { b"\n" };
     let contents = [[value, end].concat(), value.to_vec()];
-    contents.into_iter().find(|content| value_from_content(content.clone()) == value)
+    contents.into_iter().find(|content| value_from_file_content(content.clone()) == value)
 }
 
 #[cfg(test)]
@@ -224,7 +229,7 @@ mod tests {
             keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
         let dir = tempfile::tempdir().expect("directory");
         init(dir.path(), "", &keys).expect("written");
-        let read = Directory::read(dir.path()).expect("read");
+        let read = ConfigDirectory::read(dir.path()).expect("read");
         assert_eq!(read.keys, keys);
         assert_eq!(read.scope.prefixes(), [""]);
         assert!(["app/Color", "app/git~1"].iter().all(|name| !dir.path().join("kv").join(name).exists()));
@@ -232,18 +237,18 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_written_below_their_prefix_and_only_once() {
+    fn init_writes_keys_below_their_prefix_and_refuses_to_write_them_again() {
         let dir = tempfile::tempdir().expect("directory");
         let keys = [(b"a/b/c".to_vec(), value(b"1", 0)), (b"a/b/".to_vec(), value(b"", 0))].into();
         init(dir.path(), "a/b", &keys).expect("written");
-        assert_eq!(Directory::read(dir.path()).expect("read").keys, keys);
+        assert_eq!(ConfigDirectory::read(dir.path()).expect("read").keys, keys);
         assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 2, "only kv and the manifest");
         let error = init(dir.path(), "a/b", &keys).expect_err("again").to_string();
         assert!(error.contains("exists already"), "{error}");
     }
 
     #[test]
-    fn a_second_prefix_is_added_and_nothing_beside_the_keys_is_touched() {
+    fn init_adds_further_prefixes_without_touching_other_directories_or_existing_values() {
         let dir = tempfile::tempdir().expect("directory");
         fs::create_dir(dir.path().join("up")).expect("a folder of the user");
         let mut all = BTreeMap::new();
@@ -252,7 +257,7 @@ mod tests {
             init(dir.path(), name, &keys).expect("written");
             all.extend(keys);
         }
-        assert_eq!(Directory::read(dir.path()).expect("read").keys, all);
+        assert_eq!(ConfigDirectory::read(dir.path()).expect("read").keys, all);
         assert!(dir.path().join("up").is_dir());
         let changed = [(b".d/x".to_vec(), value(b"2", 0))].into();
         let error = init(dir.path(), ".d", &changed).expect_err("another value").to_string();
@@ -264,6 +269,6 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         write_file(&dir.path().join("kv/old/web/color"), b"red").expect("a file");
         init(dir.path(), "new", &[(b"new/db/host".to_vec(), value(b"1", 0))].into()).expect("written");
-        assert_eq!(Directory::read(dir.path()).expect("read").scope.prefixes(), ["new/", "old/web/"]);
+        assert_eq!(ConfigDirectory::read(dir.path()).expect("read").scope.prefixes(), ["new/", "old/web/"]);
     }
 }

@@ -9,23 +9,23 @@ mod scope;
 pub(crate) mod validate;
 
 use crate::{client::ClientError, context::Context, exit::usage_error};
-use directory::{Directory, UnappliableFile};
+use directory::{ConfigDirectory, UnappliableFile};
 use konsul_api::acl::{Mode, ModeResponse};
-use plan::Step;
-use validate::Validator;
+use plan::ApplyStep;
+use validate::ServerSideValidator;
 
 /// Maximum number of stray files that are named.
 const LISTED_IGNORED_FILES_MAX: usize = 10;
 
 pub(crate) struct Differences {
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<ApplyStep>,
     pub(crate) unappliable_files: Vec<UnappliableFile>,
 }
 
 /// Returns all differences, in the order in which they are removed. Fails if the server would refuse one of the files.
 pub(crate) async fn find_differences(
-    directory: &Directory,
-    validator: &Validator<'_>,
+    directory: &ConfigDirectory,
+    validator: &ServerSideValidator<'_>,
     context: &Context,
 ) -> anyhow::Result<Differences> {
     let mut steps = Box::pin(permissions::plan(directory, validator, context)).await?;
@@ -37,7 +37,7 @@ pub(crate) async fn find_differences(
 }
 
 /// Whether the same request may succeed soon. Servers refuse invalid rules with status 500, as Consul does.
-pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
+pub(crate) fn is_retryable(error: &anyhow::Error) -> bool {
     let Some(error) = error.downcast_ref::<ClientError>() else { return false };
     error.is_unresponsive() || error.is_leaderless() || matches!(error.status(), Some(429 | 501..))
 }
@@ -46,9 +46,9 @@ pub(crate) async fn read_directory(
     dir: &std::path::Path,
     is_literal: bool,
     context: &Context,
-) -> anyhow::Result<Directory> {
+) -> anyhow::Result<ConfigDirectory> {
     let mut directory =
-        Directory::read_with_mode(dir, is_literal).map_err(|error| usage_error(format!("{error:#}")))?;
+        ConfigDirectory::read_with_mode(dir, is_literal).map_err(|error| usage_error(format!("{error:#}")))?;
     if !directory.ignored_files.is_empty() {
         let mut names: Vec<String> = directory
             .ignored_files

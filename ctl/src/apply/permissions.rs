@@ -1,9 +1,9 @@
 //! Compares the policies and roles of a directory with those of the cluster, and writes them.
 
 use super::{
-    directory::{AclFile, Directory},
-    plan::{Step, StoredAcl, WantedAcl},
-    validate::Validator,
+    directory::{AclFile, ConfigDirectory},
+    plan::{ApplyStep, DesiredAclObject, StoredAclObject},
+    validate::ServerSideValidator,
 };
 use crate::{client::ApiRequest, context::Context, exit::usage_error};
 use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
@@ -25,10 +25,10 @@ const ROLE_FIELDS: [&str; 9] = [
 
 /// Returns the steps for policies, and then those for roles, so that a role never lacks its policies. Fails if a file is invalid.
 pub(crate) async fn plan(
-    directory: &Directory,
-    validator: &Validator<'_>,
+    directory: &ConfigDirectory,
+    validator: &ServerSideValidator<'_>,
     context: &Context,
-) -> anyhow::Result<Vec<Step>> {
+) -> anyhow::Result<Vec<ApplyStep>> {
     if directory.acl_files.is_empty() {
         return Ok(Vec::new());
     }
@@ -61,25 +61,29 @@ pub(crate) async fn plan(
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
             validator.validate::<bool>(&request, file.path.display()).await?;
         }
-        steps.push(Step::WriteAcl { subject: subject.clone(), stored, wanted });
+        steps.push(ApplyStep::WriteAcl { subject: subject.clone(), stored, wanted });
     }
     Ok(steps)
 }
 
-fn stored_policy(policy: &Policy) -> StoredAcl {
-    StoredAcl { id: policy.id.clone(), modify_index: policy.modify_index, text: policy.rules.trim_end().to_owned() }
+fn stored_policy(policy: &Policy) -> StoredAclObject {
+    StoredAclObject {
+        id: policy.id.clone(),
+        modify_index: policy.modify_index,
+        text: policy.rules.trim_end().to_owned(),
+    }
 }
 
 /// The file of a policy has only its rules, so everything else stays as it is.
-fn wanted_policy(name: &str, file: &AclFile, known: Option<Policy>) -> WantedAcl {
+fn wanted_policy(name: &str, file: &AclFile, known: Option<Policy>) -> DesiredAclObject {
     let Policy { description, datacenters, .. } = known.unwrap_or_default();
     let request_body =
         json!({ "Name": name, "Rules": file.text, "Description": description, "Datacenters": datacenters });
-    WantedAcl { text: file.text.trim_end().to_owned(), request_body }
+    DesiredAclObject { text: file.text.trim_end().to_owned(), request_body }
 }
 
-fn stored_role(role: &Role) -> StoredAcl {
-    StoredAcl {
+fn stored_role(role: &Role) -> StoredAclObject {
+    StoredAclObject {
         id: role.id.clone(),
         modify_index: role.modify_index,
         text: format!("{:#}", without_generated_fields(role.clone())),
@@ -90,9 +94,9 @@ fn stored_role(role: &Role) -> StoredAcl {
 fn wanted_role(
     name: &str,
     mut role: Role,
-    directory: &Directory,
+    directory: &ConfigDirectory,
     ids: &HashMap<String, String>,
-) -> Result<WantedAcl, String> {
+) -> Result<DesiredAclObject, String> {
     if role.name != name {
         return Err(format!("the member Name is {:?}, not {name:?}", role.name));
     }
@@ -108,7 +112,7 @@ fn wanted_role(
     let mut seen = HashSet::new();
     role.policies.retain(|link| seen.insert(link.name.clone()));
     let request_body = without_generated_fields(role);
-    Ok(WantedAcl { text: format!("{request_body:#}"), request_body })
+    Ok(DesiredAclObject { text: format!("{request_body:#}"), request_body })
 }
 
 /// Returns a role without what the cluster adds to it.
@@ -134,12 +138,12 @@ fn parse_role_locally(text: &str) -> Result<Role, String> {
 /// Writes a policy or a role. Returns `false` if it was changed since it was read.
 pub(crate) async fn write_if_unchanged(
     kind: &str,
-    before: Option<StoredAcl>,
+    before: Option<StoredAclObject>,
     body: &Value,
     context: &Context,
 ) -> anyhow::Result<bool> {
     let mut path = format!("/v1/acl/{kind}");
-    if let Some(StoredAcl { id, modify_index, .. }) = before {
+    if let Some(StoredAclObject { id, modify_index, .. }) = before {
         path = format!("{path}/{id}");
         let now: Value = context.client.get(&path).await?;
         if now["ModifyIndex"] != modify_index {
@@ -154,30 +158,30 @@ pub(crate) async fn write_if_unchanged(
 mod tests {
     use super::*;
 
-    fn role_text(text: &str) -> Result<String, String> {
+    fn normalized_role_text(text: &str) -> Result<String, String> {
         let ids = [("web".to_owned(), "7a".to_owned())].into();
-        Ok(wanted_role("r", parse_role_locally(text)?, &Directory::default(), &ids)?.text)
+        Ok(wanted_role("r", parse_role_locally(text)?, &ConfigDirectory::default(), &ids)?.text)
     }
 
     #[test]
-    fn a_role_is_the_same_however_it_names_its_policies() {
+    fn a_role_compares_equal_whether_it_links_its_policies_by_name_or_by_id() {
         let link = PolicyOrRoleLink { id: "7a".to_owned(), name: "web".to_owned() };
         let known = Role { id: "1".to_owned(), name: "r".to_owned(), policies: vec![link], ..Role::default() };
         for links in [r#"{"Name":"web"}"#, r#"{"ID":"7A"}"#, r#"{"ID":"other","Name":"web"},{"ID":"7a"}"#] {
             let file = format!(r#"{{"ID":"2","Name":"r","ModifyIndex":9,"Policies":[{links}]}}"#);
-            assert_eq!(role_text(&file), Ok(stored_role(&known).text), "{links}");
+            assert_eq!(normalized_role_text(&file), Ok(stored_role(&known).text), "{links}");
         }
     }
 
     #[test]
-    fn a_role_that_would_be_stored_differently_is_refused() {
+    fn a_role_file_with_an_unknown_policy_an_unknown_field_or_another_name_is_refused() {
         for (file, why) in [
             (r#"{"Name":"r","Policies":[{"Name":"wbe"}]}"#, "has the policy \"wbe\""),
             (r#"{"Name":"r","Policies":[{"ID":"8"}]}"#, "no policy has the ID"),
             (r#"{"Name":"r","policies":[]}"#, "is unknown"),
             (r#"{"Name":"other"}"#, "the member Name"),
         ] {
-            assert!(role_text(file).is_err_and(|error| error.contains(why)), "{file}");
+            assert!(normalized_role_text(file).is_err_and(|error| error.contains(why)), "{file}");
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Plans the changes that make the cluster match the directory. A pure function.
 
-use super::directory::{AclName, Directory, KvValue, is_lock_key};
+use super::directory::{AclKindAndName, ConfigDirectory, KvValue, is_lock_key};
 use konsul_api::kv::{KvEntry, NOTIFICATIONS_KEY};
 use std::collections::{BTreeMap, HashMap};
 
 /// The keys of the cluster that a directory is about.
-pub(crate) type ClusterEntries = BTreeMap<Vec<u8>, KvEntry>;
+pub(crate) type ClusterKvEntries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct StoredAcl {
+pub(crate) struct StoredAclObject {
     pub(crate) id: String,
     pub(crate) modify_index: u64,
-    /// As in [`WantedAcl`].
+    /// As in [`DesiredAclObject`].
     pub(crate) text: String,
 }
 
 /// A policy or a role, as it is to be written.
 #[derive(Debug, Clone)]
-pub(crate) struct WantedAcl {
+pub(crate) struct DesiredAclObject {
     /// The rules, or the role in JSON.
     pub(crate) text: String,
     /// The object for the server. Everything in it is either in `text`, or unchanged.
@@ -27,11 +27,11 @@ pub(crate) struct WantedAcl {
 
 /// One change of the cluster.
 #[derive(Debug, Clone)]
-pub(crate) enum Step {
+pub(crate) enum ApplyStep {
     WriteAcl {
-        subject: AclName,
-        stored: Option<StoredAcl>,
-        wanted: WantedAcl,
+        subject: AclKindAndName,
+        stored: Option<StoredAclObject>,
+        wanted: DesiredAclObject,
     },
     Put {
         key: Vec<u8>,
@@ -53,7 +53,7 @@ pub(crate) struct StepId {
     index: u64,
 }
 
-impl Step {
+impl ApplyStep {
     /// The kind and the name of what it changes.
     pub(crate) fn kind_and_name(&self) -> (&'static str, &[u8]) {
         match self {
@@ -102,13 +102,14 @@ pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
-pub(crate) fn plan(directory: &Directory, entries: &ClusterEntries) -> Vec<Step> {
+pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> Vec<ApplyStep> {
     let mut steps = Vec::new();
     for (key, value) in &directory.keys {
         let before = entries.get(key);
-        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || directory.unconverted_values.get(key) == Some(bytes);
+        let is_same =
+            |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values_by_key.get(key) == Some(bytes);
         if before.is_none_or(|before| !is_same(&before.value) || before.flags != value.flags) {
-            steps.push(Step::Put { key: key.clone(), stored: before.cloned(), value: value.clone() });
+            steps.push(ApplyStep::Put { key: key.clone(), stored: before.cloned(), value: value.clone() });
         }
     }
     let mut extra = Vec::new();
@@ -123,7 +124,7 @@ pub(crate) fn plan(directory: &Directory, entries: &ClusterEntries) -> Vec<Step>
             extra.push((prefix, entry));
         }
     }
-    let deletion = |(prefix, entry): (&str, &KvEntry)| Step::Delete {
+    let deletion = |(prefix, entry): (&str, &KvEntry)| ApplyStep::Delete {
         stored: entry.clone(),
         is_mass_deletion: balance[prefix] > 0,
     };
@@ -133,7 +134,7 @@ pub(crate) fn plan(directory: &Directory, entries: &ClusterEntries) -> Vec<Step>
 
 #[cfg(test)]
 mod tests {
-    use super::{super::scope::Scope, *};
+    use super::{super::scope::ManagedKeyScope, *};
 
     fn entry(key: &str, value: &str, modify_index: u64) -> KvEntry {
         KvEntry {
@@ -150,14 +151,14 @@ mod tests {
 
     fn planned_steps(prefixes: &[&str], keys: &[(&str, &str)], entries: Vec<KvEntry>) -> Vec<String> {
         let keys = keys.iter().map(|(key, value)| ((*key).into(), KvValue { bytes: (*value).into(), flags: 0 }));
-        let scope = Scope::from_prefixes(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
-        let directory = Directory { scope, keys: keys.collect(), ..Directory::default() };
-        let described = |step: &Step| {
+        let scope = ManagedKeyScope::from_prefixes(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
+        let directory = ConfigDirectory { scope, keys: keys.collect(), ..ConfigDirectory::default() };
+        let described = |step: &ApplyStep| {
             let does = match step {
-                Step::Delete { is_mass_deletion: true, .. } => "delete with most",
-                Step::Delete { .. } => "delete",
-                Step::Put { .. } | Step::WriteAcl { .. } if step.conflicting_lock().is_some() => "keep",
-                Step::Put { .. } | Step::WriteAcl { .. } => "write",
+                ApplyStep::Delete { is_mass_deletion: true, .. } => "delete with most",
+                ApplyStep::Delete { .. } => "delete",
+                ApplyStep::Put { .. } | ApplyStep::WriteAcl { .. } if step.conflicting_lock().is_some() => "keep",
+                ApplyStep::Put { .. } | ApplyStep::WriteAcl { .. } => "write",
             };
             format!("{does} {} at {}", String::from_utf8_lossy(step.kind_and_name().1), step.index())
         };
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_differences_are_steps_and_deletions_come_last() {
+    fn the_plan_has_steps_only_for_differing_keys_and_deletions_come_last() {
         let entries =
             vec![entry("app/a", "1", 5), entry("app/b", "old", 6), entry("app/old", "x", 7), entry("other", "x", 8)];
         let steps = planned_steps(&["app/"], &[("app/a", "1"), ("app/b", "new"), ("app/c", "3")], entries);
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deletion_of_most_keys_is_noticed_for_each_prefix() {
+    fn the_plan_flags_each_prefix_in_which_most_keys_would_be_deleted() {
         let entries = vec![entry("a/1", "", 5), entry("a/2", "", 6), entry("b/1", "", 7)];
         let steps = planned_steps(&["a/", "b/"], &[("a/1", ""), ("b/new", "")], entries);
         assert_eq!(steps, ["write b/new at 0", "delete a/2 at 6", "delete with most b/1 at 7"]);

@@ -28,13 +28,13 @@ struct Manifest {
 
 /// The keys that a directory is responsible for.
 #[derive(Debug, Default)]
-pub(crate) struct Scope {
+pub(crate) struct ManagedKeyScope {
     /// Sorted, and none begins with another one.
     prefixes: Vec<String>,
     ignore_patterns: Vec<Pattern>,
 }
 
-impl Scope {
+impl ManagedKeyScope {
     pub(crate) fn from_prefixes(mut prefixes: Vec<String>) -> Self {
         prefixes.sort();
         prefixes.dedup_by(|inner, outer| inner.starts_with(outer.as_str()));
@@ -124,8 +124,8 @@ fn prepend_missing(text: &mut String, list: &Spanned<Vec<String>>, entries: &[St
 mod tests {
     use super::*;
 
-    fn parse_scope(text: &str) -> anyhow::Result<Scope> {
-        Scope::parse(text, Path::new("config"))
+    fn parse_scope(text: &str) -> anyhow::Result<ManagedKeyScope> {
+        ManagedKeyScope::parse(text, Path::new("config"))
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_would_have_no_effect_is_refused() {
+    fn an_invalid_or_ineffective_manifest_setting_is_refused() {
         for (text, why) in [
             ("prefixes = ['app']", "does not end with a slash"),
             ("prefixes = ['app/']\nignored = []", "unknown field"),

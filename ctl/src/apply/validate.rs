@@ -1,6 +1,6 @@
 //! Lets the server check what is to be written, with the parsers and limits that it uses for writes.
 
-use super::{directory::Directory, plan::Step};
+use super::{directory::ConfigDirectory, plan::ApplyStep};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
@@ -12,13 +12,13 @@ use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use std::{cell::Cell, fmt::Display};
 
-pub(crate) struct Validator<'c> {
+pub(crate) struct ServerSideValidator<'c> {
     context: &'c Context,
     /// Whether the server lacks the routes, as those up to version 0.3 do.
     server_lacks_validation: Cell<bool>,
 }
 
-impl<'c> Validator<'c> {
+impl<'c> ServerSideValidator<'c> {
     pub(crate) fn new(context: &'c Context) -> Self {
         Self { context, server_lacks_validation: Cell::new(false) }
     }
@@ -51,21 +51,21 @@ impl<'c> Validator<'c> {
     }
 
     /// Checks the longest key of a directory. A server would also refuse to read it, but without naming the file.
-    pub(crate) async fn check_longest_key(&self, directory: &Directory) -> anyhow::Result<()> {
-        self.check_key(directory.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
+    pub(crate) async fn check_longest_key(&self, directory: &ConfigDirectory) -> anyhow::Result<()> {
+        self.check_key_and_value_size(directory.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
     }
 
     /// Checks the largest value that these steps write.
-    pub(crate) async fn check_largest_value(&self, steps: &[Step]) -> anyhow::Result<()> {
+    pub(crate) async fn check_largest_value(&self, steps: &[ApplyStep]) -> anyhow::Result<()> {
         let written = steps.iter().filter_map(|step| match step {
-            Step::Put { key, value, .. } => Some((key, value.bytes.len())),
-            Step::WriteAcl { .. } | Step::Delete { .. } => None,
+            ApplyStep::Put { key, value, .. } => Some((key, value.bytes.len())),
+            ApplyStep::WriteAcl { .. } | ApplyStep::Delete { .. } => None,
         });
-        self.check_key(written.max_by_key(|(_, bytes)| *bytes)).await
+        self.check_key_and_value_size(written.max_by_key(|(_, bytes)| *bytes)).await
     }
 
     /// Checks a key and the size of its value, if there is one.
-    async fn check_key(&self, written: Option<(&Vec<u8>, usize)>) -> anyhow::Result<()> {
+    async fn check_key_and_value_size(&self, written: Option<(&Vec<u8>, usize)>) -> anyhow::Result<()> {
         let Some((key, bytes)) = written else { return Ok(()) };
         let path = Path::new("/v1/internal/validate/key")
             .with_param("key_bytes", &key.len())

@@ -2,21 +2,21 @@
 //! some seconds ago survive the loss of all hosts.
 
 use super::{
-    SettingsCheck,
-    archive::{age::Recipients, daemon::Konsuld},
+    BackupConfValidator,
+    archive::{age::Recipients, daemon::KonsuldRunner},
     destination::{
         bucket::CredentialsRejected,
-        draft::PendingArchive,
         listing,
-        location::Location,
+        location::BackupLocation,
         log_end,
-        log_retention::{self, LogLimits},
+        log_retention::{self, LogRetention},
+        pending_archive::PendingArchive,
     },
-    log::{FetchOutcome, Position},
-    log_health::{self, LogHealth},
+    job_assignment,
+    log::{FetchOutcome, LogCursor},
+    log_health::{self, LogArchiverHealth},
     report,
     save::{self, SaveOptions},
-    scheduled_node,
 };
 use crate::{context::Context, exit::Exit, file::ScratchFile, interrupt::StopSignals};
 use anyhow::Context as _;
@@ -47,35 +47,35 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// The options of `konsulctl snapshot follow`, whose help explains them.
 #[derive(Debug, Clone)]
-pub(crate) struct FollowOptions {
-    pub(crate) destination: Location,
+pub(crate) struct LogArchiverOptions {
+    pub(crate) destination: BackupLocation,
     pub(crate) scheduled: bool,
     pub(crate) segment_interval: Duration,
     pub(crate) once: bool,
-    pub(crate) log_limits: LogLimits,
+    pub(crate) log_limits: LogRetention,
     pub(crate) recipients: Recipients,
-    pub(crate) konsuld: Konsuld,
-    pub(crate) check_settings: SettingsCheck,
+    pub(crate) konsuld: KonsuldRunner,
+    pub(crate) check_settings: BackupConfValidator,
 }
 
 /// Another node archives the log.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing to do: {0}")]
-struct ArchivedElsewhere(String);
+struct ArchivedByOtherNode(String);
 
 struct QueuedSegment {
     info: SegmentInfo,
     file: ScratchFile,
     /// Whether it continues a segment, and not an archive.
-    follows_segment: bool,
+    has_previous_segment: bool,
 }
 
 /// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
 struct LogArchiver<'f> {
-    args: &'f FollowOptions,
+    args: &'f LogArchiverOptions,
     context: &'f Context,
     /// `None` if it is unknown, or if another node leads.
-    position: RefCell<Option<Position>>,
+    position: RefCell<Option<LogCursor>>,
     queue: RefCell<VecDeque<QueuedSegment>>,
     segment_queued: Notify,
     /// The last log index that has been written to the destination.
@@ -88,12 +88,14 @@ struct LogArchiver<'f> {
     bytes_since_prune: Cell<u64>,
     is_stopping: Cell<bool>,
     fetching_ended: Notify,
-    health: LogHealth,
+    health: LogArchiverHealth,
 }
 
-pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Result<Exit> {
-    let args =
-        &FollowOptions { recipients: args.destination.recipients(&args.recipients, context.output)?, ..args.clone() };
+pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow::Result<Exit> {
+    let args = &LogArchiverOptions {
+        recipients: args.destination.effective_recipients(&args.recipients, context.output)?,
+        ..args.clone()
+    };
     let archiver = LogArchiver {
         args,
         context,
@@ -106,7 +108,7 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
         bytes_since_prune: Cell::new(0),
         is_stopping: Cell::new(false),
         fetching_ended: Notify::new(),
-        health: LogHealth::default(),
+        health: LogArchiverHealth::default(),
     };
     let request = async {
         if !args.once {
@@ -116,7 +118,7 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
             let reports = Box::pin(archiver.health.report_periodically(pause, args.check_settings, context));
             tokio::select! {
                 refused = archiver.fetch_loop() => return Err(refused),
-                never = reports, if args.scheduled && !args.destination.is_extra_copy() => match never {},
+                never = reports, if args.scheduled && !args.destination.holds_only_extra_copies() => match never {},
                 () = stop.recv() => {}
             }
         }
@@ -147,8 +149,10 @@ pub(crate) async fn run(args: &FollowOptions, context: &Context) -> anyhow::Resu
         }
     };
     let done = tokio::try_join!(request, keep);
-    if let Some(error) =
-        done.as_ref().err().filter(|error| archiver.needs_new_credentials(error) && !args.destination.is_extra_copy())
+    if let Some(error) = done
+        .as_ref()
+        .err()
+        .filter(|error| archiver.needs_new_credentials(error) && !args.destination.holds_only_extra_copies())
     {
         report::send_failure(BackupOperation::Log, Some(error), context).await;
     }
@@ -165,10 +169,10 @@ impl LogArchiver<'_> {
                 return error;
             }
             let text = format!("{error:#}");
-            if error.is::<ArchivedElsewhere>() {
+            if error.is::<ArchivedByOtherNode>() {
                 self.health.read_failure.clear();
             }
-            if !error.is::<ArchivedElsewhere>() && !log_health::is_cluster_outage(&error) {
+            if !error.is::<ArchivedByOtherNode>() && !log_health::is_cluster_outage(&error) {
                 self.health.read_failure.set(text.clone(), self.context.output);
             } else if text != reported {
                 self.context.output.note(&format!("{text}; trying again"));
@@ -202,10 +206,10 @@ impl LogArchiver<'_> {
 
     /// Fails if another host archives the log.
     async fn ensure_archiving_host(&self) -> anyhow::Result<()> {
-        let FollowOptions { destination, recipients, .. } = self.args;
+        let LogArchiverOptions { destination, recipients, .. } = self.args;
         self.health.report_settings(destination, recipients, self.context).await?;
-        let other = scheduled_node::skip_reason(BackupOperation::Log, destination, self.context).await?;
-        other.map_or(Ok(()), |why| Err(ArchivedElsewhere(why).into()))
+        let other = job_assignment::skip_reason(BackupOperation::Log, destination, self.context).await?;
+        other.map_or(Ok(()), |why| Err(ArchivedByOtherNode(why).into()))
     }
 
     /// Returns whether this is the archived log of the cluster, and no further copy.
@@ -228,7 +232,7 @@ impl LogArchiver<'_> {
         log_retention::ensure_space(
             &self.args.destination,
             0,
-            self.args.log_limits.old_log_policy(),
+            self.args.log_limits.eviction_policy(),
             self.context.output,
         )
         .await?;
@@ -250,11 +254,11 @@ impl LogArchiver<'_> {
                 self.position.replace(None);
             }
             FetchOutcome::Segment(facts, file) => {
-                self.position.replace(Some(Position::after(&facts)));
+                self.position.replace(Some(LogCursor::after(&facts)));
                 self.queue.borrow_mut().push_back(QueuedSegment {
                     info: *facts,
                     file,
-                    follows_segment: !at.previous_segment_id.is_empty(),
+                    has_previous_segment: !at.previous_segment_id.is_empty(),
                 });
                 self.segment_queued.notify_one();
             }
@@ -264,11 +268,11 @@ impl LogArchiver<'_> {
 
     /// Finds the position to continue from: after the newest segment, if the node still has the following entries, otherwise after the
     /// newest archive. If there is no archive, one is made.
-    async fn resume_position(&self) -> anyhow::Result<Position> {
+    async fn resume_position(&self) -> anyhow::Result<LogCursor> {
         if let Some(waiting) = self.queue.borrow().back()
             && waiting.info.last >= self.purged_index.get()
         {
-            return Ok(Position::after(&waiting.info));
+            return Ok(LogCursor::after(&waiting.info));
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
         let (destination, output) = (&self.args.destination, self.context.output);
@@ -288,18 +292,18 @@ impl LogArchiver<'_> {
                 false,
                 self.args.konsuld.clone(),
             );
-            save.old_log_policy = Some(self.args.log_limits.old_log_policy());
+            save.log_eviction_policy = Some(self.args.log_limits.eviction_policy());
             let saved =
                 save::save_archive(&save, self.args.check_settings, self.context).await?.require_done()?.archive;
             self.archived_index.set(saved.index);
-            return Ok(Position { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
+            return Ok(LogCursor { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
         };
         let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
-            Some(last) => Position { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
-            None => Position { index: newest.index, epoch: newest.epoch, previous_segment_id: String::new() },
+            Some(last) => LogCursor { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
+            None => LogCursor { index: newest.index, epoch: newest.epoch, previous_segment_id: String::new() },
         };
         self.archived_index.set(at.index);
         Ok(at)
@@ -360,10 +364,10 @@ impl LogArchiver<'_> {
     }
 
     async fn write_segment(&self, waiting: &QueuedSegment) -> anyhow::Result<()> {
-        let old_log = self.args.log_limits.old_log_policy();
+        let old_log = self.args.log_limits.eviction_policy();
         log_retention::ensure_space(&self.args.destination, waiting.info.bytes, old_log, self.context.output).await?;
         let name = listing::segment_name(&waiting.info, !self.args.recipients.is_empty())?;
-        let name = if waiting.follows_segment { listing::mark_continuation(&name) } else { name };
+        let name = if waiting.has_previous_segment { listing::mark_continuation(&name) } else { name };
         let mut draft = PendingArchive::for_destination(&self.args.destination, name, self.context.output).await?;
         let bytes = std::fs::read(waiting.file.path()).context("read a temporary file")?;
         if self.args.recipients.is_empty() {

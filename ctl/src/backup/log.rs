@@ -10,7 +10,7 @@ const SEGMENT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// A position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Position {
+pub(crate) struct LogCursor {
     pub(crate) index: u64,
     /// Number of forced recoveries of the cluster up to this position.
     pub(crate) epoch: u32,
@@ -27,7 +27,7 @@ pub(crate) enum FetchOutcome {
     EntriesGone,
 }
 
-impl Position {
+impl LogCursor {
     pub(crate) fn after(facts: &SegmentInfo) -> Self {
         Self { index: facts.last, epoch: facts.epoch, previous_segment_id: facts.id.clone() }
     }
@@ -46,7 +46,7 @@ impl Position {
             .with_param("epoch", &self.epoch)
             .with_param("previous", &self.previous_segment_id)
             .with_param("kept", &archived_index)
-            .with_param("every", &duration::to_query(every));
+            .with_param("every", &duration::to_query_value(every));
         let mut response = context.client.send(&ApiRequest::get(path).extend_timeout(every * 3)).await?;
         match response.status.as_u16() {
             404 => return Ok(FetchOutcome::EntriesGone),

@@ -1,6 +1,8 @@
 //! Whether `snapshot follow` gets the log to the backup destination, and the reports about it.
 
-use super::{SettingsCheck, archive::age::Recipients, destination::location::Location, report, scheduled_node};
+use super::{
+    BackupConfValidator, archive::age::Recipients, destination::location::BackupLocation, job_assignment, report,
+};
 use crate::{
     client::ClientError,
     context::Context,
@@ -51,25 +53,25 @@ pub(crate) fn is_cluster_outage(error: &anyhow::Error) -> bool {
 
 /// The failures of both halves.
 #[derive(Default)]
-pub(crate) struct LogHealth {
+pub(crate) struct LogArchiverHealth {
     pub(crate) read_failure: CurrentFailure,
     pub(crate) write_failure: CurrentFailure,
     /// The ids of the cluster and the node for which the settings are recorded.
     settings_reported_for: RefCell<Option<(String, u64)>>,
 }
 
-impl LogHealth {
+impl LogArchiverHealth {
     /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
     pub(crate) async fn report_settings(
         &self,
-        to: &Location,
+        to: &BackupLocation,
         recipients: &Recipients,
         context: &Context,
     ) -> anyhow::Result<()> {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let member = Some((status.cluster_id, status.node.id));
         let is_known = *self.settings_reported_for.borrow() == member;
-        if !is_known && scheduled_node::report_settings(BackupOperation::Log, to, recipients, context).await {
+        if !is_known && job_assignment::report_settings(BackupOperation::Log, to, recipients, context).await {
             self.settings_reported_for.replace(member);
         }
         Ok(())
@@ -80,7 +82,7 @@ impl LogHealth {
     pub(crate) async fn report_periodically(
         &self,
         pause: Duration,
-        check_settings: SettingsCheck,
+        check_settings: BackupConfValidator,
         context: &Context,
     ) -> Infallible {
         let mistakes = check_settings();
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_leader_is_no_failure_of_the_archived_log_but_a_full_disk_is() {
+    fn leaderless_and_unreachable_errors_count_as_a_cluster_outage_but_a_full_disk_does_not() {
         assert!(is_cluster_outage(&ExitError::with_code(Exit::Leaderless, "no leader").context("save")));
         assert!(is_cluster_outage(&ClientError::Unreachable(Vec::new()).into()));
         assert!(!is_cluster_outage(&anyhow::anyhow!("the disk is nearly full")));

@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 pub(crate) mod destination;
 pub(crate) mod follow;
+pub(crate) mod job_assignment;
 mod log;
 mod log_health;
 pub(crate) mod point_in_time;
@@ -10,7 +11,6 @@ pub(crate) mod predecessor;
 pub(crate) mod report;
 pub(crate) mod restore;
 pub(crate) mod save;
-pub(crate) mod scheduled_node;
 pub(crate) mod time_parser;
 pub(crate) mod verify;
 pub(crate) mod weekly_test;
@@ -22,4 +22,4 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Returns the mistakes in `backup.conf`, or `None` if this user cannot read it. The file contains options, so only the command line can
 /// judge it.
-pub(crate) type SettingsCheck = fn() -> Option<Vec<String>>;
+pub(crate) type BackupConfValidator = fn() -> Option<Vec<String>>;

@@ -3,16 +3,16 @@
 
 use super::{
     archive::{
-        age::{ArchiveFile, Identity},
+        age::{ArchiveFile, DecryptionKey},
         bundle,
-        daemon::{self, Konsuld},
+        daemon::{self, KonsuldRunner},
     },
     destination::{
-        backup_index::{self, BackupIndex, RestoreTarget, SegmentChain},
+        cluster_backups::{self, ClusterBackups, RestoreTarget, SegmentChain},
         listing::{self, StoredArchive},
-        location::Location,
+        location::BackupLocation,
     },
-    log::{FetchOutcome, Position},
+    log::{FetchOutcome, LogCursor},
     predecessor::PredecessorCluster,
     report, time_parser,
 };
@@ -37,16 +37,16 @@ use std::{cell::RefCell, fs, path::Path, time::Duration};
 pub(crate) struct PointInTime {
     pub(crate) to_time: Option<u64>,
     pub(crate) to_index: Option<u64>,
-    pub(crate) of_cluster: Option<String>,
-    pub(crate) of_epoch: Option<u32>,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) epoch: Option<u32>,
 }
 
 /// The destinations to search for a point in time, and the means to read it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RestoreSource<'s> {
-    pub(crate) destination: &'s Location,
-    pub(crate) identity: &'s Identity,
-    pub(crate) konsuld: &'s Konsuld,
+    pub(crate) destination: &'s BackupLocation,
+    pub(crate) decryption_key: &'s DecryptionKey,
+    pub(crate) konsuld: &'s KonsuldRunner,
     /// Whether a node may be asked for log entries that the destination does not contain yet.
     pub(crate) may_query_node: bool,
     /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the destination
@@ -58,8 +58,19 @@ pub(crate) struct RestoreSource<'s> {
 
 impl<'s> RestoreSource<'s> {
     /// Returns the source for states of the answering node's cluster.
-    pub(crate) fn for_own_cluster(destination: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
-        Self { destination, identity, konsuld, may_query_node: true, is_cross_cluster: false, options_for_hints: "" }
+    pub(crate) fn for_own_cluster(
+        destination: &'s BackupLocation,
+        decryption_key: &'s DecryptionKey,
+        konsuld: &'s KonsuldRunner,
+    ) -> Self {
+        Self {
+            destination,
+            decryption_key,
+            konsuld,
+            may_query_node: true,
+            is_cross_cluster: false,
+            options_for_hints: "",
+        }
     }
 }
 
@@ -76,7 +87,7 @@ pub(crate) struct RestoredState {
 
 impl PointInTime {
     pub(crate) fn is_given(&self) -> bool {
-        self.to_time.is_some() || self.to_index.is_some() || self.of_epoch.is_some()
+        self.to_time.is_some() || self.to_index.is_some() || self.epoch.is_some()
     }
 
     fn target(&self) -> RestoreTarget {
@@ -99,7 +110,7 @@ impl PointInTime {
         {
             return Err(precondition_error(format!("{} is in the future; use a time in the past", rfc3339(ms))));
         }
-        let present = if source.may_query_node { QueriedCluster::fetch(context).await } else { None };
+        let present = if source.may_query_node { LiveClusterInfo::fetch(context).await } else { None };
         // The directory does not exist on a host that was never the leader.
         let is_missing = source.destination.path().is_some_and(|dir| !dir.exists());
         let all = if is_missing {
@@ -117,18 +128,18 @@ impl PointInTime {
             return Err(precondition_error(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
         }
         let cluster = self.choose_cluster_id(&all.0, present.as_ref(), source.is_cross_cluster)?;
-        let is_chosen = self.of_cluster.is_some() || source.is_cross_cluster;
+        let is_chosen = self.cluster_id.is_some() || source.is_cross_cluster;
         let predecessor = PredecessorCluster::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
-        let mut backups = BackupIndex::for_cluster(all, &cluster, now_ms());
-        if let Some(epoch) = self.of_epoch
-            && !backups.keep_epoch(epoch)
+        let mut backups = ClusterBackups::for_cluster(all, &cluster, now_ms());
+        if let Some(epoch) = self.epoch
+            && !backups.retain_epoch(epoch)
         {
             return Err(precondition_error(format!(
                 "there is no archive of epoch {epoch}; see `konsulctl snapshot list`"
             )));
         }
         backups
-            .keep_one_history(target)
+            .retain_history_for(target)
             .map_err(|why| precondition_error(format!("{why}; choose one with --of-epoch")))?;
         let present = present.filter(|present| present.cluster_id == cluster);
         let search = PointInTimeSearch { source, target, backups: &backups, live_cluster: present.as_ref(), context };
@@ -148,12 +159,12 @@ impl PointInTime {
     fn choose_cluster_id(
         &self,
         archives: &[StoredArchive],
-        present: Option<&QueriedCluster>,
+        present: Option<&LiveClusterInfo>,
         is_cross_cluster: bool,
     ) -> anyhow::Result<String> {
-        let mut clusters = backup_index::cluster_ids(archives);
+        let mut clusters = cluster_backups::cluster_ids(archives);
         let unmet = |text: String| Err(precondition_error(text));
-        if let Some(wanted) = &self.of_cluster {
+        if let Some(wanted) = &self.cluster_id {
             return match clusters.contains(&wanted.as_str()) {
                 true => Ok(wanted.clone()),
                 false => unmet(format!("there is no archive of cluster {wanted}, only of: {}", clusters.join(", "))),
@@ -181,7 +192,7 @@ impl PointInTime {
 
 /// The cluster of the node that was asked.
 #[derive(Debug)]
-pub(crate) struct QueriedCluster {
+pub(crate) struct LiveClusterInfo {
     pub(crate) cluster_id: String,
     /// The name of the node.
     pub(crate) node_name: String,
@@ -193,7 +204,7 @@ pub(crate) struct QueriedCluster {
     pub(crate) applied_index: Option<u64>,
 }
 
-impl QueriedCluster {
+impl LiveClusterInfo {
     /// Returns `None` if no node answers, or if the node is in no cluster.
     pub(crate) async fn fetch(context: &Context) -> Option<Self> {
         let status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
@@ -225,9 +236,9 @@ impl QueriedCluster {
 struct PointInTimeSearch<'s> {
     source: RestoreSource<'s>,
     target: RestoreTarget,
-    backups: &'s BackupIndex,
+    backups: &'s ClusterBackups,
     /// `None` if no node of this cluster answers.
-    live_cluster: Option<&'s QueriedCluster>,
+    live_cluster: Option<&'s LiveClusterInfo>,
     context: &'s Context,
 }
 
@@ -238,7 +249,7 @@ fn is_damaged(error: &anyhow::Error) -> bool {
 /// If the error says that the newest archive is damaged, adds the command that restores an older one with the log after it.
 pub(crate) async fn suggest_older_archive(
     error: anyhow::Error,
-    backups: &BackupIndex,
+    backups: &ClusterBackups,
     source: RestoreSource<'_>,
     context: &Context,
 ) -> anyhow::Error {
@@ -258,7 +269,7 @@ pub(crate) async fn suggest_older_archive(
             if is_same_epoch && index >= newest.index { "" } else { ", which is older than the damaged archive" };
         let epoch = if is_same_epoch { String::new() } else { format!(" --of-epoch {}", older.epoch) };
         let moved = if source.is_cross_cluster { " --allow-cluster-change" } else { "" };
-        let identity = if source.identity.is_given() { ", with your --identity" } else { "" };
+        let identity = if source.decryption_key.is_given() { ", with your --identity" } else { "" };
         let text = format!(
             "{error:#}. An older archive and the log have the state of {time}{loss}: run `konsulctl snapshot restore {} \
              --to-index {index}{epoch}{moved}{}`{identity}",
@@ -294,7 +305,7 @@ impl PointInTimeSearch<'_> {
 
     /// Returns the archive, unless its last entry is newer than the point in time.
     async fn open_unless_too_new(&self, base: &StoredArchive) -> anyhow::Result<Option<ArchiveFile>> {
-        let archive = base.location()?.fetch(self.context).await?.decrypted(self.source.identity)?;
+        let archive = base.location()?.fetch(self.context).await?.decrypted(self.source.decryption_key)?;
         let facts = self.source.konsuld.inspect(&archive).map_err(|error| with_file_name(error, &base.file))?;
         let until_ms = time_parser::parse(&facts.until).unwrap_or(0);
         let is_late = matches!(self.target, RestoreTarget::Time(ms) if until_ms > ms);
@@ -314,11 +325,11 @@ impl PointInTimeSearch<'_> {
             self.context.output.note(&format!("{error:#}"));
         }
         // The node may still have entries that are missing or damaged in the destination.
-        if let Some(last) = reply.as_ref().err().and_then(end_of_log)
+        if let Some(last) = reply.as_ref().err().and_then(log_end_from_error)
             && self.target != RestoreTarget::Latest
             && self
                 .fetch_from_node(
-                    Position { index: last, epoch: base_archive.epoch, previous_segment_id: String::new() },
+                    LogCursor { index: last, epoch: base_archive.epoch, previous_segment_id: String::new() },
                     dir.path(),
                 )
                 .await
@@ -368,9 +379,9 @@ impl PointInTimeSearch<'_> {
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
         let keep = |number: usize, file: ArchiveFile| {
             let backups = if log.segments[number].is_bundle() {
-                bundle::unpack(&file, dir, self.source.identity)
+                bundle::unpack(&file, dir, self.source.decryption_key)
             } else {
-                bundle::extract_segment(file, names[number], dir, self.source.identity)
+                bundle::extract_segment(file, names[number], dir, self.source.decryption_key)
             };
             bar.inc(1);
             match backups {
@@ -388,7 +399,7 @@ impl PointInTimeSearch<'_> {
     }
 
     /// Adds entries that the node still has after the archived log, until the point in time is certain. Returns whether the node had any.
-    async fn fetch_from_node(&self, mut at: Position, dir: &Path) -> bool {
+    async fn fetch_from_node(&self, mut at: LogCursor, dir: &Path) -> bool {
         let Some(present) = self.live_cluster else { return false };
         let from = at.index;
         while present.applied_index.is_none_or(|applied| at.index < applied) {
@@ -404,7 +415,7 @@ impl PointInTimeSearch<'_> {
                     break;
                 }
             };
-            at = Position::after(&facts);
+            at = LogCursor::after(&facts);
             let is_enough = match self.target {
                 RestoreTarget::Latest => false,
                 RestoreTarget::Index(index) => at.index >= index,
@@ -429,7 +440,7 @@ impl PointInTimeSearch<'_> {
             RestoreTarget::Time(ms) => format!("of {}", rfc3339(ms)),
         };
         let mut message = format!("the state {wanted} is not available: {text}");
-        if let Some(next) = self.backups.next_archive(self.target) {
+        if let Some(next) = self.backups.first_archive_after(self.target) {
             let created = rfc3339(next.created_ms());
             message.push_str(&format!(". The next archive was created at {created} (--to-index {})", next.index));
         }
@@ -439,7 +450,7 @@ impl PointInTimeSearch<'_> {
 }
 
 /// Names the other destinations that may contain the point in time.
-fn other_destinations_hint(destination: &Location, present: Option<&QueriedCluster>) -> String {
+fn other_destinations_hint(destination: &BackupLocation, present: Option<&LiveClusterInfo>) -> String {
     let others = present.map(|present| present.other_members.join(", ")).unwrap_or_default();
     match (destination.is_shared_by_nodes(), others.is_empty()) {
         (true, _) => String::new(),
@@ -451,7 +462,7 @@ fn other_destinations_hint(destination: &Location, present: Option<&QueriedClust
 }
 
 /// Returns the last entry of a log that ends before the point in time.
-fn end_of_log(error: &anyhow::Error) -> Option<u64> {
+fn log_end_from_error(error: &anyhow::Error) -> Option<u64> {
     let ExitError { text, .. } = error.downcast_ref::<ExitError>()?;
     let (_, rest) = text.split_once(LOG_END_MESSAGE_PREFIX)?;
     rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
@@ -496,7 +507,7 @@ impl RestoredState {
     }
 
     /// Returns the keys with this prefix, in the format of `konsulctl kv export`.
-    pub(crate) fn keys(&self, prefix: &str, konsuld: &Konsuld) -> anyhow::Result<Vec<serde_json::Value>> {
+    pub(crate) fn keys(&self, prefix: &str, konsuld: &KonsuldRunner) -> anyhow::Result<Vec<serde_json::Value>> {
         daemon::run_json(konsuld.archive_command("keys", &self.archive)?.arg(prefix))
     }
 }

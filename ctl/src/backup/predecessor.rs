@@ -3,9 +3,9 @@
 use super::{
     archive::{
         age::ArchiveFile,
-        daemon::{self, Konsuld},
+        daemon::{self, KonsuldRunner},
     },
-    destination::{backup_index, listing::StoredArchive, location::Location},
+    destination::{cluster_backups, listing::StoredArchive, location::BackupLocation},
 };
 use crate::{context::Context, exit::precondition_error, shell};
 use konsul_api::kv::NOTIFICATIONS_KEY;
@@ -15,28 +15,28 @@ use serde_json::Value;
 #[derive(Debug)]
 pub(crate) struct PredecessorCluster {
     cluster_id: String,
-    destination: Location,
+    destination: BackupLocation,
 }
 
 impl PredecessorCluster {
     /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
-    pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &Location) -> Option<Self> {
+    pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &BackupLocation) -> Option<Self> {
         let times = |id: &str| -> Vec<u64> {
             archives.iter().filter(|archive| archive.cluster_id == id).map(StoredArchive::created_ms).collect()
         };
         let began_ms = times(chosen).into_iter().min()?;
-        let others = backup_index::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
+        let others = cluster_backups::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
         let ends = others.filter_map(|id| Some((times(id).into_iter().max()?, id)));
         let (_, id) = ends.filter(|(ended_ms, _)| *ended_ms <= began_ms).max()?;
         Some(Self { cluster_id: id.to_owned(), destination: destination.clone() })
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
-    pub(crate) fn check_chosen_archive(
+    pub(crate) fn require_user_keys(
         &self,
         chosen: &ArchiveFile,
         options: &str,
-        konsuld: &Konsuld,
+        konsuld: &KonsuldRunner,
         context: &Context,
     ) -> anyhow::Result<()> {
         let Self { cluster_id, destination } = self;

@@ -2,7 +2,7 @@
 
 use super::{
     ARCHIVE_TIMEOUT,
-    archive::{age::ArchiveFile, consul, daemon::Konsuld, format::Format},
+    archive::{age::ArchiveFile, consul, daemon::KonsuldRunner, format::ArchiveFormat},
     save::map_leaderless_error,
 };
 use crate::{
@@ -47,14 +47,14 @@ pub(crate) enum RestoredArchive {
 pub(crate) async fn replace_state(
     from: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &Konsuld,
+    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<RestoredArchive> {
     Ok(match from.format()? {
-        Format::Konsul => {
+        ArchiveFormat::Konsul => {
             RestoredArchive::Konsul(Box::new(Box::pin(send_full_archive(from, how, konsuld, context)).await?))
         }
-        Format::Consul => {
+        ArchiveFormat::Consul => {
             let archive = consul::verify(from)?;
             upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
             RestoredArchive::Consul(archive)
@@ -66,7 +66,7 @@ pub(crate) async fn replace_state(
 pub(crate) async fn send_full_archive(
     archive: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &Konsuld,
+    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<RestoreResponse> {
     let mut response: RestoreResponse = send(ARCHIVE_PATH.into(), archive, how, context).await?;
@@ -108,7 +108,7 @@ pub(crate) async fn upload<'a>(
 ) -> Result<ApiResponse<'a>, ClientError> {
     let bar = context.output.progress_bar(Some(length));
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
-    let response = context.client.send_ok(&request).await;
+    let response = context.client.send_expecting_success(&request).await;
     bar.finish_and_clear();
     response
 }

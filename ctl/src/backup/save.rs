@@ -1,24 +1,23 @@
 //! Saves an archive, and verifies the bytes on disk before it gets its name.
 
 use super::{
-    ARCHIVE_TIMEOUT, SettingsCheck,
+    ARCHIVE_TIMEOUT, BackupConfValidator,
     archive::{
         age::{ArchiveFile, Recipients},
         consul,
-        daemon::Konsuld,
-        format::Format,
+        daemon::KonsuldRunner,
+        format::ArchiveFormat,
     },
     destination::{
         bucket::CredentialsRejected,
-        draft::PendingArchive,
         listing,
-        location::Location,
-        log_retention::{self, OldLogPolicy},
+        location::BackupLocation,
+        log_retention::{self, LogEvictionPolicy},
+        pending_archive::PendingArchive,
         read_back,
     },
-    report,
-    scheduled_node::{self, JobOutcome},
-    verify,
+    job_assignment::{self, JobOutcome},
+    report, verify,
 };
 use crate::{
     backup_conf::{BackupConf, CONF_PATH},
@@ -46,20 +45,20 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct SaveOptions {
     pub(crate) file: Option<PathBuf>,
-    pub(crate) destination: Option<Location>,
+    pub(crate) destination: Option<BackupLocation>,
     pub(crate) scheduled: bool,
     pub(crate) stale: bool,
     pub(crate) verify: bool,
-    pub(crate) requires_report: bool,
-    pub(crate) format: Format,
+    pub(crate) must_report_to_cluster: bool,
+    pub(crate) format: ArchiveFormat,
     pub(crate) recipients: Recipients,
     /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
-    pub(crate) old_log_policy: Option<OldLogPolicy>,
+    pub(crate) log_eviction_policy: Option<LogEvictionPolicy>,
     /// Whether a rollback saves the state that it is about to replace.
     pub(crate) is_before_rollback: bool,
     /// The directory for the test restore, instead of that for temporary files.
     pub(crate) scratch_dir: Option<PathBuf>,
-    pub(crate) konsuld: Konsuld,
+    pub(crate) konsuld: KonsuldRunner,
 }
 
 /// The properties of a saved archive.
@@ -82,25 +81,32 @@ pub(crate) struct SavedArchive {
 
 impl SaveOptions {
     /// Returns whether the archive goes to the backup destination, and is neither a single file nor an extra copy.
-    fn is_to_backup_destination(&self) -> bool {
-        self.destination.as_ref().is_some_and(|location| !location.is_extra_copy())
+    fn targets_backup_destination(&self) -> bool {
+        self.destination.as_ref().is_some_and(|location| !location.holds_only_extra_copies())
     }
 
     /// Saves into a directory or bucket of archives. The archive is restored as a test first.
     pub(crate) fn for_destination(
-        location: Location,
+        location: BackupLocation,
         recipients: Recipients,
-        requires_report: bool,
-        konsuld: Konsuld,
+        must_report_to_cluster: bool,
+        konsuld: KonsuldRunner,
     ) -> Self {
-        Self { destination: Some(location), verify: true, requires_report, recipients, konsuld, ..Self::default() }
+        Self {
+            destination: Some(location),
+            verify: true,
+            must_report_to_cluster,
+            recipients,
+            konsuld,
+            ..Self::default()
+        }
     }
 }
 
 /// Saves an archive. With `--report`, the node counts a failure.
 pub(crate) async fn save_archive(
     save: &SaveOptions,
-    check_settings: SettingsCheck,
+    check_settings: BackupConfValidator,
     context: &Context,
 ) -> anyhow::Result<JobOutcome<SavedArchive>> {
     if save.destination.is_some() {
@@ -108,15 +114,15 @@ pub(crate) async fn save_archive(
     }
     let done = try_save(save, context).await;
     if let Err(error) = &done
-        && save.requires_report
+        && save.must_report_to_cluster
     {
-        report::send_failure(BackupOperation::Saved, save.is_to_backup_destination().then_some(error), context).await;
+        report::send_failure(BackupOperation::Saved, save.targets_backup_destination().then_some(error), context).await;
     }
     done
 }
 
 /// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
-async fn warn_about_settings(save: &SaveOptions, check_settings: SettingsCheck, context: &Context) {
+async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValidator, context: &Context) {
     if save.recipients.is_unspecified() && BackupConf::read().is_unreadable() {
         context.output.warn(&format!("Note: this user may not read {CONF_PATH}, so the archive is not encrypted"));
     }
@@ -132,14 +138,15 @@ async fn warn_about_settings(save: &SaveOptions, check_settings: SettingsCheck, 
 
 async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOutcome<SavedArchive>> {
     let recipients = match &save.destination {
-        Some(location) => location.recipients(&save.recipients, context.output)?,
+        Some(location) => location.effective_recipients(&save.recipients, context.output)?,
         None => save.recipients.clone(),
     };
     let encrypted = !recipients.is_empty();
-    let target = save.destination.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
+    let target =
+        save.destination.clone().unwrap_or_else(|| BackupLocation::Path(save.file.clone().unwrap_or_default()));
     if save.scheduled {
-        scheduled_node::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
-        if let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &target, context).await? {
+        job_assignment::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
+        if let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, &target, context).await? {
             return Ok(JobOutcome::Skipped(why));
         }
     }
@@ -147,7 +154,7 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     let opened = save.file.as_deref().map(|file| PendingArchive::for_file(file, context.output)).transpose()?;
     let began = Instant::now();
     let (response, facts) = request_archive(save, context).await?;
-    let old_log = save.old_log_policy.or_else(|| save.scheduled.then(OldLogPolicy::from_backup_conf));
+    let old_log = save.log_eviction_policy.or_else(|| save.scheduled.then(LogEvictionPolicy::from_backup_conf));
     if let (Some(old_log), Some(location)) = (old_log, &save.destination) {
         log_retention::ensure_space(location, facts.bytes, old_log, context.output).await?;
     }
@@ -187,7 +194,7 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         ..BackupReport::default()
     };
     let saved = BackupReport {
-        on_shelf: save.is_to_backup_destination(),
+        on_shelf: save.targets_backup_destination(),
         ..done(BackupOperation::Saved, millis(began.elapsed()))
     };
     report_backup(save, &saved, context).await?;
@@ -205,7 +212,7 @@ async fn request_archive<'c>(
 ) -> anyhow::Result<(ApiResponse<'c>, ArchiveInfo)> {
     let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").with_flag("stale", save.stale))
         .extend_timeout(ARCHIVE_TIMEOUT);
-    let response = context.client.send_ok(&request).await;
+    let response = context.client.send_expecting_success(&request).await;
     let remedy = match save.stale {
         true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
         false => "; with --stale, the state of the answering node is saved",
@@ -222,7 +229,7 @@ async fn request_archive<'c>(
 /// Stores an archive under its generated name, and reads it back from there.
 async fn store_and_read_back(draft: PendingArchive, context: &Context) -> anyhow::Result<String> {
     let file = draft.with_integrity_stamp()?.finish().await?;
-    match file.parse::<Location>().map_err(anyhow::Error::msg)?.fetch(context).await {
+    match file.parse::<BackupLocation>().map_err(anyhow::Error::msg)?.fetch(context).await {
         // Keys that may only write are a valid choice. The weekly test needs others.
         Err(error) if error.is::<CredentialsRejected>() => {
             context.output.warn(&format!("Note: the archive was not read back: {error:#}"))
@@ -248,7 +255,7 @@ pub(crate) async fn save_consul_archive(
     let began = Instant::now();
     let request =
         ApiRequest::get(path::Path::new("/v1/snapshot").with_flag("stale", save.stale)).extend_timeout(ARCHIVE_TIMEOUT);
-    let mut response = context.client.send_ok(&request).await?;
+    let mut response = context.client.send_expecting_success(&request).await?;
     let bar = context.output.progress_bar(response.length());
     while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
@@ -262,7 +269,7 @@ pub(crate) async fn save_consul_archive(
     draft.finish().await?;
     let (kind, took_ms) = (BackupOperation::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
-    let destination = Some(Location::Path(file.to_owned()).to_report(&save.recipients));
+    let destination = Some(BackupLocation::Path(file.to_owned()).to_report(&save.recipients));
     report_backup(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context)
         .await?;
     Ok(SavedConsulArchive { archive: saved, is_stdout })
@@ -270,11 +277,11 @@ pub(crate) async fn save_consul_archive(
 
 /// Reports the backup to the cluster. A failed report is an error only with `--report`.
 async fn report_backup(save: &SaveOptions, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    if save.requires_report {
+    if save.must_report_to_cluster {
         return report::send_success(done, context).await;
     }
     // Without a leader, the report would only time out.
-    let reported = match scheduled_node::has_leader(context).await {
+    let reported = match job_assignment::has_leader(context).await {
         Ok(true) => report::send_success(done, context).await,
         Ok(false) => Err(anyhow::anyhow!("it has no leader")),
         Err(error) => Err(error),

@@ -2,11 +2,11 @@
 
 use super::{
     archive::{
-        age::{ArchiveFile, Identity},
-        daemon::{self, Konsuld},
-        format::Format,
+        age::{ArchiveFile, DecryptionKey},
+        daemon::{self, KonsuldRunner},
+        format::ArchiveFormat,
     },
-    destination::location::Location,
+    destination::location::BackupLocation,
     report,
 };
 use crate::{context::Context, exit::precondition_error};
@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 /// The options of `konsulctl snapshot verify`, whose help explains them.
 #[derive(Debug, Default)]
 pub(crate) struct VerifyOptions {
-    pub(crate) file: Option<Location>,
-    pub(crate) newest_in_destination: Option<Location>,
+    pub(crate) file: Option<BackupLocation>,
+    pub(crate) newest_in_destination: Option<BackupLocation>,
     pub(crate) scratch_dir: Option<PathBuf>,
     pub(crate) reports_to_cluster: bool,
-    pub(crate) identity: Identity,
-    pub(crate) konsuld: Konsuld,
+    pub(crate) decryption_key: DecryptionKey,
+    pub(crate) konsuld: KonsuldRunner,
 }
 
 /// Restores the archive as a test. With `--report`, the node counts a failure.
@@ -38,7 +38,8 @@ async fn try_verify(verify: &VerifyOptions, context: &Context) -> anyhow::Result
     let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
     let stored = file.fetch(context).await?;
     let is_encrypted = stored.format().is_err();
-    let verified = test_restore(&stored.decrypted(&verify.identity)?, verify.scratch_dir.as_deref(), &verify.konsuld)?;
+    let verified =
+        test_restore(&stored.decrypted(&verify.decryption_key)?, verify.scratch_dir.as_deref(), &verify.konsuld)?;
     if verify.reports_to_cluster {
         report::send_success(&success_report(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
     }
@@ -49,7 +50,7 @@ async fn try_verify(verify: &VerifyOptions, context: &Context) -> anyhow::Result
 pub(crate) fn success_report(
     archive: &ArchiveInfo,
     took_ms: u64,
-    location: &Location,
+    location: &BackupLocation,
     is_encrypted: bool,
 ) -> BackupReport {
     // An encrypted file does not name its recipients.
@@ -68,9 +69,9 @@ pub(crate) fn success_report(
 pub(crate) fn test_restore(
     archive: &ArchiveFile,
     scratch: Option<&Path>,
-    konsuld: &Konsuld,
+    konsuld: &KonsuldRunner,
 ) -> anyhow::Result<VerifyResponse> {
-    if archive.format()? == Format::Consul {
+    if archive.format()? == ArchiveFormat::Consul {
         let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";
         return Err(precondition_error(text));
     }

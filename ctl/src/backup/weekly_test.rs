@@ -3,13 +3,13 @@
 //! A server that cannot decrypt them saves one more archive instead, which is restored as a test before it is encrypted.
 
 use super::{
-    SettingsCheck,
+    BackupConfValidator,
     archive::age::{self, Recipients},
-    destination::{listing, location::Location, read_back::EpochInventory},
+    destination::{listing, location::BackupLocation, read_back::EpochInventory},
+    job_assignment::{self, JobOutcome, RestoreTestPlan},
     point_in_time::{PointInTime, RestoreSource},
     report,
     save::{self, SaveOptions, SavedArchive},
-    scheduled_node::{self, JobOutcome, RestoreTest},
     verify::{self, VerifyOptions},
 };
 use crate::{backup_conf::BackupConf, context::Context};
@@ -40,12 +40,14 @@ pub(crate) struct TestResult {
 
 pub(crate) async fn attempt(
     verify: &VerifyOptions,
-    destination: &Location,
-    check_settings: SettingsCheck,
+    destination: &BackupLocation,
+    check_settings: BackupConfValidator,
     context: &Context,
 ) -> anyhow::Result<JobOutcome<TestResult>> {
-    let RestoreTest { inventory, expected_log } =
-        match Box::pin(scheduled_node::plan_restore_test(destination, verify.identity.is_given(), context)).await? {
+    let RestoreTestPlan { inventory, expected_log } =
+        match Box::pin(job_assignment::plan_restore_test(destination, verify.decryption_key.is_given(), context))
+            .await?
+        {
             JobOutcome::Done(rehearsal) => rehearsal,
             JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
         };
@@ -67,7 +69,7 @@ pub(crate) async fn attempt(
         let (TestedArchive::Newest(VerifyResponse { archive, took_ms, .. })
         | TestedArchive::New { archive, took_ms, .. }) = &trial;
         let done = BackupReport {
-            on_shelf: !destination.is_extra_copy(),
+            on_shelf: !destination.holds_only_extra_copies(),
             restorable: Some(restorable.clone()),
             ..verify::success_report(archive, *took_ms, destination, is_encrypted)
         };
@@ -79,15 +81,15 @@ pub(crate) async fn attempt(
 /// Restores the newest archive, and the log after it. Returns `None` if this host encrypts them for a key that it does not have.
 async fn restore_newest(
     verify: &VerifyOptions,
-    destination: &Location,
+    destination: &BackupLocation,
     inventory: &EpochInventory,
     context: &Context,
 ) -> anyhow::Result<Option<VerifyResponse>> {
-    let is_keyless = !verify.identity.is_given() && !Recipients::from_conf(&BackupConf::read()).is_empty();
-    if is_keyless && !destination.is_extra_copy() {
+    let is_keyless = !verify.decryption_key.is_given() && !Recipients::from_conf(&BackupConf::read()).is_empty();
+    if is_keyless && !destination.holds_only_extra_copies() {
         return Ok(None);
     }
-    let archive = match inventory.newest_archive.location()?.fetch(context).await?.decrypted(&verify.identity) {
+    let archive = match inventory.newest_archive.location()?.fetch(context).await?.decrypted(&verify.decryption_key) {
         Err(_) if is_keyless => return Ok(None),
         archive => archive?,
     };
@@ -96,10 +98,10 @@ async fn restore_newest(
     let ArchiveInfo { cluster_id, epoch, .. } = &verified.archive;
     if listing::segments(destination, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
         let newest =
-            PointInTime { of_cluster: Some(cluster_id.clone()), of_epoch: Some(*epoch), ..PointInTime::default() };
+            PointInTime { cluster_id: Some(cluster_id.clone()), epoch: Some(*epoch), ..PointInTime::default() };
         let source = RestoreSource {
             may_query_node: false,
-            ..RestoreSource::for_own_cluster(destination, &verify.identity, &verify.konsuld)
+            ..RestoreSource::for_own_cluster(destination, &verify.decryption_key, &verify.konsuld)
         };
         let then = newest.build_state(source, context).await.context("the log beside the archive cannot be used")?;
         context.output.note(&then.describe());

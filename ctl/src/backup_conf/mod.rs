@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_packaged_file_has_no_mistake_and_each_example_in_it_is_a_setting() {
+    fn the_packaged_backup_conf_and_each_of_its_commented_examples_parse_without_errors() {
         let packaged = include_str!("../../../packaging/backup.conf");
         assert_eq!(BackupConf::parse(packaged.as_bytes()).mistakes, [""; 0]);
         for example in packaged.lines().filter_map(|line| line.strip_prefix('#')).filter(|line| !line.starts_with(' '))

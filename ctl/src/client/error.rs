@@ -1,6 +1,6 @@
 //! Errors of requests: no response, or a response that the caller cannot use.
 
-use crate::server::{AddressOrigin, Server};
+use crate::server::{AddressOrigin, ServerAddress};
 use hyper::{Method, StatusCode};
 use std::{fmt, io, path::PathBuf, time::Duration};
 
@@ -14,13 +14,13 @@ const NO_LEADER_MESSAGES: [&str; 4] = [
 
 /// A request to a server, as errors name it.
 #[derive(Debug, Clone)]
-pub(crate) struct CallInfo {
-    pub(crate) server: Server,
+pub(crate) struct RequestInfo {
+    pub(crate) server: ServerAddress,
     pub(crate) method: Method,
     pub(crate) path: String,
 }
 
-impl fmt::Display for CallInfo {
+impl fmt::Display for RequestInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.path)
     }
@@ -31,7 +31,7 @@ impl fmt::Display for CallInfo {
 pub(crate) enum ClientError {
     /// No server accepted a connection.
     #[error("cannot reach {}; {}", format_connect_failures(.0), unreachable_remedy(.0))]
-    Unreachable(Vec<(Server, String)>),
+    Unreachable(Vec<(ServerAddress, String)>),
     /// The request's body could not be read.
     #[error("read {path}")]
     PayloadUnreadable {
@@ -43,23 +43,23 @@ pub(crate) enum ClientError {
     /// The request could not be built.
     #[error("build the request {call}")]
     InvalidRequest {
-        call: CallInfo,
+        call: RequestInfo,
         #[source]
         source: hyper::http::Error,
     },
     /// The server did not answer in time.
     #[error("{} did not answer {call} within {waited:?}{}", .call.server, unknown_outcome_suffix(.call))]
-    Timeout { call: CallInfo, waited: Duration },
+    Timeout { call: RequestInfo, waited: Duration },
     /// The connection broke.
     #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, unknown_outcome_suffix(.call), connection_hint_suffix(.call, .reason))]
-    ConnectionLost { call: CallInfo, reason: String },
+    ConnectionLost { call: RequestInfo, reason: String },
     /// The server refused the request, or failed.
     #[error("{} answered {status} to {call}{}", .call.server, detail_suffix(.text))]
-    ErrorStatus { call: CallInfo, status: StatusCode, text: String },
+    ErrorStatus { call: RequestInfo, status: StatusCode, text: String },
     /// The response does not have the form that the API specifies.
     #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
     Decode {
-        call: CallInfo,
+        call: RequestInfo,
         #[source]
         source: serde_json::Error,
     },
@@ -69,11 +69,11 @@ pub(crate) enum ClientError {
          to a token with more permissions",
         .0.server, .0.path
     )]
-    AclFiltered(CallInfo),
+    AclFiltered(RequestInfo),
     /// The server is a Consul agent and does not support Konsul's own API.
-    #[error("{server} is a Consul agent, not Konsul ({address_source}){}", refusal_suffix(*.is_write_withheld))]
+    #[error("{server} is a Consul agent, not Konsul ({address_source}){}", withheld_write_suffix(*.is_write_withheld))]
     ServerIsConsul {
-        server: Server,
+        server: ServerAddress,
         address_source: AddressOrigin,
         /// Whether a write was refused and therefore not sent.
         is_write_withheld: bool,
@@ -125,18 +125,19 @@ pub(crate) fn is_no_leader_message(text: &str) -> bool {
     NO_LEADER_MESSAGES.iter().any(|words| text.contains(words))
 }
 
-fn format_connect_failures(attempts: &[(Server, String)]) -> String {
+fn format_connect_failures(attempts: &[(ServerAddress, String)]) -> String {
     attempts.iter().map(|(server, reason)| format!("{server}: {reason}")).collect::<Vec<_>>().join(", ")
 }
 
-fn unreachable_remedy(attempts: &[(Server, String)]) -> String {
+fn unreachable_remedy(attempts: &[(ServerAddress, String)]) -> String {
     let usual = || "is konsuld running there? try `konsulctl --server URL …`".to_owned();
     attempts.iter().find_map(|(server, _)| server.correction_hint()).unwrap_or_else(usual)
 }
 
-fn connection_hint_suffix(call: &CallInfo, reason: &str) -> String {
+fn connection_hint_suffix(call: &RequestInfo, reason: &str) -> String {
     // A port for TLS responds to plain HTTP with an alert.
-    let may_be_tls = matches!(call.server, Server::Tcp { tls: false, .. }) && reason.contains("invalid HTTP version");
+    let may_be_tls =
+        matches!(call.server, ServerAddress::Tcp { tls: false, .. }) && reason.contains("invalid HTTP version");
     let of_tls = || format!("if this port uses TLS, set KONSUL_HTTP_ADDR=https://{}", call.server.authority());
     call.server
         .correction_hint()
@@ -144,7 +145,7 @@ fn connection_hint_suffix(call: &CallInfo, reason: &str) -> String {
         .map_or_else(String::new, |hint| format!("; {hint}"))
 }
 
-fn refusal_suffix(is_refused: bool) -> &'static str {
+fn withheld_write_suffix(is_refused: bool) -> &'static str {
     if is_refused {
         "; nothing was written: specify a Konsul server with --server, or confirm this one in the same way"
     } else {
@@ -152,7 +153,7 @@ fn refusal_suffix(is_refused: bool) -> &'static str {
     }
 }
 
-fn unknown_outcome_suffix(call: &CallInfo) -> &'static str {
+fn unknown_outcome_suffix(call: &RequestInfo) -> &'static str {
     if call.method == Method::GET {
         ""
     } else {

@@ -1,6 +1,6 @@
 //! Reads the headers and the body of a response, and returns its connection to the client.
 
-use super::{CallInfo, Client, ClientError, Connection};
+use super::{Client, ClientError, Connection, RequestInfo};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyDataStream;
@@ -13,7 +13,7 @@ use tokio::time;
 /// A response whose body has not been read yet.
 pub(crate) struct ApiResponse<'a> {
     pub(crate) status: StatusCode,
-    pub(crate) call: CallInfo,
+    pub(crate) call: RequestInfo,
     pub(super) head: hyper::http::response::Parts,
     pub(super) body: BodyDataStream<Incoming>,
     pub(super) connection: Connection,

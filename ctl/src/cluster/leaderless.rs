@@ -39,11 +39,11 @@ pub(crate) fn describe_missing_quorum(status: &ClusterStatus) -> String {
 /// `1 of 3 nodes reachable (n1 yes, n2 no: connection refused, …)`.
 pub(crate) fn describe_reachability(status: &ClusterStatus) -> String {
     let each: Vec<String> = status.members.iter().map(describe_member).collect();
-    format!("{} ({})", reachable_summary(status), each.join(", "))
+    format!("{} ({})", describe_reachable_count(status), each.join(", "))
 }
 
 /// `1 of 3 nodes reachable`.
-pub(crate) fn reachable_summary(status: &ClusterStatus) -> String {
+pub(crate) fn describe_reachable_count(status: &ClusterStatus) -> String {
     let count = status.members.iter().filter(|member| is_reachable(member)).count();
     // The report of the leader may lack a new member.
     let at_least = if status.members.iter().any(|member| member.state.is_none()) { "at least " } else { "" };
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_counts_the_nodes_that_answer_and_those_needed() {
+    fn the_no_leader_message_counts_the_reachable_nodes_and_the_voters_needed() {
         let (up, down) = (Some("alive"), Some("down"));
         assert_eq!(
             describe_missing_quorum(&status_with(&[up, down, down])),

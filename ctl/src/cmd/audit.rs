@@ -23,7 +23,7 @@ const PAGE_ROWS: u32 = 1_000;
                         node for longer.\n\n\
                         Examples:\n  konsulctl audit\n  konsulctl audit --limit 1000 --json\n  \
                         konsulctl audit --follow")]
-pub(crate) struct Audit {
+pub(crate) struct AuditArgs {
     /// Maximum number of rows, beginning with the newest
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
@@ -32,7 +32,7 @@ pub(crate) struct Audit {
     follow: bool,
 }
 
-pub(crate) async fn run(args: &Audit, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &AuditArgs, context: &Context) -> anyhow::Result<Exit> {
     if !args.follow {
         let rows = fetch_rows(args.limit, None, context).await?;
         return context.output.print_list(&rows, "the audit is empty", || {
@@ -56,7 +56,7 @@ async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
     loop {
         for row in &rows {
             if context.output.is_json() {
-                context.output.json_line(row)?;
+                context.output.print_json_line(row)?;
             } else {
                 context.output.print_line(row_cells(row).join("  "))?;
             }

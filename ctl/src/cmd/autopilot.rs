@@ -19,7 +19,7 @@ const CAS_ATTEMPTS: usize = 5;
 
 /// `konsulctl autopilot …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Autopilot {
+pub(crate) enum AutopilotCommand {
     /// Show the configuration
     Get,
     /// Change the configuration; omitted options stay unchanged
@@ -27,7 +27,7 @@ pub(crate) enum Autopilot {
         arg_required_else_help = true,
         after_help = "Examples:\n  konsulctl autopilot set --min-quorum 5\n  konsulctl autopilot set --cleanup-dead-servers false"
     )]
-    Set(Set),
+    Set(SetConfigurationArgs),
     /// Show the health of the servers; exit code 1 if one is not healthy
     Health,
     /// Show the health of the servers, and what autopilot waits for
@@ -37,12 +37,12 @@ pub(crate) enum Autopilot {
 /// `konsulctl autopilot set …`.
 #[derive(Debug, clap::Args, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Set {
+pub(crate) struct SetConfigurationArgs {
     /// Whether dead servers lose their votes, and are removed after 72 hours
     #[arg(long, value_name = "BOOL")]
     cleanup_dead_servers: Option<bool>,
     /// A server without contact to the leader for longer than this is not healthy
-    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     last_contact_threshold: Option<String>,
     /// A server that lacks more log entries than this is not healthy
     #[arg(long, value_name = "N")]
@@ -51,19 +51,21 @@ pub(crate) struct Set {
     #[arg(long, value_name = "N")]
     min_quorum: Option<u64>,
     /// How long a new server must be healthy before it votes
-    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     server_stabilization_time: Option<String>,
     /// A server without contact to the leader for this time is dead: it loses its vote until it returns
-    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     dead_server_threshold: Option<String>,
 }
 
-pub(crate) async fn run(autopilot: Autopilot, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(autopilot: AutopilotCommand, context: &Context) -> anyhow::Result<Exit> {
     match autopilot {
-        Autopilot::Get => context.send_and_print(&ApiRequest::get(CONFIGURATION_PATH), describe_configuration).await,
-        Autopilot::Set(set) => update_configuration(&set, context).await,
-        Autopilot::Health => show_health(context).await,
-        Autopilot::State => {
+        AutopilotCommand::Get => {
+            context.send_and_print(&ApiRequest::get(CONFIGURATION_PATH), describe_configuration).await
+        }
+        AutopilotCommand::Set(set) => update_configuration(&set, context).await,
+        AutopilotCommand::Health => show_health(context).await,
+        AutopilotCommand::State => {
             context.send_and_print(&ApiRequest::get("/v1/operator/autopilot/state"), describe_state).await
         }
     }
@@ -82,7 +84,7 @@ fn describe_configuration(c: &AutopilotConfiguration) -> String {
     ])
 }
 
-async fn update_configuration(set: &Set, context: &Context) -> anyhow::Result<Exit> {
+async fn update_configuration(set: &SetConfigurationArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut changes: Map<String, Value> = serde_json::from_value(serde_json::to_value(set)?)?;
     changes.retain(|_, value| !value.is_null());
     for _ in 0..CAS_ATTEMPTS {

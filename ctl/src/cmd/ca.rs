@@ -5,7 +5,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::{Exit, ExitError},
-    output::{self, ApiName, yes_no},
+    output::{self, ApiNameCell, yes_no},
 };
 use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
@@ -19,7 +19,7 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `konsulctl ca …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Ca {
+pub(crate) enum CaCommand {
     /// Show the certificate authority (CA) that signs the nodes' certificates, and the members that its replacement waits for
     #[command(after_help = "Examples:\n  konsulctl ca status\n  konsulctl ca status --json")]
     Status,
@@ -42,12 +42,12 @@ pub(crate) enum Ca {
     },
 }
 
-pub(crate) async fn run(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(ca: &CaCommand, context: &Context) -> anyhow::Result<Exit> {
     match ca {
-        Ca::Status => context.send_and_print(&ApiRequest::get("/v1/cluster/ca"), describe).await,
-        Ca::Export => export(context).await,
-        Ca::Rotate { compromised: true } => replace_compromised(context).await,
-        Ca::Rotate { compromised: false } => {
+        CaCommand::Status => context.send_and_print(&ApiRequest::get("/v1/cluster/ca"), describe).await,
+        CaCommand::Export => export(context).await,
+        CaCommand::Rotate { compromised: true } => replace_compromised(context).await,
+        CaCommand::Rotate { compromised: false } => {
             let begun = |begun: &CaRotation| {
                 format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };
@@ -121,7 +121,14 @@ async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Resul
 
 fn describe(status: &CaStatus) -> String {
     let row = |a: &CaInfo| {
-        output::row(&[&a.number, &ApiName(a.stage), &a.not_after, &a.sealing_key, &yes_no(a.can_sign), &a.fingerprint])
+        output::row(&[
+            &a.number,
+            &ApiNameCell(a.stage),
+            &a.not_after,
+            &a.sealing_key,
+            &yes_no(a.can_sign),
+            &a.fingerprint,
+        ])
     };
     let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
     let authorities = output::table(&columns, status.authorities.iter().map(row));

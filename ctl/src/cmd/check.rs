@@ -6,7 +6,7 @@ use crate::{
     context::Context,
     exit::{Exit, precondition_error},
     path::Path,
-    server::{Server, host_name},
+    server::{ServerAddress, host_name},
 };
 use anyhow::Context as _;
 use futures_util::future;
@@ -35,7 +35,7 @@ const NO_LEADER_MESSAGE: &str = "no leader: see runbooks/no-leader.md";
 /// `konsulctl cluster check`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// Also write one key below smoke/, read it back from each server, and delete it
     #[arg(long)]
     write: bool,
@@ -54,7 +54,7 @@ struct Finding {
 
 /// The results of one server.
 struct ServerFindings {
-    server: Server,
+    server: ServerAddress,
     /// `None` if the server does not answer.
     cluster_id: Option<String>,
     findings: Vec<Finding>,
@@ -72,7 +72,7 @@ fn ok_or_bad(is_ok: bool, ok_text: String, wrong: String) -> Finding {
     if is_ok { ok_finding(ok_text) } else { bad_finding(wrong) }
 }
 
-pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(check: &CheckArgs, context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.servers();
     if check.dry_run {
         let plan = planned_checks(servers, check.write);
@@ -113,7 +113,7 @@ pub(crate) async fn run(check: &Check, context: &Context) -> anyhow::Result<Exit
     })
 }
 
-fn planned_checks(servers: &[Server], write: bool) -> Vec<String> {
+fn planned_checks(servers: &[ServerAddress], write: bool) -> Vec<String> {
     let mut plan: Vec<String> =
         servers.iter().map(|server| format!("would ask {server} for health and metrics")).collect();
     plan.push("would ask for the leader, the servers' health, and one linearizable read".to_owned());
@@ -121,7 +121,7 @@ fn planned_checks(servers: &[Server], write: bool) -> Vec<String> {
     plan
 }
 
-async fn check_server(server: &Server, context: &Context) -> ServerFindings {
+async fn check_server(server: &ServerAddress, context: &Context) -> ServerFindings {
     let client = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
     let checked = |cluster_id, findings| ServerFindings { server: server.clone(), cluster_id, findings };
     if let Err(error) = fetch_health(&client, "/health/live").await {
@@ -150,7 +150,7 @@ async fn check_server(server: &Server, context: &Context) -> ServerFindings {
 /// Returns all findings in order. A server that belongs to another cluster than the first one adds a finding.
 fn merge_findings(checked: Vec<ServerFindings>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut first: Option<(Server, String)> = None;
+    let mut first: Option<(ServerAddress, String)> = None;
     for ServerFindings { server, cluster_id, findings: own } in checked {
         findings.extend(own);
         let Some(cluster_id) = cluster_id else { continue };
@@ -167,7 +167,7 @@ fn merge_findings(checked: Vec<ServerFindings>) -> Vec<Finding> {
 }
 
 async fn fetch_metrics(client: &Client) -> anyhow::Result<String> {
-    let body = client.send_ok(&ApiRequest::get("/metrics")).await?.bytes().await?;
+    let body = client.send_expecting_success(&ApiRequest::get("/metrics")).await?.bytes().await?;
     String::from_utf8(body).context("they are not text")
 }
 
@@ -181,7 +181,7 @@ fn metric_value(metrics: &str, name: &str, label: &str) -> Option<f64> {
 }
 
 /// Returns the findings about the server's disk, clock and certificate. `now` is the time of this host.
-fn check_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
+fn check_metrics(server: &ServerAddress, metrics: &str, now: f64) -> Vec<Finding> {
     let mut findings = vec![ok_or_bad(
         // An agent does not have this metric.
         metric_value(metrics, "konsul_store_read_only", "") != Some(1.0),
@@ -222,7 +222,7 @@ async fn check_leader(client: &Client) -> Finding {
 
 /// Returns `None` if the client may not know it.
 async fn check_voters(client: &Client) -> Option<Finding> {
-    match client.send_ok(&ApiRequest::get("/v1/operator/autopilot/health")).await {
+    match client.send_expecting_success(&ApiRequest::get("/v1/operator/autopilot/health")).await {
         Ok(_) => return Some(ok_finding("all servers are healthy".to_owned())),
         Err(error) if error.status() == Some(STATUS_FORBIDDEN) => return None,
         Err(_) => {}
@@ -242,7 +242,7 @@ async fn check_voters(client: &Client) -> Option<Finding> {
 /// Performs a linearizable read. The key does not matter: a majority has to confirm the leader.
 async fn check_linearizable_read(client: &Client) -> Finding {
     let request = ApiRequest::get(Path::kv("smoke").with_flag("consistent", true));
-    match client.send_ok(&request).await {
+    match client.send_expecting_success(&request).await {
         Err(error) if error.status() != Some(StatusCode::NOT_FOUND.as_u16()) => {
             bad_finding(format!("a linearizable read failed: {error:#}"))
         }
@@ -254,21 +254,22 @@ async fn check_linearizable_read(client: &Client) -> Finding {
 async fn check_write_round_trip(client: &Client, context: &Context) -> anyhow::Result<Vec<Finding>> {
     let key = format!("smoke/{}-{}", host_name(), process::id());
     let request = ApiRequest::put(Path::kv(&key)).bytes(key.clone());
-    if let Err(error) = client.send_ok(&request).await {
+    if let Err(error) = client.send_expecting_success(&request).await {
         return Ok(vec![bad_finding(format!("could not write {key}: {error:#}"))]);
     }
     let mut findings = Vec::new();
     for server in context.client.servers() {
         let one = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
         let request = ApiRequest::get(Path::kv(&key).with_flag("consistent", true).with_flag("raw", true));
-        let read: anyhow::Result<Vec<u8>> = async { Ok(one.send_ok(&request).await?.bytes().await?) }.await;
+        let read: anyhow::Result<Vec<u8>> =
+            async { Ok(one.send_expecting_success(&request).await?.bytes().await?) }.await;
         let is_same = read.as_ref().is_ok_and(|value| *value == key.as_bytes());
         let wrong =
             read.map_or_else(|error| format!("{error:#}"), |value| String::from_utf8_lossy(&value).into_owned());
         let wrong = format!("{server} does not return {key}: {wrong}");
         findings.push(ok_or_bad(is_same, format!("{server} returns the written key"), wrong));
     }
-    let deleted = client.send_ok(&ApiRequest::delete(Path::kv(&key))).await;
+    let deleted = client.send_expecting_success(&ApiRequest::delete(Path::kv(&key))).await;
     let wrong = deleted.as_ref().err().map_or_else(String::new, |error| format!("could not delete {key}: {error:#}"));
     findings.push(ok_or_bad(deleted.is_ok(), "the written key was deleted".to_owned(), wrong));
     Ok(findings)
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_clock_and_certificate_are_judged_by_the_metrics() {
+    fn cluster_check_finds_disk_clock_and_certificate_problems_in_the_metrics() {
         let all_ok = findings_for(HEALTHY_METRICS);
         assert!(all_ok.len() == 3 && all_ok.iter().all(|finding| finding.ok), "{all_ok:?}");
         assert_eq!(all_ok[2].found, "the certificate of http://n1:8500 is valid for 72 more hours");

@@ -3,9 +3,9 @@
 use super::{
     check, compare,
     konsuld::KonsuldArgs,
-    membership::{self, Change, Force},
+    membership::{self, ForceFlag, MembershipAction},
     restart,
-    snapshot::{self as cmd_snapshot, Restore, SafetyArgs, SaveArgs, Snapshot},
+    snapshot::{self as cmd_snapshot, RestoreArgs, RestoreSafetyArgs, SaveArgs, SnapshotCommand},
     token,
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     context::Context,
     duration::now_ms,
     exit::{Exit, usage_error},
-    output::{self, ApiName, Cell, problem_cell, with_age, yes_no},
+    output::{self, ApiNameCell, Cell, problem_cell, with_age, yes_no},
     path::Path,
     prompt::read_token,
     server,
@@ -39,7 +39,7 @@ const JOIN_USAGE_HINT: &str = "a host gets its id and its address by itself. Run
 
 /// `konsulctl cluster …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Cluster {
+pub(crate) enum ClusterCommand {
     /// Form a new cluster, with the answering node as its first member
     #[command(after_help = "If the node has an admin socket, as after an installation from the packages, only \
                             administrators of the hosts may administer the cluster, by `sudo konsulctl`.\n\n\
@@ -82,7 +82,7 @@ pub(crate) enum Cluster {
                       Exit codes: 0 every check passed, 1 a check failed, 2 wrong usage, 3 no server answers, 10 no \
                       leader"
     )]
-    Check(check::Check),
+    Check(check::CheckArgs),
     /// Show the leader; exit code 10 if the cluster has no leader
     Leader,
     /// List the members
@@ -94,7 +94,7 @@ pub(crate) enum Cluster {
     )]
     Snapshot {
         #[command(subcommand)]
-        what: Option<SnapshotAction>,
+        action: Option<SnapshotAction>,
     },
     /// Transfer leadership to another voter
     #[command(
@@ -109,7 +109,7 @@ pub(crate) enum Cluster {
         to: Option<String>,
     },
     /// Check whether the answering node may restart while the cluster continues
-    CanRestart(restart::CanRestart),
+    CanRestart(restart::CanRestartArgs),
     /// Remove a running node from the cluster: it transfers leadership, is removed, and stops
     #[command(
         after_help = "Refused if the cluster would stop, or would survive fewer failures than before. Use --force in \
@@ -121,7 +121,7 @@ pub(crate) enum Cluster {
         #[arg(long, value_name = "NODE")]
         node_id: Option<String>,
         #[command(flatten)]
-        force: Force,
+        force: ForceFlag,
     },
     /// Remove a member permanently, running or not; to join again, it has to start with an empty data directory
     #[command(after_help = "An agent is removed with its services, checks and sessions.\n\n\
@@ -131,7 +131,7 @@ pub(crate) enum Cluster {
         /// Id or name of the node
         node: String,
         #[command(flatten)]
-        force: Force,
+        force: ForceFlag,
     },
     /// Make a learner a voter, at once if it has caught up
     Promote {
@@ -143,7 +143,7 @@ pub(crate) enum Cluster {
         /// Id or name of the node
         node: String,
         #[command(flatten)]
-        force: Force,
+        force: ForceFlag,
     },
     /// Let exactly these members vote, for example those of another site; the others become learners
     #[command(
@@ -152,7 +152,7 @@ pub(crate) enum Cluster {
                       votes that it has given.\n\n\
                       Examples:\n  sudo konsulctl cluster move m1 m2 m3\n  sudo konsulctl cluster move n1 n2 n3"
     )]
-    Move(membership::Move),
+    Move(membership::MoveVotesArgs),
     /// Print a hash of the replicated state, equal on every node at the same index
     Digest {
         /// Compute it at this log index
@@ -162,7 +162,7 @@ pub(crate) enum Cluster {
     /// Compare the states of all members now; exit code 1 unless all are known and equal
     Compare,
     /// Create a token for nodes that join
-    GenerateToken(token::Generate),
+    GenerateToken(token::GenerateTokenArgs),
     /// List the tokens, without their secrets
     Tokens,
     /// Revoke a token: no node can join with it afterwards
@@ -191,26 +191,26 @@ pub(crate) enum SnapshotAction {
         #[arg(long)]
         file: PathBuf,
         #[command(flatten)]
-        how: SafetyArgs,
+        safety: RestoreSafetyArgs,
     },
 }
 
-pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
-        Cluster::Init => init(context).await,
-        Cluster::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage_error(JOIN_USAGE_HINT)),
-        Cluster::Join { token, token_file, via, .. } => {
+        ClusterCommand::Init => init(context).await,
+        ClusterCommand::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage_error(JOIN_USAGE_HINT)),
+        ClusterCommand::Join { token, token_file, via, .. } => {
             join(&read_token(token, token_file, context)?, via, context).await
         }
-        Cluster::Status => show_status(context).await,
-        Cluster::Check(args) => check::run(&args, context).await,
-        Cluster::Leader => show_leader(context).await,
-        Cluster::Peers => {
+        ClusterCommand::Status => show_status(context).await,
+        ClusterCommand::Check(args) => check::run(&args, context).await,
+        ClusterCommand::Leader => show_leader(context).await,
+        ClusterCommand::Peers => {
             context
                 .send_and_print(&ApiRequest::get("/v1/cluster/peers"), |peers: &Vec<Member>| members_table(peers))
                 .await
         }
-        Cluster::Snapshot { what: None } => {
+        ClusterCommand::Snapshot { action: None } => {
             context
                 .send_and_print(
                     &ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT),
@@ -218,28 +218,36 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
                 )
                 .await
         }
-        Cluster::Snapshot { what: Some(SnapshotAction::Save { file, konsuld }) } => {
-            cmd_snapshot::run(Snapshot::Save(SaveArgs::to_file(file, konsuld)), context).await
+        ClusterCommand::Snapshot { action: Some(SnapshotAction::Save { file, konsuld }) } => {
+            cmd_snapshot::run(SnapshotCommand::Save(SaveArgs::to_file(file, konsuld)), context).await
         }
-        Cluster::Snapshot { what: Some(SnapshotAction::Restore { file, how }) } => {
-            cmd_snapshot::run(Snapshot::Restore(Restore::from_file(file, how)), context).await
+        ClusterCommand::Snapshot { action: Some(SnapshotAction::Restore { file, safety }) } => {
+            cmd_snapshot::run(SnapshotCommand::Restore(RestoreArgs::from_file(file, safety)), context).await
         }
-        Cluster::TransferLeadership { node, to } => transfer_leadership(node.or(to), context).await,
-        Cluster::CanRestart(args) => restart::run(&args, context).await,
-        Cluster::Leave { node_id, force } => membership::run(Change::Leave, node_id, force.force, context).await,
-        Cluster::Remove { node, force } => membership::run(Change::Remove, Some(node), force.force, context).await,
-        Cluster::Promote { node } => membership::run(Change::Promote, Some(node), false, context).await,
-        Cluster::Demote { node, force } => membership::run(Change::Demote, Some(node), force.force, context).await,
-        Cluster::Move(args) => membership::move_votes(&args, context).await,
-        Cluster::Digest { index } => {
+        ClusterCommand::TransferLeadership { node, to } => transfer_leadership(node.or(to), context).await,
+        ClusterCommand::CanRestart(args) => restart::run(&args, context).await,
+        ClusterCommand::Leave { node_id, force } => {
+            membership::run(MembershipAction::Leave, node_id, force.force, context).await
+        }
+        ClusterCommand::Remove { node, force } => {
+            membership::run(MembershipAction::Remove, Some(node), force.force, context).await
+        }
+        ClusterCommand::Promote { node } => {
+            membership::run(MembershipAction::Promote, Some(node), false, context).await
+        }
+        ClusterCommand::Demote { node, force } => {
+            membership::run(MembershipAction::Demote, Some(node), force.force, context).await
+        }
+        ClusterCommand::Move(args) => membership::move_votes(&args, context).await,
+        ClusterCommand::Digest { index } => {
             let path = Path::new("/v1/cluster/digest").with_optional_param("index", index);
             let text = |response: &DigestResponse| format!("{} at index {}", response.digest, response.index);
             context.send_and_print(&ApiRequest::get(path), text).await
         }
-        Cluster::Compare => compare::run(context).await,
-        Cluster::GenerateToken(args) => token::generate(&args, context).await,
-        Cluster::Tokens => token::list(context).await,
-        Cluster::RevokeToken { id } => token::revoke(&id, context).await,
+        ClusterCommand::Compare => compare::run(context).await,
+        ClusterCommand::GenerateToken(args) => token::generate(&args, context).await,
+        ClusterCommand::Tokens => token::list(context).await,
+        ClusterCommand::RevokeToken { id } => token::revoke(&id, context).await,
     }
 }
 
@@ -320,7 +328,7 @@ fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
         ("Healthy", health_cell(status)),
         (
             "Answered by",
-            Cell::new(format!("{} ({}, version {})", node.name, answering_node_role(status), node.version)),
+            Cell::new(format!("{} ({}, version {})", node.name, responding_node_role(status), node.version)),
         ),
         ("Index", Cell::new(index(node))),
     ];
@@ -343,15 +351,15 @@ fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
 fn leader_cell(status: &ClusterStatus) -> Cell {
     match &status.leader {
         Some(leader) => Cell::new(format!("{} ({})", leader.name, leader.http)),
-        None => problem_cell(format!("none: {}", leaderless::reachable_summary(status))),
+        None => problem_cell(format!("none: {}", leaderless::describe_reachable_count(status))),
     }
 }
 
 /// Describes the role of the node that answers. A leader that is cut off does not know yet whether another node leads.
-fn answering_node_role(status: &ClusterStatus) -> String {
+fn responding_node_role(status: &ClusterStatus) -> String {
     match (status.node.role, &status.leader) {
         (Role::Leader, None) => "leader without a majority".to_owned(),
-        (own, _) => ApiName(own).to_string(),
+        (own, _) => ApiNameCell(own).to_string(),
     }
 }
 
@@ -389,7 +397,7 @@ fn index(node: &NodeStatus) -> String {
 fn members_table(members: &[Member]) -> String {
     let has_problems = members.iter().any(|member| member.problem.is_some());
     let row = |m: &Member| {
-        let (role, voter) = (ApiName(m.role), yes_no(m.voter));
+        let (role, voter) = (ApiNameCell(m.role), yes_no(m.voter));
         let contact = m.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
         let encryption = m.encryption.clone().unwrap_or_else(unknown_placeholder);
         let state = member_state_cell(m.state);

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_is_shown_with_its_state() {
+    fn each_member_is_labelled_as_same_deviating_disputed_or_unknown() {
         let table = [
             (comparison(Some("a"), &[Some("a"), Some("a"), Some("a")]), "All 3 hold", ["same", "same", "same"]),
             (

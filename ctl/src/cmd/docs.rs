@@ -15,7 +15,7 @@ use std::{
 #[command(after_help = "Completes commands and options, and the keys and nodes of the server in the command line.\n\n\
                         Examples:\n  source <(konsulctl completion bash)\n  \
                         konsulctl completion bash > /etc/bash_completion.d/konsulctl")]
-pub(crate) struct Completion {
+pub(crate) struct CompletionArgs {
     /// The shell
     shell: Shell,
 }
@@ -23,17 +23,17 @@ pub(crate) struct Completion {
 /// `konsulctl man`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  konsulctl man /usr/share/man/man1")]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// An existing directory
     dir: PathBuf,
 }
 
-pub(crate) fn run_completion(completion: &Completion, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) fn run_completion(completion: &CompletionArgs, context: &Context) -> anyhow::Result<Exit> {
     context.output.print_raw(&complete::shell_script(completion.shell).context("generate the script")?)?;
     Ok(Exit::Done)
 }
 
-pub(crate) fn run_man(man: &Man, whole: clap::Command, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) fn run_man(man: &ManArgs, whole: clap::Command, context: &Context) -> anyhow::Result<Exit> {
     let mut whole = whole.disable_help_subcommand(true);
     whole.build();
     write_pages(whole, &man.dir)?;

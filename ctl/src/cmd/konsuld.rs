@@ -1,6 +1,6 @@
 //! The option `--konsuld` of the commands that run the daemon's binary.
 
-use crate::backup::archive::daemon::Konsuld;
+use crate::backup::archive::daemon::KonsuldRunner;
 use std::path::PathBuf;
 
 /// Where the daemon's binary is.
@@ -12,7 +12,7 @@ pub(crate) struct KonsuldArgs {
 }
 
 impl KonsuldArgs {
-    pub(super) fn options(&self) -> Konsuld {
-        Konsuld { konsuld: self.konsuld.clone() }
+    pub(super) fn runner(&self) -> KonsuldRunner {
+        KonsuldRunner { binary_path: self.konsuld.clone() }
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    output::{ApiName, count_with_noun},
+    output::{ApiNameCell, count_with_noun},
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -32,7 +32,7 @@ const INCOMPLETE_MOVE_HINT: &str = "the move is incomplete; make sure that no ot
 
 /// A warning that was read.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Force {
+pub(crate) struct ForceFlag {
     /// Continue even if the cluster then survives fewer failures; a change that would stop the cluster is always refused
     #[arg(long)]
     pub(crate) force: bool,
@@ -41,30 +41,35 @@ pub(crate) struct Force {
 /// The requested membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Change {
+pub(crate) enum MembershipAction {
     Leave,
     Remove,
     Promote,
     Demote,
 }
 
-impl Change {
+impl MembershipAction {
     fn path(self) -> String {
-        format!("/v1/cluster/{}", ApiName(self))
+        format!("/v1/cluster/{}", ApiNameCell(self))
     }
 
     /// Describes the new role of the node.
     fn describe_result(self) -> &'static str {
         match self {
-            Change::Leave => "has left the cluster and stops",
-            Change::Remove => "was removed from the cluster",
-            Change::Promote => "votes",
-            Change::Demote => "is a learner",
+            MembershipAction::Leave => "has left the cluster and stops",
+            MembershipAction::Remove => "was removed from the cluster",
+            MembershipAction::Promote => "votes",
+            MembershipAction::Demote => "is a learner",
         }
     }
 }
 
-pub(crate) async fn run(change: Change, node: Option<String>, force: bool, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(
+    change: MembershipAction,
+    node: Option<String>,
+    force: bool,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     let request =
         ApiRequest::post(change.path()).json(&MembershipRequest { node, force })?.extend_timeout(CHANGE_TIMEOUT);
     context.send_and_print(&request, |response: &MembershipResponse| describe(change, response)).await
@@ -72,7 +77,7 @@ pub(crate) async fn run(change: Change, node: Option<String>, force: bool, conte
 
 /// `konsulctl cluster move`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Move {
+pub(crate) struct MoveVotesArgs {
     /// Names or ids of the members that vote afterwards; the others become learners
     #[arg(required = true, value_name = "NODE")]
     voters: Vec<String>,
@@ -80,33 +85,33 @@ pub(crate) struct Move {
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::duration::parse)]
     wait: Duration,
     #[command(flatten)]
-    force: Force,
+    force: ForceFlag,
 }
 
 /// A step of a move. Each names the wanted state, so an interrupted move can be repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum MoveStep {
+enum MoveVotesStep {
     Promote(u64),
     TransferLeadership(u64),
     Demote(u64),
 }
 
 /// Returns the steps. Votes are added before others are taken, so that no step leaves fewer voters than the result has.
-fn plan_move(status: &ClusterStatus, wanted: &[&Member]) -> Vec<MoveStep> {
+fn plan_vote_move(status: &ClusterStatus, wanted: &[&Member]) -> Vec<MoveVotesStep> {
     let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
     let leader = status.leader.as_ref().map(|leader| leader.id);
-    let new = wanted.iter().filter(|member| !member.voter).map(|member| MoveStep::Promote(member.id));
+    let new = wanted.iter().filter(|member| !member.voter).map(|member| MoveVotesStep::Promote(member.id));
     let leads = leader.is_some_and(|leader| wanted.iter().any(|member| member.id == leader));
-    let lead = wanted.first().filter(|_| !leads).map(|first| MoveStep::TransferLeadership(first.id));
+    let lead = wanted.first().filter(|_| !leads).map(|first| MoveVotesStep::TransferLeadership(first.id));
     // A member that does not vote yet may be about to.
     let mut others: Vec<&Member> = status.members.iter().filter(|member| !is_wanted(member)).collect();
     // Members that are down come first, so that no step leaves a cluster that survives no failure.
     others.sort_by_key(|member| member.state != Some(MemberState::Down));
-    new.chain(lead).chain(others.into_iter().map(|member| MoveStep::Demote(member.id))).collect()
+    new.chain(lead).chain(others.into_iter().map(|member| MoveVotesStep::Demote(member.id))).collect()
 }
 
 /// Gives the votes to these members, and takes those of the others.
-pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     check_majority(&status)?;
     let member = |name: &String| {
@@ -131,33 +136,35 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
     let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
     let is_forced = wanted.len() < 3 || args.force.force || is_below_min_quorum(wanted.len(), context).await?;
     let mut is_changed = false;
-    for step in plan_move(&status, &wanted) {
+    for step in plan_vote_move(&status, &wanted) {
         match step {
-            MoveStep::Promote(id) => promote(id, args.wait, context).await?,
-            MoveStep::TransferLeadership(id) => {
+            MoveVotesStep::Promote(id) => promote(id, args.wait, context).await?,
+            MoveVotesStep::TransferLeadership(id) => {
                 let request = LeaderTransferRequest { to: Some(id.to_string()) };
                 let request =
                     ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
                 // Each request names the wanted state, so it may be sent twice.
                 let response: LeaderTransferResponse =
                     context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
-                context.output.print_step("lead", &response, || format!("{} leads", response.to.name))?;
+                context.output.print_step_result("lead", &response, || format!("{} leads", response.to.name))?;
             }
-            MoveStep::Demote(id) => {
+            MoveVotesStep::Demote(id) => {
                 verify_voters(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
-                let response = request_change(Change::Demote, id, is_forced, context).await?;
+                let response = request_change(MembershipAction::Demote, id, is_forced, context).await?;
                 if response.already {
                     continue;
                 }
-                context.output.print_step("demote", &response, || describe(Change::Demote, &response))?;
+                context
+                    .output
+                    .print_step_result("demote", &response, || describe(MembershipAction::Demote, &response))?;
             }
         }
         is_changed = true;
     }
     verify_voters(|member| member.voter == is_wanted(member), context).await?;
     if !is_changed {
-        context.output.print_step("done", &args.voters, || "these members vote already".to_owned())?;
+        context.output.print_step_result("done", &args.voters, || "these members vote already".to_owned())?;
     }
     Ok(Exit::Done)
 }
@@ -213,27 +220,34 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
     let _busy = context.output.spinner("waiting until the member has caught up".to_owned());
     let end = Instant::now() + wait;
     loop {
-        let response = request_change(Change::Promote, id, true, context).await?;
+        let response = request_change(MembershipAction::Promote, id, true, context).await?;
         if response.done {
-            return context.output.print_step("promote", &response, || describe(Change::Promote, &response));
+            return context
+                .output
+                .print_step_result("promote", &response, || describe(MembershipAction::Promote, &response));
         }
         if Instant::now() >= end {
             return Err(precondition_error(format!(
                 "{}; repeat this command to continue",
-                describe(Change::Promote, &response)
+                describe(MembershipAction::Promote, &response)
             )));
         }
         sleep(RETRY_DELAY).await;
     }
 }
 
-async fn request_change(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipResponse> {
+async fn request_change(
+    change: MembershipAction,
+    id: u64,
+    force: bool,
+    context: &Context,
+) -> anyhow::Result<MembershipResponse> {
     let request = MembershipRequest { node: Some(id.to_string()), force };
     let request = ApiRequest::post(change.path()).json(&request)?.extend_timeout(CHANGE_TIMEOUT);
     context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)
 }
 
-fn describe(change: Change, response: &MembershipResponse) -> String {
+fn describe(change: MembershipAction, response: &MembershipResponse) -> String {
     let MembershipResponse { id, name, already, pending, voters, failure_tolerance, .. } = response;
     if *id == 0 {
         return format!("{name} {}", change.describe_result());
@@ -263,31 +277,31 @@ mod tests {
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
         let to = |ids: &[u64]| {
             let wanted: Vec<&Member> = status.members.iter().filter(|member| ids.contains(&member.id)).collect();
-            plan_move(&status, &wanted)
+            plan_vote_move(&status, &wanted)
         };
         let away = [
-            MoveStep::Promote(4),
-            MoveStep::Promote(5),
-            MoveStep::Promote(6),
-            MoveStep::TransferLeadership(4),
-            MoveStep::Demote(1),
-            MoveStep::Demote(2),
-            MoveStep::Demote(3),
+            MoveVotesStep::Promote(4),
+            MoveVotesStep::Promote(5),
+            MoveVotesStep::Promote(6),
+            MoveVotesStep::TransferLeadership(4),
+            MoveVotesStep::Demote(1),
+            MoveVotesStep::Demote(2),
+            MoveVotesStep::Demote(3),
         ];
         assert_eq!(to(&[4, 5, 6]), away);
         assert_eq!(
             to(&[2, 3, 4]),
-            [MoveStep::Promote(4), MoveStep::Demote(1), MoveStep::Demote(5), MoveStep::Demote(6)]
+            [MoveVotesStep::Promote(4), MoveVotesStep::Demote(1), MoveVotesStep::Demote(5), MoveVotesStep::Demote(6)]
         );
         assert_eq!(
             to(&[1, 2, 3]),
-            [MoveStep::Demote(4), MoveStep::Demote(5), MoveStep::Demote(6)],
+            [MoveVotesStep::Demote(4), MoveVotesStep::Demote(5), MoveVotesStep::Demote(6)],
             "they may be about to vote"
         );
     }
 
     #[test]
-    fn the_text_names_the_effect_on_the_cluster() {
+    fn the_output_of_a_membership_change_states_the_voter_count_and_the_failure_tolerance() {
         let response = MembershipResponse {
             id: 3,
             name: "n3".to_owned(),
@@ -298,12 +312,15 @@ mod tests {
             failure_tolerance: 0,
         };
         let removed = "n3 (node 3) was removed from the cluster; 2 voters, of which 0 may fail";
-        assert_eq!(describe(Change::Remove, &response), removed);
+        assert_eq!(describe(MembershipAction::Remove, &response), removed);
         let agent = MembershipResponse { id: 0, name: "web7".to_owned(), ..response.clone() };
-        assert_eq!(describe(Change::Remove, &agent), "web7 was removed from the cluster");
+        assert_eq!(describe(MembershipAction::Remove, &agent), "web7 was removed from the cluster");
         let again = MembershipResponse { already: true, voters: 1, ..response.clone() };
-        assert_eq!(describe(Change::Promote, &again), "n3 (node 3) votes (as before); 1 voter, of which 0 may fail");
+        assert_eq!(
+            describe(MembershipAction::Promote, &again),
+            "n3 (node 3) votes (as before); 1 voter, of which 0 may fail"
+        );
         let later = MembershipResponse { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..response };
-        assert_eq!(describe(Change::Promote, &later), "not yet: n3 is 7 entries behind");
+        assert_eq!(describe(MembershipAction::Promote, &later), "not yet: n3 is 7 entries behind");
     }
 }

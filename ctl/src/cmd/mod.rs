@@ -40,56 +40,56 @@ use clap::Subcommand;
 pub(crate) enum Command {
     /// Read, write and watch keys
     #[command(subcommand)]
-    Kv(kv::Kv),
+    Kv(kv::KvCommand),
     /// Show how the cluster differs from the configuration in a directory
-    Diff(apply::Diff),
+    Diff(apply::DiffArgs),
     /// Apply the configuration in a directory to the cluster
-    Apply(apply::Apply),
+    Apply(apply::ApplyArgs),
     /// Run a transaction: all operations or none
-    Txn(txn::Txn),
+    Txn(txn::TxnArgs),
     /// Write many keys in one log entry
-    Batch(txn::Batch),
+    Batch(txn::BatchArgs),
     /// List services, or the instances of one
-    Services(discovery::services::Services),
+    Services(discovery::services::ServicesArgs),
     /// Start or end the maintenance of a host or a service
     #[command(subcommand)]
-    Maintenance(discovery::registration::Maintenance),
+    Maintenance(discovery::registration::MaintenanceCommand),
     /// List the hosts of the catalog, or show one
-    Nodes(discovery::nodes::Nodes),
+    Nodes(discovery::nodes::NodesArgs),
     /// List health checks
-    Checks(discovery::checks::Checks),
+    Checks(discovery::checks::ChecksArgs),
     /// List events, or fire one
-    Events(discovery::events::Events),
+    Events(discovery::events::EventsArgs),
     /// Run a command whenever something changes
-    Watch(watch::Watch),
+    Watch(watch::WatchArgs),
     /// Run a command while it holds a lock
-    Lock(lock::Lock),
+    Lock(lock::LockArgs),
     /// Inspect and end sessions, which hold locks
     #[command(subcommand)]
-    Sessions(sessions::Sessions),
+    Sessions(sessions::SessionsCommand),
     /// Inspect and change the cluster
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     /// Inspect and replace the cluster's own certificate authority
     #[command(subcommand)]
-    Ca(ca::Ca),
+    Ca(ca::CaCommand),
     /// Manage access control: tokens, policies, roles and logins
     #[command(subcommand)]
-    Acl(acl::Acl),
+    Acl(acl::AclCommand),
     /// Manage tenants, which issue signed tokens to applications
     #[command(subcommand)]
-    Tenant(identity::tenant::Tenants),
+    Tenant(identity::tenant::TenantCommand),
     /// Manage the applications that get a tenant's signed tokens
     #[command(subcommand)]
-    Client(identity::client::Clients),
+    Client(identity::client::ClientCommand),
     /// Show who changed the cluster, from where, and with what result
-    Audit(audit::Audit),
+    Audit(audit::AuditArgs),
     /// Inspect and configure autopilot
     #[command(subcommand)]
-    Autopilot(autopilot::Autopilot),
+    Autopilot(autopilot::AutopilotCommand),
     /// Commands with the names of Consul's command line
     #[command(subcommand)]
-    Operator(operator::Operator),
+    Operator(operator::OperatorCommand),
     /// Save, verify, keep and restore backups
     #[command(
         subcommand,
@@ -100,43 +100,43 @@ pub(crate) enum Command {
                       the servers. Use `restore` for a point in time, for single policies, roles and tokens, or after all \
                       hosts are lost. To bring back only some keys, use `get --restore`."
     )]
-    Snapshot(snapshot::Snapshot),
+    Snapshot(snapshot::SnapshotCommand),
     /// Continue with one node when a majority is permanently lost
     #[command(subcommand)]
-    Recover(recover::Recover),
+    Recover(recover::RecoverCommand),
     /// Upgrade the nodes one after the other, and finalize the upgrade
     #[command(subcommand)]
-    Upgrade(upgrade::Upgrade),
+    Upgrade(upgrade::UpgradeCommand),
     /// Replace Consul in place, without changing its clients
     #[command(subcommand)]
-    Migrate(migrate::Migrate),
+    Migrate(migrate::MigrateCommand),
     /// Find problems of this host and its cluster, and show what to do about them
-    Doctor(doctor::Doctor),
+    Doctor(doctor::DoctorArgs),
     /// Send a message when something fails, and when it works again
-    Notify(notify::Notify),
+    Notify(notify::NotifyArgs),
     /// Check whether the server is alive and ready
-    Health(node::Health),
+    Health(node::HealthArgs),
     /// Print the server's metrics in Prometheus' format
     Metrics,
     /// Show information about the server
     #[command(subcommand)]
-    Agent(node::Agent),
+    Agent(node::AgentCommand),
     /// Show the status of the cluster, or Raft addresses
-    Status(node::Status),
+    Status(node::StatusArgs),
     /// Print the OpenAPI document of the server's API
     Openapi,
     /// Show how to open the web page in a browser
     Ui,
     /// Create certificates for TLS between nodes
     #[command(subcommand)]
-    Tls(tls::Tls),
+    Tls(tls::TlsCommand),
     /// Measure a cluster
     #[command(subcommand)]
-    Bench(bench::Bench),
+    Bench(bench::BenchCommand),
     /// Print a completion script for a shell
-    Completion(docs::Completion),
+    Completion(docs::CompletionArgs),
     /// Write the man pages into a directory
-    Man(docs::Man),
+    Man(docs::ManArgs),
 }
 
 /// Runs the command. `whole` is the definition of the command line, for man pages.
@@ -170,8 +170,12 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Health(health) => node::run_health(&health, context).await,
         Command::Metrics => node::print_raw_response("/metrics", context).await,
         Command::Agent(agent) => node::run_agent(&agent, context).await,
-        Command::Status(node::Status { address: None }) => cluster::run(cluster::Cluster::Status, context).await,
-        Command::Status(node::Status { address: Some(address) }) => node::show_raft_addresses(&address, context).await,
+        Command::Status(node::StatusArgs { subcommand: None }) => {
+            cluster::run(cluster::ClusterCommand::Status, context).await
+        }
+        Command::Status(node::StatusArgs { subcommand: Some(address) }) => {
+            node::show_raft_addresses(&address, context).await
+        }
         Command::Openapi => node::print_raw_response("/v1/openapi.json", context).await,
         Command::Ui => ui::run(context).await,
         Command::Doctor(doctor) => doctor::run(&doctor, context).await,

@@ -17,7 +17,7 @@ use serde::Serialize;
                   cluster has no leader.\n\n\
                   Examples:\n  konsulctl health\n  konsulctl health --ready && echo ready"
 )]
-pub(crate) struct Health {
+pub(crate) struct HealthArgs {
     /// Check only whether it is alive
     #[arg(long, conflicts_with = "ready")]
     live: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Health {
 
 /// `konsulctl agent …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Agent {
+pub(crate) enum AgentCommand {
     /// Print the answering node's description
     #[command(name = "self")]
     This,
@@ -36,14 +36,14 @@ pub(crate) enum Agent {
 
 /// `konsulctl status`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     #[command(subcommand)]
-    pub(crate) address: Option<Address>,
+    pub(crate) subcommand: Option<StatusCommand>,
 }
 
 /// `konsulctl status …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Address {
+pub(crate) enum StatusCommand {
     /// Print the leader's Raft address; exit code 10 if the cluster has no leader
     Leader,
     /// Print the peers' Raft addresses; exit code 10 if the cluster has no leader
@@ -58,7 +58,7 @@ struct HealthResult {
     ready: Option<health::Health>,
 }
 
-pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run_health(args: &HealthArgs, context: &Context) -> anyhow::Result<Exit> {
     let result = HealthResult {
         live: if args.ready { None } else { Some(fetch_health(&context.client, "/health/live").await?) },
         ready: if args.live { None } else { Some(fetch_health(&context.client, "/health/ready").await?) },
@@ -88,7 +88,7 @@ fn describe(what: &str, health: &health::Health) -> String {
 
 /// Prints a response as it is.
 pub(crate) async fn print_raw_response(path: &str, context: &Context) -> anyhow::Result<Exit> {
-    let mut body = context.client.send_ok(&ApiRequest::get(path)).await?.bytes().await?;
+    let mut body = context.client.send_expecting_success(&ApiRequest::get(path)).await?.bytes().await?;
     if !body.ends_with(b"\n") {
         body.push(b'\n');
     }
@@ -96,8 +96,8 @@ pub(crate) async fn print_raw_response(path: &str, context: &Context) -> anyhow:
     Ok(Exit::Done)
 }
 
-pub(crate) async fn run_agent(agent: &Agent, context: &Context) -> anyhow::Result<Exit> {
-    let Agent::This = agent;
+pub(crate) async fn run_agent(agent: &AgentCommand, context: &Context) -> anyhow::Result<Exit> {
+    let AgentCommand::This = agent;
     let text = |AgentSelf { config, .. }: &AgentSelf| {
         output::format_fields(&[
             ("Node", config.node_name.clone()),
@@ -109,16 +109,16 @@ pub(crate) async fn run_agent(agent: &Agent, context: &Context) -> anyhow::Resul
     context.send_and_print(&ApiRequest::get("/v1/agent/self"), text).await
 }
 
-pub(crate) async fn show_raft_addresses(address: &Address, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn show_raft_addresses(address: &StatusCommand, context: &Context) -> anyhow::Result<Exit> {
     match address {
-        Address::Leader => {
+        StatusCommand::Leader => {
             let leader: String = context.client.get("/v1/status/leader").await?;
             context
                 .output
                 .print_result(&leader, || if leader.is_empty() { "no leader".to_owned() } else { leader.clone() })?;
             Ok(if leader.is_empty() { leaderless::report_failure(context).await } else { Exit::Done })
         }
-        Address::Peers => {
+        StatusCommand::Peers => {
             let peers: Vec<String> = context.client.get("/v1/status/peers").await?;
             context.output.print_result(&peers, || peers.join("\n"))?;
             let leader: String = context.client.get("/v1/status/leader").await?;

@@ -21,13 +21,13 @@ works again, and one when the cluster has no leader: see `konsul.service(8)`. Th
 
 Examples:
   sudo konsulctl notify --test")]
-pub(crate) struct Notify {
+pub(crate) struct NotifyArgs {
     /// Let the service send a test message, and print the receiver's response
     #[arg(long)]
     test: bool,
 }
 
-pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &NotifyArgs, context: &Context) -> anyhow::Result<Exit> {
     journal::connect("notify");
     let conf = BackupConf::read();
     let Some(settings) = Settings::from_conf(&conf)? else {

@@ -7,15 +7,15 @@ use serde_json::json;
 
 /// `konsulctl operator …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Operator {
+pub(crate) enum OperatorCommand {
     /// List and remove members, with the names of Consul's commands
     #[command(subcommand)]
-    Raft(Raft),
+    Raft(RaftCommand),
 }
 
 /// `konsulctl operator raft …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Raft {
+pub(crate) enum RaftCommand {
     /// List the members
     ListPeers,
     /// Remove a member permanently; see also `cluster remove`
@@ -35,13 +35,13 @@ pub(crate) enum Raft {
     },
 }
 
-pub(crate) async fn run(operator: Operator, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(operator: OperatorCommand, context: &Context) -> anyhow::Result<Exit> {
     match operator {
-        Operator::Raft(Raft::ListPeers) => {
+        OperatorCommand::Raft(RaftCommand::ListPeers) => {
             context.send_and_print(&ApiRequest::get("/v1/operator/raft/configuration"), peers_table).await
         }
-        Operator::Raft(Raft::RemovePeer { id, address }) => remove_peer(id, address, context).await,
-        Operator::Raft(Raft::TransferLeader { id }) => transfer_leadership(id, context).await,
+        OperatorCommand::Raft(RaftCommand::RemovePeer { id, address }) => remove_peer(id, address, context).await,
+        OperatorCommand::Raft(RaftCommand::TransferLeader { id }) => transfer_leadership(id, context).await,
     }
 }
 
@@ -56,7 +56,12 @@ fn peers_table(configuration: &RaftConfiguration) -> String {
 async fn remove_peer(id: Option<String>, address: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let path =
         Path::new("/v1/operator/raft/peer").with_optional_param("id", id).with_optional_param("address", address);
-    context.client.send_ok(&ApiRequest::delete(path).extend_timeout(CHANGE_TIMEOUT)).await?.bytes().await?;
+    context
+        .client
+        .send_expecting_success(&ApiRequest::delete(path).extend_timeout(CHANGE_TIMEOUT))
+        .await?
+        .bytes()
+        .await?;
     context.output.print_result(&json!({ "removed": true }), || "removed".to_owned())
 }
 

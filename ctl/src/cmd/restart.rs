@@ -33,7 +33,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
     after_help = "Exit code 0 if it can, 1 if it cannot or that is unknown, 10 if that is because there is no leader.\n\n\
         Examples:\n  konsulctl cluster can-restart\n  konsulctl cluster can-restart --hand-over --wait 1m && systemctl restart konsul"
 )]
-pub(crate) struct CanRestart {
+pub(crate) struct CanRestartArgs {
     /// Announce that it restarts now: no other node may restart until this one is back, or for half a minute. If it leads,
     /// another node takes over first
     #[arg(long)]
@@ -54,7 +54,7 @@ enum MajorityCheck {
 
 /// The progress that another voter must have shown since the check began.
 #[derive(Debug, Clone, Copy)]
-struct RequiredProgress {
+struct RequiredVoterProgress {
     /// It has answered the leader within this time.
     contact_within: Duration,
     /// It has stored the log up to this index.
@@ -76,7 +76,7 @@ struct RestartDecision {
     is_leaderless: bool,
 }
 
-pub(crate) async fn run(args: &CanRestart, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
     let end = Instant::now() + args.wait;
     let mut verdict = decide_and_prepare(args, context).await?;
     if !verdict.can_restart && !args.wait.is_zero() {
@@ -97,7 +97,7 @@ pub(crate) async fn run(args: &CanRestart, context: &Context) -> anyhow::Result<
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
-async fn decide_and_prepare(args: &CanRestart, context: &Context) -> anyhow::Result<RestartDecision> {
+async fn decide_and_prepare(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide(args, context).await?;
     if verdict.can_restart && verdict.leads_others && args.hand_over {
         return hand_over_leadership(verdict, context).await;
@@ -105,7 +105,7 @@ async fn decide_and_prepare(args: &CanRestart, context: &Context) -> anyhow::Res
     Ok(verdict)
 }
 
-async fn decide(args: &CanRestart, context: &Context) -> anyhow::Result<RestartDecision> {
+async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     if let Some(verdict) = decision_if_agent(context).await {
         return Ok(verdict);
     }
@@ -143,7 +143,7 @@ async fn check_majority(context: &Context) -> anyhow::Result<RestartDecision> {
         let contact_within = began.elapsed();
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let index = *first_index.get_or_insert(status.node.last_log_index);
-        match check_majority_once(context, &status, RequiredProgress { contact_within, index }).await? {
+        match check_majority_once(context, &status, RequiredVoterProgress { contact_within, index }).await? {
             MajorityCheck::AwaitingContact(_) if contact_within < CONTACT_TIMEOUT => {
                 tokio::time::sleep(HEALTH_REPORT_AGE_MAX / 2).await
             }
@@ -155,7 +155,7 @@ async fn check_majority(context: &Context) -> anyhow::Result<RestartDecision> {
 async fn check_majority_once(
     context: &Context,
     status: &ClusterStatus,
-    needed: RequiredProgress,
+    needed: RequiredVoterProgress,
 ) -> anyhow::Result<MajorityCheck> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
@@ -184,7 +184,7 @@ async fn check_majority_once(
 fn evaluate_majority(
     status: &ClusterStatus,
     servers: Option<&[ServerHealth]>,
-    needed: RequiredProgress,
+    needed: RequiredVoterProgress,
 ) -> MajorityCheck {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
@@ -306,7 +306,7 @@ mod tests {
         evaluate_majority(
             &serde_json::from_value(status).expect("status"),
             Some(&servers),
-            RequiredProgress { contact_within, index: 0 },
+            RequiredVoterProgress { contact_within, index: 0 },
         )
     }
 
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_contact_since_the_check_began_does_not_count() {
+    fn can_restart_counts_only_voters_that_the_leader_has_heard_from_since_the_check_began() {
         const ALL_HEALTHY: [(bool, bool); 3] = [(true, true); 3];
         let after = |ms| decide(&ALL_HEALTHY, Duration::from_millis(ms));
         for ms in [0, 40, 239] {
@@ -365,13 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leader_of_other_nodes_hands_over() {
+    fn a_leader_hands_over_before_a_restart_only_if_the_cluster_has_other_nodes() {
         assert!(!decision_for(&[(true, true)]).leads_others);
         assert!(decision_for(&[(true, true), (true, true), (true, true)]).leads_others);
     }
 
     #[test]
-    fn a_leader_without_a_health_report_is_not_trusted() {
+    fn a_restart_is_refused_if_there_is_no_health_report_from_the_leader() {
         let mut status: ClusterStatus = serde_json::from_value(json!({
             "cluster_id": "c", "leader": null, "has_quorum": true, "members": [], "failure_tolerance": 0, "healthy": null,
             "node": { "id": 1, "name": "n1", "version": "0", "role": "follower", "term": 1, "last_log_index": 0,
@@ -384,9 +384,11 @@ mod tests {
                                  "voter": true, "lag": null, "last_contact_ms": null });
             status.members.push(serde_json::from_value(member).expect("member"));
         }
-        let MajorityCheck::Certain(verdict) =
-            evaluate_majority(&status, None, RequiredProgress { contact_within: Duration::from_secs(1), index: 0 })
-        else {
+        let MajorityCheck::Certain(verdict) = evaluate_majority(
+            &status,
+            None,
+            RequiredVoterProgress { contact_within: Duration::from_secs(1), index: 0 },
+        ) else {
             panic!("there is nothing to wait for")
         };
         assert!(!verdict.can_restart);

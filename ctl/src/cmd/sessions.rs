@@ -19,7 +19,7 @@ const LISTED_LOCKS_MAX: usize = 100;
 
 /// `konsulctl sessions …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Sessions {
+pub(crate) enum SessionsCommand {
     /// List sessions, when they end, and the keys that they hold
     #[command(
         after_help = "ENDS IN is the time until a session ends if its client does not renew it; twice its TTL at most.\n\n\
@@ -33,29 +33,29 @@ pub(crate) enum Sessions {
     /// Print everything about a session
     #[command(after_help = "Exit code 1 if there is no such session.\n\n\
         Examples:\n  konsulctl sessions info 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Info(Id),
+    Info(SessionIdArg),
     /// End a session: its keys are released or deleted
     #[command(
         after_help = "The client that created it loses its locks. For the lock delay of the session no other client gets \
                       them, so that the first one has time to notice.\n\n\
                       Examples:\n  konsulctl sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d"
     )]
-    End(Id),
+    End(SessionIdArg),
 }
 
 /// The session of `konsulctl sessions info` and `end`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Id {
+pub(crate) struct SessionIdArg {
     /// Id of the session, as `sessions list` shows it
     #[arg(value_name = "ID")]
     id: String,
 }
 
-pub(crate) async fn run(sessions: Sessions, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(sessions: SessionsCommand, context: &Context) -> anyhow::Result<Exit> {
     match sessions {
-        Sessions::List { node } => list(node.as_deref(), context).await,
-        Sessions::Info(Id { id }) => show_session(&find_session(&id, context).await?, context),
-        Sessions::End(Id { id }) => end_session(&find_session(&id, context).await?, context).await,
+        SessionsCommand::List { node } => list(node.as_deref(), context).await,
+        SessionsCommand::Info(SessionIdArg { id }) => show_session(&find_session(&id, context).await?, context),
+        SessionsCommand::End(SessionIdArg { id }) => end_session(&find_session(&id, context).await?, context).await,
     }
 }
 

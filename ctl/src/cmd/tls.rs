@@ -26,11 +26,11 @@ const CERTIFICATE_MODE: u32 = 0o644;
 
 /// `konsulctl tls …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Tls {
+pub(crate) enum TlsCommand {
     /// Create a certificate authority: ca.pem and ca-key.pem
-    Ca(Ca),
+    Ca(CreateCaArgs),
     /// Create a node's certificate: NAME.pem and NAME-key.pem
-    Node(Node),
+    Node(NodeCertificateArgs),
 }
 
 /// `konsulctl tls ca`.
@@ -38,7 +38,7 @@ pub(crate) enum Tls {
 #[command(after_help = "Do not store ca-key.pem on the nodes: with this key, anyone can create certificates for new \
                         nodes.\n\n\
                         Examples:\n  konsulctl tls ca --dir pki --name 'Konsul production'")]
-pub(crate) struct Ca {
+pub(crate) struct CreateCaArgs {
     /// Directory for the files; it is created if it does not exist
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
@@ -53,7 +53,7 @@ pub(crate) struct Ca {
 /// `konsulctl tls node`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  konsulctl tls node --name n1 --dir pki --san n1.example.org --san 10.0.0.1")]
-pub(crate) struct Node {
+pub(crate) struct NodeCertificateArgs {
     /// Name of the node, as in its configuration
     #[arg(long, value_parser = parse_node_name)]
     name: String,
@@ -84,14 +84,14 @@ fn parse_node_name(text: &str) -> Result<String, String> {
     Err("a node's name has 1 to 63 letters, digits, '-', '_' and '.', and starts with a letter or digit".to_owned())
 }
 
-pub(crate) fn run(tls: &Tls, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) fn run(tls: &TlsCommand, context: &Context) -> anyhow::Result<Exit> {
     match tls {
-        Tls::Ca(ca) => run_ca(ca, context),
-        Tls::Node(node) => run_node(node, context),
+        TlsCommand::Ca(ca) => run_ca(ca, context),
+        TlsCommand::Node(node) => run_node(node, context),
     }
 }
 
-fn run_ca(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
+fn run_ca(ca: &CreateCaArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut params = certificate_params(&ca.name, ca.days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -104,10 +104,10 @@ fn run_ca(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
+fn run_node(node: &NodeCertificateArgs, context: &Context) -> anyhow::Result<Exit> {
     let ca_path = node.ca.clone().unwrap_or_else(|| node.dir.join("ca.pem"));
     let key_path = node.ca_key.clone().unwrap_or_else(|| ca_path.with_file_name("ca-key.pem"));
-    let issuer = load_issuer(&ca_path, &key_path)?;
+    let issuer = load_signing_ca(&ca_path, &key_path)?;
     let mut params = certificate_params(&node.name, node.days)?;
     params.subject_alt_names = subject_alt_names(node)?;
     params.is_ca = IsCa::ExplicitNoCa;
@@ -130,7 +130,7 @@ fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn load_issuer(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
+fn load_signing_ca(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let hint = "create a CA with `konsulctl tls ca`, or specify one with --ca and --ca-key";
     let read = |path: &Path| read_any_encoding(path).with_context(|| format!("read {}; {hint}", path.display()));
     let (ca_pem, key_pem) = (read(ca)?, read(key)?);
@@ -151,7 +151,7 @@ fn certificate_params(name: &str, days: u32) -> anyhow::Result<CertificateParams
     Ok(params)
 }
 
-fn subject_alt_names(node: &Node) -> anyhow::Result<Vec<SanType>> {
+fn subject_alt_names(node: &NodeCertificateArgs) -> anyhow::Result<Vec<SanType>> {
     let uri = format!("konsul://node/{}", node.name);
     let mut names = vec![
         dns_alt_name(&node.name)?,

@@ -5,7 +5,7 @@ use crate::{
     context::Context,
     duration,
     exit::{Exit, usage_error},
-    output::{self, ApiName},
+    output::{self, ApiNameCell},
 };
 use anyhow::anyhow;
 use konsul_api::{
@@ -31,16 +31,16 @@ const LISTED_NODES_MAX: usize = 10;
                   konsulctl cluster generate-token --role agent --autoscale\n  \
                   konsulctl cluster generate-token --bootstrap --nodes 3   # asks no server"
 )]
-pub(crate) struct Generate {
+pub(crate) struct GenerateTokenArgs {
     /// How long the token is valid, 1m to 720h [default: 1h, or 24h for agents]
-    #[arg(long, value_name = "DURATION", value_parser = duration::validate)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     ttl: Option<String>,
     /// How many nodes may join with it [default: 1, or any number of agents]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     uses: Option<u32>,
     /// Role of the new nodes [default: voter]
     #[arg(long, value_enum)]
-    role: Option<Role>,
+    role: Option<JoinRoleArg>,
     /// For the agents of an autoscaling group: valid until revoked, and a host is removed after one hour of silence
     #[arg(long, conflicts_with_all = ["ttl", "uses", "bootstrap"])]
     autoscale: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Generate {
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
-enum Role {
+enum JoinRoleArg {
     /// Votes as soon as it has caught up
     Voter,
     /// Holds the data, but never votes
@@ -74,27 +74,27 @@ struct BootstrapTokenOutput {
     nodes: u32,
 }
 
-pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> anyhow::Result<Exit> {
     if let Some(nodes) = args.nodes {
         return create_bootstrap_token(nodes, context);
     }
-    if args.autoscale && !matches!(args.role, Some(Role::Agent)) {
+    if args.autoscale && !matches!(args.role, Some(JoinRoleArg::Agent)) {
         return Err(usage_error("--autoscale is only for agents: add --role agent"));
     }
     let request = JoinTokenRequest {
         ttl: args.ttl.clone(),
         uses: args.uses,
         role: args.role.map(|role| match role {
-            Role::Voter => JoinRole::Voter,
-            Role::Learner => JoinRole::Learner,
-            Role::Agent => JoinRole::Agent,
+            JoinRoleArg::Voter => JoinRole::Voter,
+            JoinRoleArg::Learner => JoinRole::Learner,
+            JoinRoleArg::Agent => JoinRole::Agent,
         }),
         autoscale: args.autoscale.then_some(true),
     };
     let request = ApiRequest::post("/v1/cluster/join-token").json(&request)?;
     let response: JoinTokenResponse = context.client.send_for_json(&request).await?;
     context.output.print_result(&response, || response.token.clone())?;
-    let (who, id) = (format_node_count(response.uses, &ApiName(response.role).to_string()), &response.id);
+    let (who, id) = (format_node_count(response.uses, &ApiNameCell(response.role).to_string()), &response.id);
     let until = response.expires_at.as_deref().unwrap_or("it is revoked");
     context.output.note(&format!(
         "For {who}, until {until}. On the new host: konsulctl cluster join -    # and paste it\n\
@@ -160,7 +160,7 @@ pub(super) async fn list(context: &Context) -> anyhow::Result<Exit> {
         output::row(&[
             &t.id,
             &state_label(t.state),
-            &ApiName(t.role),
+            &ApiNameCell(t.role),
             &used,
             &expires,
             &t.created_from,

@@ -22,7 +22,7 @@ use konsul_api::{
                         Examples:\n  \
                         echo \
                         '[{\"KV\":{\"Verb\":\"set\",\"Key\":\"a\",\"Value\":\"Mg==\"}},{\"KV\":{\"Verb\":\"get\",\"Key\":\"a\"}}]' | konsulctl txn -")]
-pub(crate) struct Txn {
+pub(crate) struct TxnArgs {
     /// A JSON array as for PUT /v1/txn; - is stdin
     file: String,
 }
@@ -34,12 +34,12 @@ pub(crate) struct Txn {
     Examples:\n  \
     echo '{\"atomic\":true,\"ops\":[{\"op\":\"set\",\"key\":\"a\",\"value\":\"Mg==\"},{\"op\":\"delete\",\"key\":\"b\"}]}' \
     | konsulctl batch -")]
-pub(crate) struct Batch {
+pub(crate) struct BatchArgs {
     /// A JSON object as for PUT /v1/batch; - is stdin
     file: String,
 }
 
-pub(crate) async fn run(txn: &Txn, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(txn: &TxnArgs, context: &Context) -> anyhow::Result<Exit> {
     let response: TxnResponse = send_operations(context, "/v1/txn", &txn.file).await?.json().await?;
     context.output.print_result(&response, || match &response.errors {
         None => format_results(response.results.as_deref().unwrap_or_default()),
@@ -69,7 +69,7 @@ fn format_failures(errors: &[TxnError]) -> String {
     output::table(&["OPERATION", "FAILURE"], errors.iter().map(row))
 }
 
-pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run_batch(batch: &BatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let response: BatchResponse = send_operations(context, "/v1/batch", &batch.file).await?.json().await?;
     let refused: Vec<String> =
         response.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();

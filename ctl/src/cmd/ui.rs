@@ -4,7 +4,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::Exit,
-    server::{self, DEFAULT_HTTP_PORT, Server},
+    server::{self, DEFAULT_HTTP_PORT, ServerAddress},
 };
 use konsul_api::acl::{Mode, ModeResponse};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 /// The commands and addresses that open the page.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct AccessMethods {
+struct UiAccessMethods {
     /// Connects this port of another computer with the server.
     ssh: String,
     /// The page, through that connection or on the host itself.
@@ -23,7 +23,7 @@ struct AccessMethods {
 
 pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     // Fails with the reason if the page is switched off.
-    drop(context.client.send_ok(&ApiRequest::get("/ui/")).await?.bytes().await?);
+    drop(context.client.send_expecting_success(&ApiRequest::get("/ui/")).await?.bytes().await?);
     let ways = access_methods(&context.client.servers()[0], &server::host_name());
     // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
     let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
@@ -33,23 +33,23 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// `this_host`: the name of the host that runs this command, for servers that are named by an address on loopback or a socket.
-fn access_methods(server: &Server, this_host: &str) -> AccessMethods {
+fn access_methods(server: &ServerAddress, this_host: &str) -> UiAccessMethods {
     let (host, port) = match server {
-        Server::Tcp { host, port, tls } => {
+        ServerAddress::Tcp { host, port, tls } => {
             let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
             (if is_here { this_host } else { host.as_str() }, if *tls { DEFAULT_HTTP_PORT } else { *port })
         }
-        Server::Unix(_) => (this_host, DEFAULT_HTTP_PORT),
+        ServerAddress::Unix(_) => (this_host, DEFAULT_HTTP_PORT),
     };
-    AccessMethods {
+    UiAccessMethods {
         ssh: format!("ssh -L {port}:127.0.0.1:{port} {host}"),
         local: format!("http://localhost:{port}/ui/"),
         https: format!("https://{}:8501/ui/", if host.contains(':') { format!("[{host}]") } else { host.to_owned() }),
     }
 }
 
-fn describe(ways: &AccessMethods, is_open: bool, sudo: &str) -> String {
-    let AccessMethods { ssh, local, https } = ways;
+fn describe(ways: &UiAccessMethods, is_open: bool, sudo: &str) -> String {
+    let UiAccessMethods { ssh, local, https } = ways;
     let first = if is_open {
         format!(
             "Access control is not enforced, so everybody in the network could then change everything.\n   \
@@ -72,10 +72,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_reached_through_ssh_or_https_wherever_the_server_is() {
-        let tcp = |host: &str, port, tls| Server::Tcp { host: host.to_owned(), port, tls };
+    fn an_ssh_tunnel_and_an_https_url_are_derived_from_every_kind_of_server_address() {
+        let tcp = |host: &str, port, tls| ServerAddress::Tcp { host: host.to_owned(), port, tls };
         for (server, ssh, https) in [
-            (Server::Unix("/run/konsul/admin.sock".into()), "8500:127.0.0.1:8500 db1", "https://db1:8501/ui/"),
+            (ServerAddress::Unix("/run/konsul/admin.sock".into()), "8500:127.0.0.1:8500 db1", "https://db1:8501/ui/"),
             (tcp("127.0.0.1", 9500, false), "9500:127.0.0.1:9500 db1", "https://db1:8501/ui/"),
             (
                 tcp("db2.example.net", 8501, true),

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stays_and_its_target_is_replaced() {
+    fn writing_to_a_symlink_replaces_its_target_and_keeps_the_link() {
         let dir = tempfile::tempdir().expect("directory");
         let in_dir = |name: &str| dir.path().join(name);
         fs::create_dir(in_dir("kept")).expect("directory");
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_reads_the_file_and_a_stricter_mode_is_kept() {
+    fn an_output_file_is_owner_only_and_keeps_a_stricter_existing_mode() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("backup");
         replace_file(&path, b"new");

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 /// One entry of a file. The fields have the names of `consul kv export`. `GET /v1/kv/?recurse` has the same names, capitalized.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry<'a> {
+pub(crate) struct ExportedEntry<'a> {
     /// The key. In a response of the server it has replacement characters where the key is not text.
     #[serde(alias = "Key", alias = "KEY", borrow, default, skip_serializing_if = "Option::is_none")]
     key: Option<Cow<'a, str>>,
@@ -36,7 +36,7 @@ pub(crate) enum EntryKeyError {
     UnsupportedOperation(String),
 }
 
-impl<'a> Entry<'a> {
+impl<'a> ExportedEntry<'a> {
     /// Creates the entry of a key. `value` is in base64.
     pub(crate) fn new(key: &'a [u8], value: &'a str, flags: u64) -> Self {
         let text = std::str::from_utf8(key).ok();
@@ -105,7 +105,7 @@ enum Framing {
 
 /// Reads JSON objects from a stream of bytes.
 #[derive(Debug, Default)]
-pub(crate) struct ObjectReader {
+pub(crate) struct JsonObjectReader {
     buffer: Vec<u8>,
     /// The position after the last object.
     offset: usize,
@@ -116,7 +116,7 @@ pub(crate) struct ObjectReader {
     count: u64,
 }
 
-impl ObjectReader {
+impl JsonObjectReader {
     /// Returns the number of objects found so far.
     pub(crate) fn count(&self) -> u64 {
         self.count
@@ -186,10 +186,10 @@ impl ObjectReader {
 
 #[cfg(test)]
 mod tests {
-    use super::{Entry, JsonSequenceError, ObjectReader};
+    use super::{ExportedEntry, JsonObjectReader, JsonSequenceError};
 
     fn parse_in_chunks(text: &str, step: usize) -> Result<Vec<String>, JsonSequenceError> {
-        let mut objects = ObjectReader::default();
+        let mut objects = JsonObjectReader::default();
         let mut found = Vec::new();
         for piece in text.as_bytes().chunks(step) {
             objects.push(piece);
@@ -245,24 +245,24 @@ mod tests {
             r#"{"KEY":"a\nb","FLAGS":7,"VALUE":"eA\r\n==\n"}"#,
             r#"{"LockIndex":0,"Key":"a\nb","Flags":7,"Value":"eA==","CreateIndex":1,"ModifyIndex":2}"#,
         ] {
-            let entry: Entry<'_> = serde_json::from_str(text).expect("an entry");
+            let entry: ExportedEntry<'_> = serde_json::from_str(text).expect("an entry");
             assert_eq!((entry.key_text(), entry.flags), (Some("a\nb"), 7));
             assert_eq!(entry.decode_value().expect("base64"), b"x");
         }
-        let empty: Entry<'_> = serde_json::from_str(r#"{"key":"k","value":null}"#).expect("an entry");
+        let empty: ExportedEntry<'_> = serde_json::from_str(r#"{"key":"k","value":null}"#).expect("an entry");
         assert_eq!(empty.decode_value().expect("base64"), b"");
     }
 
     #[test]
-    fn a_key_that_is_not_text_is_written_and_read_exactly() {
+    fn a_non_utf8_key_round_trips_exactly() {
         let answered =
             r#"{"LockIndex":0,"Key":"caf\ufffd","Flags":7,"Value":"eA==","ModifyIndex":2,"KeyBase64":"Y2Fm6Q=="}"#;
-        let entry: Entry<'_> = serde_json::from_str(answered).expect("an entry");
+        let entry: ExportedEntry<'_> = serde_json::from_str(answered).expect("an entry");
         let line = serde_json::to_string(&entry.with_exact_key()).expect("json");
         assert_eq!(line, r#"{"key_base64":"Y2Fm6Q==","value":"eA==","flags":7}"#);
-        let again: Entry<'_> = serde_json::from_str(&line).expect("an entry");
+        let again: ExportedEntry<'_> = serde_json::from_str(&line).expect("an entry");
         assert_eq!((again.name().expect("a name").as_ref(), again.key_text()), (&b"caf\xe9"[..], None));
-        let nameless: Entry<'_> = serde_json::from_str("{}").expect("an entry");
+        let nameless: ExportedEntry<'_> = serde_json::from_str("{}").expect("an entry");
         assert!(nameless.name().is_err());
     }
 }

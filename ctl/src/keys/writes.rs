@@ -17,7 +17,7 @@ const BATCH_DELETES_MAX: usize = 4096;
 const NO_UNDO_MESSAGE_PREFIX: &str = "could not be undone: ";
 
 /// A write or deletion of a key.
-pub(crate) struct Write {
+pub(crate) struct KeyWrite {
     pub(crate) key: Vec<u8>,
     /// The value and its flags; `None` deletes the key.
     pub(crate) value_and_flags: Option<(Vec<u8>, u64)>,
@@ -25,7 +25,7 @@ pub(crate) struct Write {
     pub(crate) index: Option<u64>,
 }
 
-impl Write {
+impl KeyWrite {
     pub(crate) fn size_bytes(&self) -> usize {
         self.key.len() + self.value_and_flags.as_ref().map_or(0, |(bytes, _)| WRITE_OVERHEAD_BYTES + bytes.len())
     }
@@ -48,12 +48,12 @@ pub(crate) enum WriteResponse {
 /// Divides writes into requests with up to `written_max` keys, or more if all of them are deleted. A key that is not text, or has a large value, is alone. An error of
 /// `writes` replaces the request that it would belong to.
 pub(crate) fn split_into_batches(
-    writes: impl IntoIterator<Item = anyhow::Result<Write>>,
+    writes: impl IntoIterator<Item = anyhow::Result<KeyWrite>>,
     written_max: usize,
-) -> impl Iterator<Item = anyhow::Result<Vec<Write>>> {
+) -> impl Iterator<Item = anyhow::Result<Vec<KeyWrite>>> {
     let mut writes = writes.into_iter().peekable();
-    let mut next = move || -> anyhow::Result<Vec<Write>> {
-        let mut batch: Vec<Write> = Vec::new();
+    let mut next = move || -> anyhow::Result<Vec<KeyWrite>> {
+        let mut batch: Vec<KeyWrite> = Vec::new();
         let mut bytes = 0;
         let mut has_value = false;
         while let Some(write) = writes.next_if(|next| match (next, batch.last()) {
@@ -98,12 +98,12 @@ impl WriteResponse {
 }
 
 /// Returns whether this is a request of its own: a single value may be larger than a batch, and all keys of a batch are text.
-fn needs_own_request(batch: &[Write]) -> bool {
+fn needs_own_request(batch: &[KeyWrite]) -> bool {
     matches!(batch, [only] if only.value_and_flags.is_some() || !only.has_utf8_key())
 }
 
 /// Returns the request for these writes. With `is_atomic`, it is all or none. Nothing is deleted that `kv undo` could not put back.
-pub(crate) fn batch_request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
+pub(crate) fn batch_request(mut batch: Vec<KeyWrite>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
     if needs_own_request(&batch) {
         let write = batch.remove(0);
         let path = Path::kv(&write.key).with_optional_param("cas", write.index);
@@ -115,7 +115,7 @@ pub(crate) fn batch_request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::R
     let has_deletion = batch.iter().any(|write| write.value_and_flags.is_none());
     // The server checks that the history has space for the deleted values, so they must not come after replaced ones.
     batch.sort_by_key(|write| write.value_and_flags.is_some());
-    let op = |Write { key, value_and_flags, index }| {
+    let op = |KeyWrite { key, value_and_flags, index }| {
         let key = String::from_utf8(key)?;
         Ok(match (value_and_flags, index) {
             (Some((value_and_flags, flags)), Some(index)) => BatchOp::Cas { key, value: value_and_flags, flags, index },
@@ -130,7 +130,7 @@ pub(crate) fn batch_request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::R
 }
 
 /// Sends one of these batches, and returns the number of writes that applied.
-pub(crate) async fn send(batch: Vec<Write>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
+pub(crate) async fn send(batch: Vec<KeyWrite>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
     let valid = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
     let response = context.client.send_allowing_status(&batch_request(batch, is_atomic)?, valid).await?;
     response.json::<WriteResponse>().await?.applied_count()

@@ -1,7 +1,7 @@
 //! Reads acknowledged keys back from one server.
 
-use super::{data::Mode, link::FailoverConnection};
-use crate::server::Server;
+use super::{data::ReadConsistency, failover_connection::FailoverConnection};
+use crate::server::ServerAddress;
 use anyhow::{Context as _, bail};
 use futures_util::future::try_join_all;
 use std::{
@@ -14,14 +14,14 @@ use std::{
 
 /// Returns the keys that this server does not have.
 pub(crate) async fn find_missing_keys(
-    server: &Server,
+    server: &ServerAddress,
     keys: &[String],
-    mode: Mode,
+    mode: ReadConsistency,
     clients: u32,
     timeout: Duration,
 ) -> anyhow::Result<Vec<usize>> {
     // The list has one server only, so that no other server answers in its place.
-    let servers: Arc<[Server]> = Arc::from([server.clone()]);
+    let servers: Arc<[ServerAddress]> = Arc::from([server.clone()]);
     let next = AtomicUsize::new(0);
     let readers = (0..clients)
         .map(|_| find_missing_positions(FailoverConnection::new(servers.clone(), 0, timeout), keys, mode, &next));
@@ -33,7 +33,7 @@ pub(crate) async fn find_missing_keys(
 async fn find_missing_positions(
     mut link: FailoverConnection,
     keys: &[String],
-    mode: Mode,
+    mode: ReadConsistency,
     next: &AtomicUsize,
 ) -> anyhow::Result<Vec<usize>> {
     let mut missing = Vec::new();

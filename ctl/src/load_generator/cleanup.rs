@@ -1,9 +1,9 @@
 //! Restores the cluster at the end of a run: removes the keys that the run wrote.
 
 use super::{
+    bulk_load::{self, BulkMethod},
+    closed_loop::{self, RunPlan},
     data::Dataset,
-    drive::{self, RunPlan},
-    load::{self, BulkMethod},
 };
 use crate::{client::ClientError, context::Context, path::Path};
 use indicatif::ProgressBar;
@@ -50,8 +50,8 @@ pub(crate) async fn remove_keys(plan: &RunPlan, data: &Dataset, context: &Contex
         if !has_benchmark_keys(data, context).await? {
             return Ok(());
         }
-        let links = drive::connect_clients(plan, CLEANUP_CLIENT_COUNT).await?;
-        load::run(links, data, BulkMethod::Delete, &ProgressBar::hidden()).await
+        let links = closed_loop::connect_clients(plan, CLEANUP_CLIENT_COUNT).await?;
+        bulk_load::run(links, data, BulkMethod::Delete, &ProgressBar::hidden()).await
     };
     if let Err(error) = removed.await {
         let prefix = &data.prefix;

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// Consistency of the reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Mode {
+pub(crate) enum ReadConsistency {
     /// The answering node's own state
     Stale,
     /// The leader's lease: the default of the API
@@ -14,7 +14,7 @@ pub(crate) enum Mode {
     Strong,
 }
 
-impl Mode {
+impl ReadConsistency {
     pub(crate) fn query_string(self) -> &'static str {
         match self {
             Self::Stale => "?stale",
@@ -26,7 +26,7 @@ impl Mode {
 
 /// The reason why an operation does not count as successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum OperationFailure {
     #[error("connect")]
     Connect,
     #[error("closed")]

@@ -3,8 +3,8 @@
 //! They register their own hosts in the catalog, with instances of one service, and remove them at the end.
 
 use super::{
-    data::{Dataset, Failure, Random},
-    link::FailoverConnection,
+    data::{Dataset, OperationFailure, Random},
+    failover_connection::FailoverConnection,
     wire::put_request,
 };
 use anyhow::bail;
@@ -46,7 +46,7 @@ impl BenchService {
             let body = format!(
                 "{{\"Node\":\"{name}-{n:05}\",\"Address\":\"192.0.2.1\",\"Service\":{{\"ID\":\"{name}\",\"Service\":\"{name}\",\
                  \"Tags\":[\"v1\",\"primary\"],\"Port\":8080}},\"Check\":{check}}}",
-                check = self.check_json("passing")
+                check = self.health_check_json("passing")
             );
             self.write_catalog(link, "register", &body).await?;
         }
@@ -67,7 +67,7 @@ impl BenchService {
     }
 
     /// Returns a request that changes the first instance: the output of its check is new each time.
-    pub(crate) fn output_change_request(&self, random: &mut Random) -> Vec<u8> {
+    pub(crate) fn set_check_output_request(&self, random: &mut Random) -> Vec<u8> {
         let name = &self.name;
         let check = format!(
             "{{\"CheckID\":\"{name}\",\"Name\":\"{name}\",\"ServiceID\":\"{name}\",\"Status\":\"passing\",\"Output\":\"{:x}\"}}",
@@ -79,22 +79,22 @@ impl BenchService {
 
     /// Returns a request that reports the status of the check of one instance.
     pub(crate) fn set_status_request(&self, n: u64, status: &str) -> Vec<u8> {
-        let (name, check) = (&self.name, self.check_json(status));
+        let (name, check) = (&self.name, self.health_check_json(status));
         let body = format!("{{\"Node\":\"{name}-{n:05}\",\"SkipNodeUpdate\":true,\"Check\":{check}}}");
         put_request("/v1/catalog/register", body.as_bytes())
     }
 
-    fn check_json(&self, status: &str) -> String {
+    fn health_check_json(&self, status: &str) -> String {
         let name = &self.name;
         format!("{{\"CheckID\":\"{name}\",\"Name\":\"{name}\",\"ServiceID\":\"{name}\",\"Status\":\"{status}\"}}")
     }
 }
 
 /// Creates a session, renews it, and ends it.
-pub(crate) async fn run_session_lifecycle(link: &mut FailoverConnection) -> Result<(), Failure> {
+pub(crate) async fn run_session_lifecycle(link: &mut FailoverConnection) -> Result<(), OperationFailure> {
     let create = put_request("/v1/session/create", b"{\"NodeChecks\":[],\"LockDelay\":\"0s\",\"TTL\":\"30s\"}");
     let created = send_expecting_ok(link, &create).await?;
-    let Some(id) = parse_session_id(&created) else { return Err(Failure::WriteRefused) };
+    let Some(id) = parse_session_id(&created) else { return Err(OperationFailure::WriteRefused) };
     for what in ["renew", "destroy"] {
         send_expecting_ok(link, &put_request(&format!("/v1/session/{what}/{id}"), b"")).await?;
     }
@@ -102,11 +102,14 @@ pub(crate) async fn run_session_lifecycle(link: &mut FailoverConnection) -> Resu
 }
 
 /// Sends a request, and returns the beginning of a successful response.
-pub(crate) async fn send_expecting_ok(link: &mut FailoverConnection, request: &[u8]) -> Result<Vec<u8>, Failure> {
+pub(crate) async fn send_expecting_ok(
+    link: &mut FailoverConnection,
+    request: &[u8],
+) -> Result<Vec<u8>, OperationFailure> {
     let reply = link.exchange(request).await?;
     // Only small responses are parsed, and they fit into 256 bytes. The content of larger ones is not needed.
     let kept = reply.body.get(..reply.body.len().min(256)).unwrap_or_default().to_vec();
-    if reply.status == 200 { Ok(kept) } else { Err(Failure::Status(reply.status)) }
+    if reply.status == 200 { Ok(kept) } else { Err(OperationFailure::Status(reply.status)) }
 }
 
 /// Returns the id in `{"ID":"…"}`.

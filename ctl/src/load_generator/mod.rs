@@ -1,32 +1,32 @@
 //! A closed-loop load generator for every server of this API.
 
 pub(crate) mod acked;
+pub(crate) mod bulk_load;
 pub(crate) mod check;
 mod cleanup;
+mod closed_loop;
 pub(crate) mod data;
 mod discovery;
-mod drive;
-mod link;
-pub(crate) mod load;
+mod failover_connection;
 pub(crate) mod report;
 mod watchers;
 mod wire;
-pub(crate) mod work;
+pub(crate) mod worker;
 
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
     interrupt,
     path::Path,
-    server::Server,
+    server::ServerAddress,
 };
 use acked::AckLog;
 use anyhow::{Context as _, bail};
-use data::{Dataset, Mode};
+use bulk_load::BulkMethod;
+use closed_loop::{RunPlan, StopCondition};
+use data::{Dataset, ReadConsistency};
 use discovery::BenchService;
-use drive::{RunPlan, StopCondition};
 use konsul_api::cluster::Leader;
-use load::BulkMethod;
 use report::{Report, RunParameters, WatcherLatencies};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
@@ -37,7 +37,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use watchers::WatchTarget;
-use work::{Op, Worker};
+use worker::{Op, Worker};
 
 /// Number of clients that write missing keys before a read benchmark.
 const PRELOAD_CLIENT_COUNT: usize = 16;
@@ -102,7 +102,7 @@ pub(crate) async fn run_closed_loop(
     name: &'static str,
     op: Op,
     load: &KvLoadOptions,
-    mode: Option<Mode>,
+    mode: Option<ReadConsistency>,
     context: &Context,
 ) -> anyhow::Result<Report> {
     let data = build_dataset(&load.common, load.key_count)?;
@@ -112,13 +112,13 @@ pub(crate) async fn run_closed_loop(
             preload_keys(&plan, &data, context).await?;
         }
         let works = (1..=u64::from(load.clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
-        drive::run(&plan, works, None).await
+        closed_loop::run(&plan, works, None).await
     };
     let measured = with_cleanup(measured, &load.common, &data, &plan, context).await?;
     Ok(measured.report(name, mode, &load.run_parameters(load.key_count, measured.elapsed)))
 }
 
-pub(crate) async fn run_discovery(
+pub(crate) async fn run_discovery_load(
     name: &'static str,
     op: Op,
     pace: DiscoveryLoadOptions,
@@ -145,21 +145,21 @@ pub(crate) async fn run_discovery(
     let plan = closed_loop_plan(&load, context).await?;
     let data = build_dataset(&load.common, instances)?;
     let fleet = BenchService::for_dataset(&data);
-    let measured = with_instances(&plan, &fleet, async {
+    let measured = with_registered_instances(&plan, &fleet, async {
         let works = (1..=u64::from(clients)).map(|seed| Worker::new(op, data.clone(), seed)).collect();
-        drive::run(&plan, works, None).await
+        closed_loop::run(&plan, works, None).await
     });
     let measured = measured.await?;
     Ok(measured.report(name, None, &load.run_parameters(instances, measured.elapsed)))
 }
 
 /// Registers instances of a service, measures with them, and removes them, also after Ctrl-C.
-async fn with_instances<T>(
+async fn with_registered_instances<T>(
     plan: &RunPlan,
     fleet: &BenchService,
     measured: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let mut links = drive::connect_clients(plan, 1).await?;
+    let mut links = closed_loop::connect_clients(plan, 1).await?;
     let link = links.first_mut().context("a connection")?;
     if fleet.instance_count > 0 && fleet.exists(link).await? {
         bail!("the service {} exists already, maybe from an interrupted run; deregister it first", fleet.name);
@@ -169,7 +169,7 @@ async fn with_instances<T>(
         measured.await
     };
     let result = interrupt::fail_on_ctrl_c(Box::pin(work)).await;
-    let mut links = drive::connect_clients(plan, 1).await?;
+    let mut links = closed_loop::connect_clients(plan, 1).await?;
     fleet.remove(links.first_mut().context("a connection")?).await?;
     result
 }
@@ -200,8 +200,8 @@ pub(crate) async fn put_unique_keys(load: &KvLoadOptions, acked: AckLog, context
     data.prefix.push_str(&format!("{run:x}/"));
     let next = Arc::new(AtomicU64::new(0));
     let works = (1..=u64::from(load.clients))
-        .map(|seed| Worker::new(Op::PutOnce, data.clone(), seed).with_key_counter(next.clone()));
-    let measured = drive::run(&plan, works.collect(), Some(acked)).await?;
+        .map(|seed| Worker::new(Op::PutEachKeyOnce, data.clone(), seed).with_key_counter(next.clone()));
+    let measured = closed_loop::run(&plan, works.collect(), Some(acked)).await?;
     Ok(measured.report("put", None, &load.run_parameters(next.load(Ordering::Relaxed), measured.elapsed)))
 }
 
@@ -227,7 +227,12 @@ pub(crate) async fn run_watch(watch: &WatchOptions, context: &Context) -> anyhow
     let measured = if watch.watches_service {
         let fleet = BenchService::for_dataset(&data);
         let subject = WatchTarget::Service(fleet.clone());
-        with_instances(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time)).await?
+        with_registered_instances(
+            &plan,
+            &fleet,
+            watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time),
+        )
+        .await?
     } else {
         let subject = WatchTarget::Key(data.clone());
         let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time);
@@ -250,10 +255,10 @@ pub(crate) async fn run_bulk_load(bulk: &BulkOptions, context: &Context) -> anyh
     let clients = usize::try_from(bulk.clients).context("--clients")?;
     raise_file_limit(clients)?;
     let plan = base_plan(&bulk.common, context).await?;
-    let links = drive::connect_clients(&plan, clients).await?;
+    let links = closed_loop::connect_clients(&plan, clients).await?;
     let bar = context.output.progress_bar(Some(bulk.key_count * u64::from(bulk.common.value_size)));
     let begin = Instant::now();
-    load::run(links, &data, bulk.method, &bar).await?;
+    bulk_load::run(links, &data, bulk.method, &bar).await?;
     bar.finish_and_clear();
     Ok(begin.elapsed())
 }
@@ -265,9 +270,9 @@ async fn preload_keys(plan: &RunPlan, data: &Dataset, context: &Context) -> anyh
         return Ok(());
     }
     context.output.note(&format!("writing {} keys first", data.key_count));
-    let links = drive::connect_clients(plan, PRELOAD_CLIENT_COUNT).await?;
+    let links = closed_loop::connect_clients(plan, PRELOAD_CLIENT_COUNT).await?;
     let bar = context.output.progress_bar(None);
-    load::run(links, data, BulkMethod::Txn, &bar).await?;
+    bulk_load::run(links, data, BulkMethod::Txn, &bar).await?;
     bar.finish_and_clear();
     Ok(())
 }
@@ -297,7 +302,7 @@ async fn base_plan(common: &CommonOptions, context: &Context) -> anyhow::Result<
 }
 
 /// Returns the address of the leader, if the server reports one.
-async fn find_leader(context: &Context) -> anyhow::Result<Option<Server>> {
+async fn find_leader(context: &Context) -> anyhow::Result<Option<ServerAddress>> {
     let leader: Option<Leader> = match context.client.get("/v1/cluster/leader").await {
         Ok(leader) => leader,
         // The server is not Konsul, and does not know this path.

@@ -1,7 +1,7 @@
 //! The report of a benchmark: counts, latencies and errors.
 
-use super::data::{Failure, Mode};
-use crate::output::{self, ApiName, Cell};
+use super::data::{OperationFailure, ReadConsistency};
+use crate::output::{self, ApiNameCell, Cell};
 use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -13,7 +13,7 @@ const LATENCY_US_MAX: u64 = 600_000_000;
 /// Counts operations.
 pub(crate) struct LatencyRecorder {
     latencies_us: Histogram<u64>,
-    error_counts: BTreeMap<Failure, u64>,
+    error_counts: BTreeMap<OperationFailure, u64>,
 }
 
 impl LatencyRecorder {
@@ -22,7 +22,7 @@ impl LatencyRecorder {
         Ok(Self { latencies_us, error_counts: BTreeMap::new() })
     }
 
-    pub(crate) fn record(&mut self, took: Duration, outcome: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, took: Duration, outcome: Result<(), OperationFailure>) {
         match outcome {
             Ok(()) => self.latencies_us.saturating_record(u64::try_from(took.as_micros()).unwrap_or(LATENCY_US_MAX)),
             Err(failure) => *self.error_counts.entry(failure).or_default() += 1,
@@ -34,7 +34,7 @@ impl LatencyRecorder {
         if self.latencies_us.is_empty() { 0 } else { self.latencies_us.value_at_quantile(quantile) }
     }
 
-    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<ReadConsistency>, run: &RunParameters) -> Report {
         let ops = self.latencies_us.len();
         Report {
             op,
@@ -77,7 +77,7 @@ pub(crate) struct RunParameters {
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     op: &'static str,
-    mode: Option<Mode>,
+    mode: Option<ReadConsistency>,
     clients: u32,
     value_size: u32,
     keys: u64,
@@ -116,7 +116,7 @@ pub(crate) struct WatcherLatencies {
 impl Report {
     pub(crate) fn describe(&self) -> String {
         let errors: Vec<String> = self.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect();
-        let mode = self.mode.map_or_else(String::new, |mode| format!(", {} reads", ApiName(mode)));
+        let mode = self.mode.map_or_else(String::new, |mode| format!(", {} reads", ApiNameCell(mode)));
         let mut pairs = vec![
             (
                 "Run",

@@ -1,10 +1,10 @@
 //! Measures the time between one write and the response to the last of many blocking queries on the same key or service.
 
 use super::{
-    data::{Dataset, Failure, Random},
+    closed_loop::{self, RunPlan},
+    data::{Dataset, OperationFailure, Random},
     discovery::BenchService,
-    drive::{self, RunPlan},
-    link::FailoverConnection,
+    failover_connection::FailoverConnection,
     report::LatencyRecorder,
     wire::put_request,
 };
@@ -32,7 +32,7 @@ pub(crate) async fn run(
     rounds: u32,
     settle: Duration,
 ) -> anyhow::Result<Measurement> {
-    let mut links = drive::connect_clients(plan, watchers + 1).await?;
+    let mut links = closed_loop::connect_clients(plan, watchers + 1).await?;
     let mut writer = links.pop().context("a link for the writer")?;
     let mut random = Random::new(1);
     let begin = Instant::now();
@@ -90,13 +90,16 @@ async fn write_and_await_watchers(
 }
 
 /// Waits until the watcher receives an index beyond `index`, and returns that time.
-async fn wait_for_change(mut link: FailoverConnection, index: u64) -> (FailoverConnection, Result<Instant, Failure>) {
+async fn wait_for_change(
+    mut link: FailoverConnection,
+    index: u64,
+) -> (FailoverConnection, Result<Instant, OperationFailure>) {
     let result = match link.receive(BLOCKING_WAIT + BLOCKING_WAIT / 16).await {
         Err(e) => Err(e),
-        Ok(reply) if reply.status != 200 => Err(Failure::Status(reply.status)),
+        Ok(reply) if reply.status != 200 => Err(OperationFailure::Status(reply.status)),
         Ok(reply) if reply.index.is_some_and(|now| now > index) => Ok(Instant::now()),
         // The server answered without a change, or after the end of the query's wait.
-        Ok(_) => Err(Failure::Timeout),
+        Ok(_) => Err(OperationFailure::Timeout),
     };
     (link, result)
 }
@@ -127,7 +130,7 @@ impl WatchTarget {
     fn change_request(&self, random: &mut Random) -> Vec<u8> {
         match self {
             Self::Key(data) => put_request(&self.path(), &data.random_value(random)),
-            Self::Service(fleet) => fleet.output_change_request(random),
+            Self::Service(fleet) => fleet.set_check_output_request(random),
         }
     }
 }

@@ -3,8 +3,8 @@
 //! A load generator shares its processors with the servers that it measures, so a request costs one write, one read and no allocation. This
 //! module knows neither the keys and values nor the measurement.
 
-use super::data::Failure;
-use crate::{bearer, connection::Stream, server::Server};
+use super::data::OperationFailure;
+use crate::{bearer, connection::Stream, server::ServerAddress};
 use std::{borrow::Cow, io, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -67,29 +67,29 @@ fn with_token(request: &[u8]) -> Cow<'_, [u8]> {
 }
 
 impl HttpConnection {
-    pub(crate) async fn connect(server: &Server, timeout: Duration) -> Result<Self, Failure> {
-        let connected = time::timeout(timeout, server.connect()).await.map_err(|_| Failure::Timeout)?;
-        let stream = connected.map_err(|_| Failure::Connect)?;
+    pub(crate) async fn connect(server: &ServerAddress, timeout: Duration) -> Result<Self, OperationFailure> {
+        let connected = time::timeout(timeout, server.connect()).await.map_err(|_| OperationFailure::Timeout)?;
+        let stream = connected.map_err(|_| OperationFailure::Connect)?;
         let read_buffer = vec![0; BUFFER_BYTES];
         Ok(Self { stream, read_buffer, filled_bytes: 0, chunked_body: Vec::new(), timeout, is_reusable: true })
     }
 
     /// Sends a request. Its reply must be received before the next request is sent.
-    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), OperationFailure> {
         self.filled_bytes = 0;
         self.is_reusable = false;
         let request = with_token(request);
         match time::timeout(self.timeout, self.stream.write_all(&request)).await {
-            Err(_) => Err(Failure::Timeout),
-            Ok(Err(_)) => Err(Failure::ConnectionClosed),
+            Err(_) => Err(OperationFailure::Timeout),
+            Ok(Err(_)) => Err(OperationFailure::ConnectionClosed),
             Ok(Ok(())) => Ok(()),
         }
     }
 
     /// Receives the reply to the last request. `extra` is added to the timeout.
-    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
+    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, OperationFailure> {
         let timeout = self.timeout + extra;
-        let head = time::timeout(timeout, self.read_reply()).await.map_err(|_| Failure::Timeout)??;
+        let head = time::timeout(timeout, self.read_reply()).await.map_err(|_| OperationFailure::Timeout)??;
         self.is_reusable = !head.closes_connection;
         let body = match head.body_length {
             BodyLength::Bytes(bytes) => &self.read_buffer[head.size_bytes..head.size_bytes + bytes],
@@ -98,7 +98,7 @@ impl HttpConnection {
         Ok(Reply { status: head.status, index: head.index, body })
     }
 
-    async fn read_reply(&mut self) -> Result<ResponseHead, Failure> {
+    async fn read_reply(&mut self) -> Result<ResponseHead, OperationFailure> {
         let head = loop {
             if let Some(head) = self.parse_head()? {
                 break head;
@@ -116,22 +116,22 @@ impl HttpConnection {
         Ok(head)
     }
 
-    async fn fill_buffer(&mut self) -> Result<(), Failure> {
+    async fn fill_buffer(&mut self) -> Result<(), OperationFailure> {
         if self.filled_bytes == self.read_buffer.len() {
             self.read_buffer.resize(self.read_buffer.len() * 2, 0);
         }
         match self.stream.read(&mut self.read_buffer[self.filled_bytes..]).await {
-            Ok(0) => Err(Failure::ConnectionClosed),
+            Ok(0) => Err(OperationFailure::ConnectionClosed),
             Ok(n) => {
                 self.filled_bytes += n;
                 Ok(())
             }
             Err(e) if e.kind() == io::ErrorKind::Interrupted => Ok(()),
-            Err(_) => Err(Failure::ConnectionClosed),
+            Err(_) => Err(OperationFailure::ConnectionClosed),
         }
     }
 
-    fn parse_head(&self) -> Result<Option<ResponseHead>, Failure> {
+    fn parse_head(&self) -> Result<Option<ResponseHead>, OperationFailure> {
         if self.filled_bytes == 0 {
             return Ok(None);
         }
@@ -140,9 +140,9 @@ impl HttpConnection {
         let size_bytes = match response.parse(&self.read_buffer[..self.filled_bytes]) {
             Ok(httparse::Status::Complete(size_bytes)) => size_bytes,
             Ok(httparse::Status::Partial) => return Ok(None),
-            Err(_) => return Err(Failure::InvalidHttp),
+            Err(_) => return Err(OperationFailure::InvalidHttp),
         };
-        let status = response.code.ok_or(Failure::InvalidHttp)?;
+        let status = response.code.ok_or(OperationFailure::InvalidHttp)?;
         let mut head = ResponseHead {
             status,
             index: None,
@@ -153,7 +153,7 @@ impl HttpConnection {
         let mut has_length = status == 204 || status == 304;
         for header in response.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
-                head.body_length = BodyLength::Bytes(parse_number(header.value).ok_or(Failure::InvalidHttp)?);
+                head.body_length = BodyLength::Bytes(parse_number(header.value).ok_or(OperationFailure::InvalidHttp)?);
                 has_length = true;
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
                 head.body_length = BodyLength::Chunked;
@@ -164,22 +164,22 @@ impl HttpConnection {
                 head.closes_connection = header.value.eq_ignore_ascii_case(b"close");
             }
         }
-        if has_length { Ok(Some(head)) } else { Err(Failure::InvalidHttp) }
+        if has_length { Ok(Some(head)) } else { Err(OperationFailure::InvalidHttp) }
     }
 
-    async fn join_chunks(&mut self, from: usize) -> Result<(), Failure> {
+    async fn join_chunks(&mut self, from: usize) -> Result<(), OperationFailure> {
         self.chunked_body.clear();
         let mut at = from;
         loop {
             let (line, size) = match httparse::parse_chunk_size(&self.read_buffer[at..self.filled_bytes]) {
                 Ok(httparse::Status::Complete((line, size))) => {
-                    (line, usize::try_from(size).map_err(|_| Failure::InvalidHttp)?)
+                    (line, usize::try_from(size).map_err(|_| OperationFailure::InvalidHttp)?)
                 }
                 Ok(httparse::Status::Partial) => {
                     self.fill_buffer().await?;
                     continue;
                 }
-                Err(_) => return Err(Failure::InvalidHttp),
+                Err(_) => return Err(OperationFailure::InvalidHttp),
             };
             let (start, end) = (at + line, at + line + size);
             // The chunk and its line end. This API sends no trailers, so the last line end is the end of the reply.
@@ -201,8 +201,8 @@ fn parse_number<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Failure, HttpConnection};
-    use crate::server::Server;
+    use super::{HttpConnection, OperationFailure};
+    use crate::server::ServerAddress;
     use std::time::Duration;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -210,7 +210,10 @@ mod tests {
     };
 
     /// Parses a reply whose bytes arrive in pieces of `step`.
-    async fn parse_in_chunks(bytes: &'static [u8], step: usize) -> Result<(u16, Option<u64>, Vec<u8>), Failure> {
+    async fn parse_in_chunks(
+        bytes: &'static [u8],
+        step: usize,
+    ) -> Result<(u16, Option<u64>, Vec<u8>), OperationFailure> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let port = listener.local_addr().expect("address").port();
         #[expect(clippy::disallowed_methods, reason = "joined at the end of the function")]
@@ -224,7 +227,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         });
-        let server = Server::Tcp { host: "127.0.0.1".to_owned(), port, tls: false };
+        let server = ServerAddress::Tcp { host: "127.0.0.1".to_owned(), port, tls: false };
         let mut wire = HttpConnection::connect(&server, Duration::from_secs(10)).await.expect("connect");
         wire.send(b"ask").await.expect("send");
         let reply = wire.receive(Duration::ZERO).await.map(|r| (r.status, r.index, r.body.to_vec()));
@@ -245,8 +248,8 @@ mod tests {
     #[tokio::test]
     async fn truncated_or_malformed_replies_are_failures() {
         let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntr";
-        assert_eq!(parse_in_chunks(cut, 100).await, Err(Failure::ConnectionClosed));
-        assert_eq!(parse_in_chunks(b"SSH-2.0-x\r\n\r\n", 100).await, Err(Failure::InvalidHttp));
-        assert_eq!(parse_in_chunks(b"HTTP/1.1 200 OK\r\n\r\n", 100).await, Err(Failure::InvalidHttp));
+        assert_eq!(parse_in_chunks(cut, 100).await, Err(OperationFailure::ConnectionClosed));
+        assert_eq!(parse_in_chunks(b"SSH-2.0-x\r\n\r\n", 100).await, Err(OperationFailure::InvalidHttp));
+        assert_eq!(parse_in_chunks(b"HTTP/1.1 200 OK\r\n\r\n", 100).await, Err(OperationFailure::InvalidHttp));
     }
 }

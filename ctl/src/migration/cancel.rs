@@ -1,7 +1,7 @@
 //! Checks that this host may give up the move, and takes it out of the cluster.
 
 use super::{
-    host::{self, Installation, removal, system},
+    host::{self, ConsulInstallation, removal, system},
     record::{self, Step},
 };
 use crate::{client::Client, exit::precondition_error, server::ADMIN_SOCKET};
@@ -9,7 +9,7 @@ use anyhow::ensure;
 
 pub(crate) async fn check_preconditions(konsul: &Client) -> anyhow::Result<()> {
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let has_ports = Installation::path().exists() && !host::is_konsul_on_side_ports();
+    let has_ports = ConsulInstallation::path().exists() && !host::is_konsul_on_side_ports();
     if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
         return Err(precondition_error(
             "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",

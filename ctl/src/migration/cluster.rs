@@ -2,25 +2,29 @@
 
 use super::{
     consul::raft::RaftStatus,
-    copy::{CopierToConsul, CopierToKonsul, CopyScope, dns_tokens},
-    host::{Installation, removal},
-    record::{self, HostReport, MigrationState, ReportsByHost, StepProgress, StoredState},
-    seam::{ClusterCopy, ClusterEffects, PortTarget},
+    copy::{CopierToConsul, CopierToKonsul, CopyContext, dns_tokens},
+    effect_traits::{ClusterCopier, ClusterEffects, PortTarget},
+    host::{ConsulInstallation, removal},
+    record::{self, HostReport, MigrationState, ReportsByHost, StepProgress, StoredMigrationState},
 };
-use crate::{context::Context, import::acl::Mirror};
+use crate::{context::Context, import::acl::AclMirror};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
 const ACL_COPY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct LiveCluster<'c> {
-    pub(crate) installation: &'c Installation,
+    pub(crate) installation: &'c ConsulInstallation,
     pub(crate) konsul: &'c Context,
 }
 
 impl LiveCluster<'_> {
-    async fn scope(&self, state: MigrationState, participants: BTreeSet<String>) -> anyhow::Result<CopyScope<'_>> {
-        Ok(CopyScope {
+    async fn copy_scope(
+        &self,
+        state: MigrationState,
+        participants: BTreeSet<String>,
+    ) -> anyhow::Result<CopyContext<'_>> {
+        Ok(CopyContext {
             management_token: state.read_management_token(&self.konsul.client).await?,
             state,
             participants,
@@ -39,11 +43,11 @@ impl ClusterEffects for LiveCluster<'_> {
         self.konsul.output.warn(text);
     }
 
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState> {
-        StoredState::read_blocking(seen, wait, &self.konsul.client).await
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredMigrationState> {
+        StoredMigrationState::read_blocking(seen, wait, &self.konsul.client).await
     }
 
-    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool> {
+    async fn write_record(&self, record: &StoredMigrationState) -> anyhow::Result<bool> {
         record.write(&self.konsul.client).await
     }
 
@@ -74,7 +78,7 @@ impl ClusterEffects for LiveCluster<'_> {
 
     /// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them through an agent's key.
     async fn mirror_acl_continuously(&self, state: &MigrationState) -> anyhow::Result<()> {
-        let mut mirror = Mirror::default();
+        let mut mirror = AclMirror::default();
         loop {
             let consul = self
                 .installation
@@ -91,11 +95,19 @@ impl ClusterEffects for LiveCluster<'_> {
         removal::delete_tokens_of_removed_hosts(&self.konsul.client).await
     }
 
-    async fn copy_to_konsul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        CopierToKonsul::new(self.scope(state, hosts).await?).await
+    async fn copier_to_konsul(
+        &self,
+        state: MigrationState,
+        hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopier> {
+        CopierToKonsul::new(self.copy_scope(state, hosts).await?).await
     }
 
-    async fn copy_to_consul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
-        CopierToConsul::new(self.scope(state, hosts).await?)
+    async fn copier_to_consul(
+        &self,
+        state: MigrationState,
+        hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopier> {
+        CopierToConsul::new(self.copy_scope(state, hosts).await?)
     }
 }

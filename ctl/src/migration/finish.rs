@@ -1,7 +1,8 @@
 //! Requests the end of the move, and collects the responses of the hosts.
 
 use super::record::{
-    self, Dependencies, FinishPhase, HostReport, MigrationState, PROTOCOL_VERSION, StepProgress, StoredState,
+    self, ConsulDependents, FinishPhase, HostReport, MigrationState, PROTOCOL_VERSION, StepProgress,
+    StoredMigrationState,
 };
 use crate::{client::Client, context::Context, exit::precondition_error};
 use konsul_api::catalog::NodeOverview;
@@ -14,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The responses of the hosts to the current request in the state.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct HostResponses {
-    pub(crate) hosts: BTreeMap<String, Dependencies>,
+pub(crate) struct FinishResponses {
+    pub(crate) hosts: BTreeMap<String, ConsulDependents>,
     /// The other hosts, each with the reason.
     pub(crate) missing: BTreeMap<String, String>,
     /// Those of them that run.
@@ -23,7 +24,7 @@ pub(crate) struct HostResponses {
     pub(crate) awaited: BTreeMap<String, HostReport>,
 }
 
-impl HostResponses {
+impl FinishResponses {
     pub(crate) async fn read(state: &MigrationState, konsul: &Client) -> anyhow::Result<Self> {
         let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
         let mut all = Self::default();
@@ -78,13 +79,13 @@ pub(crate) async fn require_server(konsul: &Client) -> anyhow::Result<()> {
 
 /// Writes the request, unless another command has changed the state since this one has seen it.
 pub(crate) async fn request_finish_phase(
-    record: &mut StoredState,
+    record: &mut StoredMigrationState,
     ending: FinishPhase,
     konsul: &Client,
 ) -> anyhow::Result<()> {
-    let current = StoredState::read(konsul).await?;
+    let current = StoredMigrationState::read(konsul).await?;
     let is_unchanged = current.state == record.state;
-    *record = StoredState { state: MigrationState { ending: Some(ending), ..current.state }, ..current };
+    *record = StoredMigrationState { state: MigrationState { ending: Some(ending), ..current.state }, ..current };
     if is_unchanged && record.write(konsul).await? {
         return Ok(());
     }

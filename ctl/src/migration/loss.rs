@@ -189,7 +189,7 @@ impl Losses {
     }
 
     /// Returns the option that accepts these kinds, and no others.
-    pub(crate) fn accept_flag(&self) -> String {
+    pub(crate) fn accept_losses_argument(&self) -> String {
         format!("--accept-losses={}", self.kinds().map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
     }
 }
@@ -208,16 +208,16 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn equal_losses_of_hosts_share_a_line() {
+    fn equal_losses_of_several_hosts_are_reported_in_one_line() {
         let mut all = Losses::with_kind(LossKind::Keys, ["key a".to_owned()]);
         (1..=7)
             .for_each(|n| all.merge_host(&format!("n{n}"), &Losses::with_kind(LossKind::Mesh, ["connect".to_owned()])));
         assert_eq!(all.to_string(), "  mesh:\n    on n1, n2, n3, n4, n5 and 2 more, connect\n  keys:\n    key a");
-        assert_eq!(all.accept_flag(), "--accept-losses=mesh,keys");
+        assert_eq!(all.accept_losses_argument(), "--accept-losses=mesh,keys");
     }
 
     #[test]
-    fn many_losses_of_one_kind_hide_no_other_kind() {
+    fn truncating_many_losses_of_one_kind_keeps_the_losses_of_other_kinds() {
         let mut all = Losses::with_kind(LossKind::Mesh, (0..1000).map(|n| format!("{n}{}", "ä".repeat(1000))));
         all.add(LossKind::Acl, ["token".to_owned()]);
         assert_eq!(all.truncated_for_storage().lines()[100..], ["… and 900 more", "token"]);

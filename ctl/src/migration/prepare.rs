@@ -3,12 +3,12 @@
 use super::{
     consul::raft::{self, RaftStatus},
     copy,
+    effect_traits::{PortTarget, SetupEffects, SetupStep},
     host::{
-        self, Installation, KONSUL_CONFIG_PATH, PEER_PORT, Setup, removal,
+        self, ConsulInstallation, HostSetupPlan, KONSUL_CONFIG_PATH, PEER_PORT, removal,
         system::{self, ReadableBy, systemctl, write_file_durably},
     },
-    record::{self, StoredState},
-    seam::{PortTarget, SetupEffects, SetupStep},
+    record::{self, StoredMigrationState},
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -16,8 +16,8 @@ use crate::{
     exit::{precondition_error, usage_error},
     file,
     import::{
-        acl::{DnsTokenByHost, Mirror},
-        transfer::may_hide_entries,
+        acl::{AclMirror, DnsTokenByHost},
+        transfer::may_filter_lists_silently,
     },
     json::str_field,
 };
@@ -44,14 +44,14 @@ pub(crate) const TOKEN_SEPARATOR: char = '+';
 
 pub(crate) async fn wait_until_consul_replaced(konsul: &Client) -> anyhow::Result<()> {
     let end = Instant::now() + START_TIMEOUT;
-    while !host::has_consul_placeholder(&Installation::load()?) {
+    while !host::has_consul_placeholder(&ConsulInstallation::load()?) {
         anyhow::ensure!(
             Instant::now() < end,
             "Konsul has not replaced Consul yet; see `journalctl --unit konsul-migrate`"
         );
         sleep(POLL_INTERVAL).await;
     }
-    StoredState::read_with_retry(START_TIMEOUT, konsul).await.map(drop)
+    StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await.map(drop)
 }
 
 /// Fails unless the token belongs to the cluster that this host has already joined.
@@ -87,7 +87,7 @@ async fn form_or_join_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::
 }
 
 /// Returns the part of the token that is for this kind of host.
-pub(crate) fn join_token_for_host(given: &str, host: &Installation) -> anyhow::Result<String> {
+pub(crate) fn join_token_for_host(given: &str, host: &ConsulInstallation) -> anyhow::Result<String> {
     let wrong = || usage_error("this is not the token that `konsulctl migrate prepare` printed on the first server");
     let (for_servers, for_agents) = given.trim().split_once(TOKEN_SEPARATOR).ok_or_else(wrong)?;
     Ok(Token::parse(if host.is_server { for_servers } else { for_agents }).map_err(|_| wrong())?.render())
@@ -95,7 +95,7 @@ pub(crate) fn join_token_for_host(given: &str, host: &Installation) -> anyhow::R
 
 /// Returns whether an earlier run has brought this host into the cluster. Fails if it belongs to a cluster of other origin.
 pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
-    let is_ours = Installation::path().exists();
+    let is_ours = ConsulInstallation::path().exists();
     if is_ours {
         systemctl(&["start", "--no-block", "konsul.service"]).await?;
     }
@@ -120,7 +120,11 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
 }
 
 /// Checks that this host may form the cluster, or renew its management token.
-pub(crate) async fn check_first_server(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
+pub(crate) async fn check_may_begin_migration(
+    host: &ConsulInstallation,
+    consul: &Client,
+    forms: bool,
+) -> anyhow::Result<()> {
     if !host.is_server {
         return Err(precondition_error(
             "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
@@ -135,7 +139,7 @@ pub(crate) async fn check_first_server(host: &Installation, consul: &Client, for
             )));
         }
     }
-    if may_hide_entries(consul).await? {
+    if may_filter_lists_silently(consul).await? {
         return Err(precondition_error(
             "the move needs a management token of Consul; name a file that has it with --token-file",
         ));
@@ -144,8 +148,8 @@ pub(crate) async fn check_first_server(host: &Installation, consul: &Client, for
 }
 
 /// The effects of `prepare` on the real host.
-pub(crate) struct LiveSetup<'s> {
-    pub(crate) setup: &'s Setup,
+pub(crate) struct LiveSetupEffects<'s> {
+    pub(crate) setup: &'s HostSetupPlan,
     pub(crate) context: &'s Context,
     /// The join token; `None`: this host forms the cluster.
     pub(crate) join_token: Option<String>,
@@ -154,9 +158,9 @@ pub(crate) struct LiveSetup<'s> {
     pub(crate) consul: Option<Client>,
 }
 
-impl SetupEffects for LiveSetup<'_> {
-    fn is_installed(&self) -> bool {
-        Installation::load().is_ok_and(|before| before == self.setup.installation)
+impl SetupEffects for LiveSetupEffects<'_> {
+    fn is_installation_recorded(&self) -> bool {
+        ConsulInstallation::load().is_ok_and(|before| before == self.setup.installation)
             && self.setup.files.iter().all(|file| file.path.exists())
     }
 
@@ -186,7 +190,7 @@ impl SetupEffects for LiveSetup<'_> {
             SetupStep::RecordInstallation => {
                 let started = konsul.json_with_retry::<Value>(&ApiRequest::get("/health/live"), START_TIMEOUT).await;
                 started.context("Konsul does not start; see `journalctl --unit konsul`")?;
-                write_file_durably(&Installation::path(), serde_json::to_vec_pretty(host)?, ReadableBy::Root)
+                write_file_durably(&ConsulInstallation::path(), serde_json::to_vec_pretty(host)?, ReadableBy::Root)
             }
             SetupStep::FormOrJoinCluster if self.is_member => Ok(()),
             SetupStep::FormOrJoinCluster => {
@@ -199,27 +203,27 @@ impl SetupEffects for LiveSetup<'_> {
                 form_or_join_cluster(&request.extend_timeout(START_TIMEOUT), konsul).await
             }
             SetupStep::BeginMigration => {
-                StoredState::read_with_retry(START_TIMEOUT, konsul).await?;
+                StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?;
                 if let Some(consul) = &self.consul {
                     Box::pin(begin_migration(host, consul, self.context)).await?;
                 }
-                StoredState::read(konsul).await.map(drop)
+                StoredMigrationState::read(konsul).await.map(drop)
             }
         }
     }
 }
 
 /// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
-async fn begin_migration(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
+async fn begin_migration(host: &ConsulInstallation, consul: &Client, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
-    let mut record = StoredState::read_blocking(0, Duration::ZERO, konsul).await?;
+    let mut record = StoredMigrationState::read_blocking(0, Duration::ZERO, konsul).await?;
     record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
         Ok(token) => Some(str_field(&token, "AccessorID").to_owned()),
         Err(error) if error.status() == Some(401) => None,
         Err(error) => return Err(error.into()),
     };
     if record.state.accessor.is_some() {
-        Mirror::default().copy_to_konsul(consul, context, &DnsTokenByHost::new()).await?;
+        AclMirror::default().copy_to_konsul(consul, context, &DnsTokenByHost::new()).await?;
     }
     record.state.coordinator.clone_from(&host.name);
     if record.index == 0 {
@@ -230,7 +234,7 @@ async fn begin_migration(host: &Installation, consul: &Client, context: &Context
 }
 
 /// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
-pub(crate) async fn create_join_tokens(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
+pub(crate) async fn create_join_tokens(host: &ConsulInstallation, konsul: &Client) -> anyhow::Result<Option<String>> {
     let end = Instant::now() + START_TIMEOUT;
     while !record::reports_of_current_hosts(konsul).await?.contains_key(&host.name) {
         anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
@@ -238,7 +242,7 @@ pub(crate) async fn create_join_tokens(host: &Installation, konsul: &Client) -> 
     }
     let consul = host.consul_client(
         PortTarget::PortOwner,
-        StoredState::read(konsul).await?.state.read_management_token(konsul).await?,
+        StoredMigrationState::read(konsul).await?.state.read_management_token(konsul).await?,
     );
     let joined = record::joined_hosts(konsul).await?;
     if crate::import::discovery::mirror::read_member_names(&consul).await?.is_subset(&joined) {

@@ -131,13 +131,13 @@ pub(crate) enum FinishPhase {
 /// Descriptions of what depends on Consul on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Dependencies {
+pub(crate) struct ConsulDependents {
     pub(crate) taken_over: BTreeSet<String>,
     /// What only the operator can change.
     pub(crate) remaining: BTreeSet<String>,
 }
 
-impl Dependencies {
+impl ConsulDependents {
     /// Returns what a record can hold.
     pub(super) fn truncated_for_storage(self) -> Self {
         const DEPENDENCY_LINES_MAX: usize = 50;
@@ -190,7 +190,7 @@ pub(crate) struct HostReport {
     /// The longest time for which a client of this host was not served in the last attempt.
     pub(crate) pause_ms: Option<u64>,
     /// The last request of `finish` that it has fulfilled, with the result.
-    pub(super) ending: Option<(FinishPhase, Dependencies)>,
+    pub(super) ending: Option<(FinishPhase, ConsulDependents)>,
 }
 
 pub(crate) type ReportsByHost = BTreeMap<String, HostReport>;
@@ -209,7 +209,7 @@ impl HostReport {
 }
 
 /// Returns a text that shows that this host has the secret, and does not reveal it.
-pub(super) fn proof_of_token(host: &str, secret: &str) -> String {
+pub(super) fn proof_of_dns_token(host: &str, secret: &str) -> String {
     short_hash(&format!("DNS token of {host}: {secret}"), 64)
 }
 
@@ -233,21 +233,21 @@ pub(crate) async fn reports_of_current_hosts(konsul: &Client) -> anyhow::Result<
 
 /// Returns the state, unless Konsul is stopped, in no cluster, or without a leader.
 pub(crate) async fn state_if_reachable(konsul: &Client) -> Option<MigrationState> {
-    Some(tokio::time::timeout(REACHABILITY_TIMEOUT, StoredState::read(konsul)).await.ok()?.ok()?.state)
+    Some(tokio::time::timeout(REACHABILITY_TIMEOUT, StoredMigrationState::read(konsul)).await.ok()?.ok()?.state)
 }
 
 /// The state as it was read.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StoredState {
+pub(crate) struct StoredMigrationState {
     pub(crate) state: MigrationState,
     /// 0: there is no state yet.
     pub(crate) index: u64,
 }
 
-impl StoredState {
+impl StoredMigrationState {
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
     pub(crate) async fn read_blocking(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
-        let response = konsul.send_ok(&ApiRequest::get(STATE_PATH).blocking(seen, wait)).await?;
+        let response = konsul.send_expecting_success(&ApiRequest::get(STATE_PATH).blocking(seen, wait)).await?;
         let index = response.index().context("the state of the move has no index")?;
         Ok(response.json::<Option<MigrationState>>().await?.map(|state| Self { state, index }).unwrap_or_default())
     }

@@ -1,9 +1,9 @@
 //! Checks and requests an attempt of `switch` or `back`, and waits for the hosts.
 
 use super::{
-    host::Installation,
+    host::ConsulInstallation,
     loss::LossKind,
-    record::{self, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredState},
+    record::{self, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredMigrationState},
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The hosts that an attempt leaves out, and the losses that it accepts. An empty list of kinds accepts all.
 #[derive(Debug)]
-pub(crate) struct Options {
+pub(crate) struct AttemptOptions {
     pub(crate) excluded_hosts: Vec<String>,
     pub(crate) accept_losses: Option<Vec<LossKind>>,
 }
@@ -37,7 +37,7 @@ pub(crate) struct AttemptOutcome {
 }
 
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
-pub(crate) async fn check_switch_back(options: &Options, konsul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client) -> anyhow::Result<()> {
     let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
     let (joined, prepared) = (record::joined_hosts(konsul).await?, record::reports_of_current_hosts(konsul).await?);
     let remove = "remove it first with `sudo konsulctl cluster remove`";
@@ -62,13 +62,13 @@ pub(crate) async fn check_switch_back(options: &Options, konsul: &Client) -> any
 }
 
 /// Reads the state. Konsul may be restarting on this host.
-pub(crate) async fn read_state(konsul: &Client) -> anyhow::Result<StoredState> {
-    StoredState::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
-    StoredState::read(konsul).await
+pub(crate) async fn read_state(konsul: &Client) -> anyhow::Result<StoredMigrationState> {
+    StoredMigrationState::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
+    StoredMigrationState::read(konsul).await
 }
 
 /// Waits for Consul, which may be starting again after a failed attempt.
-pub(crate) async fn wait_for_leader(host: &Installation, consul: &Client) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_leader(host: &ConsulInstallation, consul: &Client) -> anyhow::Result<()> {
     let led = consul
         .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), PROGRESS_TIMEOUT / 3)
         .await;
@@ -81,7 +81,7 @@ pub(crate) async fn wait_for_leader(host: &Installation, consul: &Client) -> any
 pub(crate) async fn check_hosts(
     hosts: &BTreeSet<String>,
     servers: &BTreeSet<String>,
-    options: &Options,
+    options: &AttemptOptions,
     konsul: &Client,
 ) -> anyhow::Result<()> {
     let prepared = record::reports_of_current_hosts(konsul).await?;
@@ -114,10 +114,10 @@ pub(crate) async fn check_hosts(
 }
 
 pub(crate) async fn request_attempt(
-    record: &mut StoredState,
+    record: &mut StoredMigrationState,
     step: Step,
     coordinator: &str,
-    options: &Options,
+    options: &AttemptOptions,
     konsul: &Client,
 ) -> anyhow::Result<()> {
     record.state = MigrationState {

@@ -46,7 +46,7 @@ pub(super) enum Outcome {
 
 /// The reason why an attempt failed, if the next one is not made after the usual pause.
 #[derive(Debug, thiserror::Error)]
-enum Rejection {
+enum DeliveryFailure {
     /// The receiver will never accept this message. It may accept others.
     #[error("{0}")]
     Permanent(String),
@@ -82,9 +82,9 @@ impl RetryState {
     /// message.
     pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
         let (requested, is_silent) = match error.downcast_ref() {
-            Some(Rejection::Permanent(_)) => return true,
-            Some(Rejection::Busy { requested_delay, .. }) => (*requested_delay, false),
-            Some(Rejection::NoResponse) => (Duration::ZERO, true),
+            Some(DeliveryFailure::Permanent(_)) => return true,
+            Some(DeliveryFailure::Busy { requested_delay, .. }) => (*requested_delay, false),
+            Some(DeliveryFailure::NoResponse) => (Duration::ZERO, true),
             None => (Duration::ZERO, false),
         };
         let usual = self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));
@@ -105,7 +105,7 @@ impl Settings {
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
         let end = Instant::now() + SEND_TIMEOUT;
         let sent = self.send_once(message, end).await;
-        let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(Rejection::Permanent(_)));
+        let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(DeliveryFailure::Permanent(_)));
         match (sent, message.first_line_only()) {
             (Err(error), Some(shorter)) if is_refused(&error) => {
                 let response = self.send_once(&shorter, end).await?;
@@ -142,7 +142,7 @@ async fn post_to_webhook(uri: &Uri, (kind, body): (&'static str, String), end: I
         .body(Full::new(Bytes::from(body)))?;
     let sent = timeout_at(end.into(), sender.send_request(connection::to_origin_form(request)?))
         .await
-        .map_err(|_elapsed| Rejection::NoResponse)?;
+        .map_err(|_elapsed| DeliveryFailure::NoResponse)?;
     let (head, response) = sent?.into_parts();
     // The status says whether the message was accepted. The text only helps an operator.
     let response = timeout(BODY_TIMEOUT, Limited::new(response, RESPONSE_BYTES_MAX).collect()).await;
@@ -154,9 +154,9 @@ async fn post_to_webhook(uri: &Uri, (kind, body): (&'static str, String), end: I
     match (head.status.as_u16(), requested_delay) {
         (200..=299, _) => Ok(response),
         // These responses are about the message. Others, such as 404 after a change of the address, are about all messages.
-        (400 | 413 | 422, _) => Err(Rejection::Permanent(response).into()),
+        (400 | 413 | 422, _) => Err(DeliveryFailure::Permanent(response).into()),
         (300..=399, _) => bail!("{response}{}; set the new address", redirect_hint(&head.headers)),
-        (_, Some(requested_delay)) => Err(Rejection::Busy { response, requested_delay }.into()),
+        (_, Some(requested_delay)) => Err(DeliveryFailure::Busy { response, requested_delay }.into()),
         (_, None) => bail!(response),
     }
 }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_status_about_the_message_is_a_permanent_rejection() {
+    async fn statuses_400_and_413_reject_a_message_permanently_but_404_and_503_do_not() {
         assert_eq!(send_to_mock("200 OK").await.expect("accepted"), "the receiver answers 200 OK");
         for (status, is_refusal) in
             [("400 Bad Request", true), ("413 Payload Too Large", true), ("404 Not Found", false), ("503 Busy", false)]
@@ -245,16 +245,16 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_takes_a_message_and_never_answers_gets_it_three_times() {
+    fn a_message_is_sent_three_times_to_a_receiver_that_reads_it_and_never_responds() {
         let (mut failure, now) = (RetryState::default(), Instant::now());
         let add = |failure: &mut RetryState| {
-            failure.record_failure(now, &anyhow::Error::from(Rejection::NoResponse).context("not delivered"))
+            failure.record_failure(now, &anyhow::Error::from(DeliveryFailure::NoResponse).context("not delivered"))
         };
         assert_eq!([add(&mut failure), add(&mut failure), add(&mut failure)], [false, false, true]);
     }
 
     #[test]
-    fn the_pause_after_each_failure_grows_to_its_limit() {
+    fn the_retry_delay_grows_with_each_failure_up_to_its_limit() {
         let (mut failure, began) = (RetryState::default(), Instant::now());
         assert_eq!(failure.error_during_backoff(began), None);
         for pause_s in [5, 10, 20, 40, 80, 160, 300, 300] {

@@ -20,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 1_500;
 /// The most characters of a name, an id, the text of one problem, and its reason. Names may have 64 KiB.
 const LINE_CHARS_MAX: usize = 200;
 /// The most bytes of UTF-8 in a part of a mail's subject. Base64 makes 60 characters of them, and RFC 2047 allows 75 with the frame.
-const SUBJECT_PART_BYTES: usize = 45;
+const SUBJECT_CHUNK_BYTES_MAX: usize = 45;
 const DAY_MS: u64 = 86_400_000;
 /// Words with which a text in a chat calls everybody, and the beginning of a link that hides its address.
 const MENTION_ESCAPES: [(&str, &str); 5] = [
@@ -304,7 +304,7 @@ fn encode_mail_subject(text: &str) -> String {
     }
     let mut parts = vec![String::new()];
     for letter in text.chars() {
-        if parts.last().is_some_and(|part| part.len() + letter.len_utf8() > SUBJECT_PART_BYTES) {
+        if parts.last().is_some_and(|part| part.len() + letter.len_utf8() > SUBJECT_CHUNK_BYTES_MAX) {
             parts.push(String::new());
         }
         parts.last_mut().expect("there is a first part").push(letter);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_outage_is_counted_and_the_text_stays_short() {
+    fn a_message_about_many_problems_gives_their_count_and_truncates_its_text() {
         let all: Vec<ProblemEntry> = (0..60)
             .map(|n| problem_entry(&format!("service/s{n}"), &"x".repeat(90_000), &"y".repeat(90_000)))
             .collect();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_subject_is_folded_between_letters() {
+    fn a_long_mail_subject_is_folded_at_character_boundaries() {
         let folded = encode_mail_subject(&"é".repeat(60));
         let parts = folded.split("\n ").map(|part| {
             assert!(part.len() <= 75, "{part}");

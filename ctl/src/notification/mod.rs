@@ -5,14 +5,14 @@
 //! messages that wait for the receiver, so that each change is announced once. Without a leader nothing can be recorded, and each host only
 //! knows about itself: see `outage`.
 
+mod debouncer;
 mod delivery;
+mod delivery_test_socket;
 mod message;
-mod observer;
 mod outage;
 mod record;
 mod resolution;
 pub(crate) mod settings;
-mod test_socket;
 
 use crate::{
     backup_conf::{BackupConf, ENV_NOTIFY_TO},
@@ -22,6 +22,7 @@ use crate::{
     server::host_name,
 };
 use anyhow::bail;
+use debouncer::{AlertDelays, ProblemDebouncer};
 use delivery::{Outcome, RetryState, SEND_TIMEOUT};
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
@@ -29,12 +30,11 @@ use konsul_api::{
     problems::Problems,
 };
 use message::{Message, ProblemChanges, ProblemEntry, ProblemResolution, one_line};
-use observer::{AlertDelays, ProblemDebouncer};
 use outage::{OutageTracker, uptime};
 #[cfg(test)]
 pub(crate) use record::message_text_for;
-use record::{DeliveryAttempt, NotificationRecord, StoredRecord};
-use resolution::ClusterObjects;
+use record::{DeliveryAttempt, SharedNotifierState, StoredNotifierState};
+use resolution::ResolutionEvidence;
 use settings::Settings;
 use std::{
     collections::BTreeSet,
@@ -66,7 +66,7 @@ pub(crate) struct NotifierStatus {
 
 /// Returns the condition of notifications, or `None` if the cluster does not show it.
 pub(crate) async fn notifier_status(context: &Context) -> Option<NotifierStatus> {
-    let record = StoredRecord::read(&context.client).await.ok()?.record;
+    let record = StoredNotifierState::read(&context.client).await.ok()?.record;
     Some(NotifierStatus {
         is_configured: Settings::from_conf(&BackupConf::read()).map(|settings| settings.is_some()),
         queued_messages: record.queue_len(),
@@ -82,9 +82,9 @@ pub(crate) fn check_settings(conf: &BackupConf) -> anyhow::Result<()> {
 
 /// Runs the service until the process ends.
 pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Context) -> anyhow::Result<Infallible> {
-    let listener = test_socket::listen()?;
+    let listener = delivery_test_socket::listen()?;
     tokio::select! {
-        never = test_socket::serve(listener, settings) => match never {},
+        never = delivery_test_socket::serve(listener, settings) => match never {},
         never = Box::pin(host_settings::report_notify_address_hash(conf.notify_address_hash(), context)) => match never {},
         never = Box::pin(run_notifier_loop(settings, context)) => match never {},
     }
@@ -95,8 +95,11 @@ pub(crate) async fn send_test_message(settings: &Settings, context: &Context) ->
     let found: Result<Problems, _> = context.client.get(PROBLEMS_PATH).await;
     let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
     // The service knows nothing about a receiver in the environment of this command.
-    let of_service =
-        if env::var_os(ENV_NOTIFY_TO).is_some() { None } else { test_socket::request_test(&cluster, settings).await? };
+    let of_service = if env::var_os(ENV_NOTIFY_TO).is_some() {
+        None
+    } else {
+        delivery_test_socket::request_test(&cluster, settings).await?
+    };
     let response = match of_service {
         Some(response) => response,
         None => {
@@ -200,7 +203,7 @@ impl<'c> Notifier<'c> {
                 Ok(())
             }
             ClusterCondition::Problems { node, is_leader, problems } => {
-                let outage = self.end_outage(&problems.cluster.name, &node).await;
+                let outage = self.end_outage_if_recovered(&problems.cluster.name, &node).await;
                 let is_sender = self.queue_due_changes(&node, is_leader, &problems).await? || is_leader;
                 // The end of an outage is announced before anything else.
                 outage?;
@@ -212,24 +215,28 @@ impl<'c> Notifier<'c> {
     async fn announce_outage(&mut self, node: &str, text: String) -> anyhow::Result<()> {
         let item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
         let cluster = self.outage_tracker.cluster_name().to_owned();
-        self.send_outage(&cluster, ProblemChanges { new_or_worse: vec![item.clone()], ..ProblemChanges::default() })
-            .await?;
+        self.send_outage_message(
+            &cluster,
+            ProblemChanges { new_or_worse: vec![item.clone()], ..ProblemChanges::default() },
+        )
+        .await?;
         self.outage_tracker.mark_announced(item)
     }
 
-    async fn end_outage(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
+    async fn end_outage_if_recovered(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
         if !self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) {
             return Ok(());
         }
         if let Some(item) = self.outage_tracker.announced_outage().cloned() {
             let item = ProblemEntry { ending: Some(ProblemResolution::Recovered), ..item };
-            self.send_outage(cluster, ProblemChanges { resolved: vec![item], ..ProblemChanges::default() }).await?;
+            self.send_outage_message(cluster, ProblemChanges { resolved: vec![item], ..ProblemChanges::default() })
+                .await?;
         }
-        self.outage_tracker.resolve(cluster, node)
+        self.outage_tracker.clear_outage_and_save_names(cluster, node)
     }
 
     /// Sends a message that cannot be recorded first, because the cluster did not answer.
-    async fn send_outage(&mut self, cluster: &str, changes: ProblemChanges) -> anyhow::Result<()> {
+    async fn send_outage_message(&mut self, cluster: &str, changes: ProblemChanges) -> anyhow::Result<()> {
         let time = now_ms();
         let id = format!("outage-{}-{time}", host_name());
         self.send(&Message::new(id, time, cluster, changes)).await?;
@@ -265,8 +272,8 @@ impl<'c> Notifier<'c> {
     /// Records what has failed or ended for long enough, together with the message about it. Returns whether it did.
     async fn queue_due_changes(&mut self, node: &str, is_leader: bool, found: &Problems) -> anyhow::Result<bool> {
         let (client, now_ms) = (&self.context.client, now_ms());
-        let mut stored = StoredRecord::read(client).await?;
-        let is_new = stored.record.register_notifier(node, now_ms);
+        let mut stored = StoredNotifierState::read(client).await?;
+        let is_new = stored.record.record_heartbeat_if_due(node, now_ms);
         self.outage_tracker.set_notifying_nodes(stored.record.notifying_nodes(now_ms))?;
         let delays = AlertDelays {
             problem_duration_min: self.settings.alert_delay,
@@ -274,9 +281,9 @@ impl<'c> Notifier<'c> {
         };
         let due = self.debouncer.find_due_changes(found, &stored.record.announced, Instant::now(), delays);
         let evidence = match (due.new_or_worse.is_empty(), due.resolved.is_empty()) {
-            (true, true) => ClusterObjects::default(),
-            (false, true) => ClusterObjects::read_for_failures(client).await?,
-            (_, false) => ClusterObjects::read_all(client).await?,
+            (true, true) => ResolutionEvidence::default(),
+            (false, true) => ResolutionEvidence::read_critical_checks(client).await?,
+            (_, false) => ResolutionEvidence::read_all(client).await?,
         };
         let is_announced = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
         // If another host has changed the record, the next round repeats this.
@@ -288,7 +295,7 @@ impl<'c> Notifier<'c> {
     async fn deliver_queued(&mut self, node: &str, mut is_sender: bool) -> anyhow::Result<()> {
         let client = &self.context.client;
         loop {
-            let mut stored = StoredRecord::read(client).await?;
+            let mut stored = StoredNotifierState::read(client).await?;
             let Some(message) = stored.record.next_message() else { return Ok(()) };
             let finished = self.last_delivery.as_ref().filter(|(id, _)| *id == message.id).map(|(_, outcome)| *outcome);
             if let Some(outcome) = finished {
@@ -313,7 +320,7 @@ impl<'c> Notifier<'c> {
     }
 
     /// Returns whether it is this host's turn to send the first message.
-    fn may_send(&mut self, record: &NotificationRecord, node: &str, is_sender: bool) -> bool {
+    fn may_send(&mut self, record: &SharedNotifierState, node: &str, is_sender: bool) -> bool {
         let Some(attempt) = record.current_attempt() else { return false };
         let known = self.last_seen_attempt.take().filter(|(known, _)| *known == attempt);
         let (attempt, since) = known.unwrap_or_else(|| (attempt, Instant::now()));
@@ -362,7 +369,7 @@ impl<'c> Notifier<'c> {
         let responses = |member: &&Member| member.state != Some(MemberState::Down);
         let answering: Vec<&Member> = status.members.iter().filter(responses).collect();
         let is_earlier =
-            |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying(&member.name);
+            |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying_node(&member.name);
         let node = &status.node.name;
         let (reached, members) = (answering.len(), status.members.len());
         // Members that it does not reach may have a leader.

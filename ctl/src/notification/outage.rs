@@ -87,7 +87,7 @@ impl OutageTracker {
     }
 
     /// Returns whether the host of this node sends notifications, as far as this host knows.
-    pub(super) fn is_notifying(&self, node: &str) -> bool {
+    pub(super) fn is_notifying_node(&self, node: &str) -> bool {
         self.persisted.notifying.is_empty() || self.persisted.notifying.contains(node)
     }
 
@@ -146,7 +146,7 @@ impl OutageTracker {
     }
 
     /// Ends the outage, if there was one, and notes the names of the cluster and the node.
-    pub(super) fn resolve(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
+    pub(super) fn clear_outage_and_save_names(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
         let (boot, notifying) = (self.persisted.boot.clone(), self.persisted.notifying.clone());
         let known = PersistedState {
             cluster: cluster.to_owned(),
@@ -184,12 +184,12 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_announced_once_with_its_names_also_after_a_restart_of_the_service() {
+    fn the_outage_tracker_keeps_its_state_across_restarts_and_announces_an_outage_once() {
         let dir = tempfile::tempdir().expect("directory");
         let restarted = || OutageTracker::from_file(Some(dir.path().join("outage")), "boot");
         let mut outage = restarted();
         assert_eq!((outage.cluster_name(), outage.node_name()), ("", host_name()));
-        outage.resolve("dc1", "n1").expect("write the file");
+        outage.clear_outage_and_save_names("dc1", "n1").expect("write the file");
 
         let mut outage = restarted();
         assert_eq!((outage.cluster_name(), outage.node_name().as_str()), ("dc1", "n1"));
@@ -202,7 +202,7 @@ mod tests {
         let mut outage = restarted();
         assert!(!is_due(&mut outage, 170) && !is_due(&mut outage, 300));
         assert_eq!(outage.announced_outage(), Some(&item));
-        outage.resolve("dc1", "n1").expect("write the file");
+        outage.clear_outage_and_save_names("dc1", "n1").expect("write the file");
         assert_eq!(outage.announced_outage(), None);
         assert!(!is_due(&mut outage, 400), "the next outage begins");
     }

@@ -1,10 +1,10 @@
 //! The shared state of the notifiers: the announced problems, and the messages that were not delivered yet. It is the value of one key.
 
 use super::{
+    debouncer::DueChanges,
     delivery::Outcome,
     message::{Message, ProblemChanges, ProblemEntry},
-    observer::DueChanges,
-    resolution::ClusterObjects,
+    resolution::ResolutionEvidence,
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -34,7 +34,7 @@ const HEARTBEAT_TTL_MS: u64 = 2 * HEARTBEAT_INTERVAL_MS;
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct NotificationRecord {
+pub(super) struct SharedNotifierState {
     /// The announced problems that have not ended, by id, each in its worst announced state.
     pub(super) announced: BTreeMap<String, ProblemEntry>,
     /// The messages that wait, the oldest first.
@@ -53,12 +53,12 @@ pub(super) struct NotificationRecord {
 
 /// The record, and the index of its key.
 #[derive(Debug, Default)]
-pub(super) struct StoredRecord {
-    pub(super) record: NotificationRecord,
+pub(super) struct StoredNotifierState {
+    pub(super) record: SharedNotifierState,
     index: u64,
 }
 
-impl StoredRecord {
+impl StoredNotifierState {
     pub(super) async fn read(client: &Client) -> anyhow::Result<Self> {
         let entries: Vec<KvEntry> = client.list(Path::kv(KEY)).await?;
         let Some(entry) = entries.first() else { return Ok(Self::default()) };
@@ -74,13 +74,13 @@ impl StoredRecord {
     }
 }
 
-impl NotificationRecord {
+impl SharedNotifierState {
     /// Adds one message about these changes. Returns whether there is something to announce.
     pub(super) fn queue_announcement(
         &mut self,
         cluster: &ClusterSummary,
         due: &DueChanges<'_>,
-        evidence: &ClusterObjects,
+        evidence: &ResolutionEvidence,
         time: u64,
     ) -> bool {
         let resolved = |(id, ago): &(String, Duration)| {
@@ -129,7 +129,7 @@ impl NotificationRecord {
     }
 
     /// Records that the host of this node sends notifications. Returns whether that was unknown, or long ago.
-    pub(super) fn register_notifier(&mut self, node: &str, now_ms: u64) -> bool {
+    pub(super) fn record_heartbeat_if_due(&mut self, node: &str, now_ms: u64) -> bool {
         let is_known =
             self.notifying.get(node).is_some_and(|noted_ms| now_ms.abs_diff(*noted_ms) < HEARTBEAT_INTERVAL_MS);
         if !is_known {
@@ -203,11 +203,11 @@ pub(crate) fn message_text_for(found: &konsul_api::problems::Problems, now_ms: u
     let is_cause = |problem: &&konsul_api::problems::Problem| problem.explanation.explained_by.is_none();
     let begun = |problem| super::message::NewProblem { problem, is_flapping: false };
     let new_or_worse = found.problems.iter().filter(is_cause).map(begun).collect();
-    let mut record = NotificationRecord::default();
+    let mut record = SharedNotifierState::default();
     record.queue_announcement(
         &found.cluster,
         &DueChanges { new_or_worse, resolved: vec![] },
-        &ClusterObjects::default(),
+        &ResolutionEvidence::default(),
         now_ms,
     );
     record.next_message().map(|message| message.text)
@@ -236,20 +236,20 @@ mod tests {
         found.problems.iter().map(|problem| NewProblem { problem, is_flapping: false }).collect()
     }
 
-    fn announce(record: &mut NotificationRecord, failed: &[&str], resolved: &[&str]) -> bool {
+    fn announce(record: &mut SharedNotifierState, failed: &[&str], resolved: &[&str]) -> bool {
         let found = problems_with(failed);
         let resolved = resolved.iter().map(|id| ((*id).to_owned(), Duration::ZERO)).collect();
         record.queue_announcement(
             &found.cluster,
             &DueChanges { new_or_worse: new_problems(&found), resolved },
-            &ClusterObjects::default(),
+            &ResolutionEvidence::default(),
             7,
         )
     }
 
     #[test]
     fn simultaneous_changes_share_one_message() {
-        let mut record = NotificationRecord::default();
+        let mut record = SharedNotifierState::default();
         announce(&mut record, &["web", "db"], &[]);
         announce(&mut record, &["n2"], &["web"]);
         let texts: Vec<&str> = record.queue.iter().map(|message| message.text.as_str()).collect();
@@ -263,11 +263,11 @@ mod tests {
     fn a_message_after_a_restore_has_a_new_id() {
         let first_id = |time| {
             let found = problems_with(&["web"]);
-            let mut record = NotificationRecord::default();
+            let mut record = SharedNotifierState::default();
             record.queue_announcement(
                 &found.cluster,
                 &DueChanges { new_or_worse: new_problems(&found), resolved: vec![] },
-                &ClusterObjects::default(),
+                &ResolutionEvidence::default(),
                 time,
             );
             record.next_message().expect("a message").id
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_long_outage_of_the_receiver_drops_the_oldest_messages_and_reports_it() {
-        let mut record = NotificationRecord::default();
+        let mut record = SharedNotifierState::default();
         for n in 0..QUEUED_MESSAGES_MAX + 3 {
             announce(&mut record, &[&format!("s{n}")], &[]);
         }
@@ -292,8 +292,8 @@ mod tests {
     }
 
     #[test]
-    fn the_record_stays_below_the_limit_of_a_value_whatever_fails() {
-        let mut record = NotificationRecord::default();
+    fn the_record_stays_within_its_size_limit_with_any_number_of_problems() {
+        let mut record = SharedNotifierState::default();
         for n in 0..QUEUED_MESSAGES_MAX {
             let ids: Vec<String> = (0..100).map(|k| format!("{n}-{k}-{}", "x".repeat(180))).collect();
             announce(&mut record, &ids.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
@@ -309,8 +309,8 @@ mod tests {
     fn a_record_of_an_earlier_version_is_read() {
         let old = r#"{"announced":{"web":{"id":"web","severity":"critical","text":"web fails"}},"queue":[{"id":"c-7-1",
             "time":7,"text":"t","failed":[],"ended":[]}],"sender":"n1","created":1,"dropped":0}"#;
-        let record: NotificationRecord = serde_json::from_str(old).expect("a record");
+        let record: SharedNotifierState = serde_json::from_str(old).expect("a record");
         assert_eq!((record.announced["web"].text.as_str(), record.sender.as_deref()), ("web fails", Some("n1")));
-        assert!(record.clone().register_notifier("n1", HEARTBEAT_INTERVAL_MS));
+        assert!(record.clone().record_heartbeat_if_due("n1", HEARTBEAT_INTERVAL_MS));
     }
 }

@@ -16,7 +16,7 @@ const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 
 /// The current objects of the cluster.
 #[derive(Debug, Default)]
-pub(super) struct ClusterObjects {
+pub(super) struct ResolutionEvidence {
     checks: Vec<Check>,
     services: Vec<String>,
     hosts: Vec<String>,
@@ -40,9 +40,9 @@ fn fingerprint(check: &Check) -> u32 {
     u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]])
 }
 
-impl ClusterObjects {
+impl ResolutionEvidence {
     /// Reads what is needed to announce that problems have begun.
-    pub(super) async fn read_for_failures(client: &Client) -> anyhow::Result<Self> {
+    pub(super) async fn read_critical_checks(client: &Client) -> anyhow::Result<Self> {
         Ok(Self { checks: client.get("/v1/health/state/critical").await?, ..Self::default() })
     }
 
@@ -136,7 +136,7 @@ mod tests {
     use serde_json::json;
 
     /// Describes the host n2 with the service web. A check is its id, its service and its status.
-    fn cluster_with_checks(checks: &[[&str; 3]]) -> ClusterObjects {
+    fn cluster_with_checks(checks: &[[&str; 3]]) -> ResolutionEvidence {
         let check = |[id, service, status]: &[&str; 3]| Check {
             node: "n2".to_owned(),
             check_id: (*id).to_owned(),
@@ -146,11 +146,11 @@ mod tests {
             ..Check::default()
         };
         let checks = checks.iter().map(check).collect();
-        ClusterObjects {
+        ResolutionEvidence {
             checks,
             services: vec!["web".to_owned()],
             hosts: vec!["n2".to_owned()],
-            ..ClusterObjects::default()
+            ..ResolutionEvidence::default()
         }
     }
 
@@ -172,7 +172,7 @@ mod tests {
                     Some(ProblemResolution::Maintenance),
                 ),
                 (cluster_with_checks(&[failing]), None),
-                (ClusterObjects::default(), Some(ProblemResolution::Removed)),
+                (ResolutionEvidence::default(), Some(ProblemResolution::Removed)),
             ] {
                 assert_eq!(now.resolution(&item), expected, "{id}: {now:?}");
             }
@@ -181,11 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_has_recovered_only_if_it_is_alive_and_its_problems_are_removed_with_it() {
+    fn a_member_problem_resolves_as_recovered_if_the_member_is_alive_and_as_removed_if_it_is_gone() {
         let ending = |id: &str, state: &str, checks: &[[&str; 3]]| {
             let member = json!({ "id": 2, "name": "n2", "rpc": "", "http": "", "role": "follower", "voter": true, "state": state });
             let members = vec![serde_json::from_value(member).expect("a member")];
-            ClusterObjects { members, ..cluster_with_checks(checks) }.resolution(&ProblemEntry::new(id.to_owned(), ""))
+            ResolutionEvidence { members, ..cluster_with_checks(checks) }
+                .resolution(&ProblemEntry::new(id.to_owned(), ""))
         };
         assert_eq!(ending("member/n2", "alive", &[]), Some(ProblemResolution::Recovered));
         assert_eq!(ending("member/n2", "down", &[]), None);

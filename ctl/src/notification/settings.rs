@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_do_not_contain_the_address() {
+    fn errors_do_not_reveal_the_receiver_address() {
         for to in [
             "ftp://h/secret",
             "https://u:secret@h/",

@@ -154,7 +154,7 @@ fn put_acked(server: &Server, dir: &Path) {
 }
 
 #[test]
-fn acknowledged_keys_are_recorded_each_once_and_no_run_uses_those_of_another() {
+fn bench_records_each_acknowledged_key_once_and_uses_new_keys_in_each_run() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     for runs in 1..=2 {
         put_acked(&server, dir.path());
@@ -181,7 +181,7 @@ fn keys_that_were_not_acknowledged_are_not_recorded() {
 }
 
 #[test]
-fn the_check_asks_every_server_for_every_key_and_names_missing_ones() {
+fn bench_check_reads_every_key_from_every_server_and_lists_the_missing_keys() {
     let (server, other) = (Server::start(), Server::start());
     let dir = tempfile::tempdir().expect("directory");
     put_acked(&server, dir.path());
@@ -206,7 +206,7 @@ fn the_check_asks_every_server_for_every_key_and_names_missing_ones() {
 }
 
 #[test]
-fn an_unreadable_server_fails_the_check() {
+fn bench_check_fails_if_a_server_cannot_be_read() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     put_acked(&server, dir.path());
     let servers = format!("{},http://127.0.0.1:1", server.url());
@@ -216,7 +216,7 @@ fn an_unreadable_server_fails_the_check() {
 }
 
 #[test]
-fn the_longest_gap_spans_the_time_without_a_leader_and_the_clients_go_on() {
+fn bench_continues_after_a_leaderless_period_and_reports_it_as_the_longest_gap() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     let mut bench = konsulctl(&server, dir.path());
     bench.args(["bench", "put", "--clients", "2", "--duration", "3s", "--warmup", "0s", "--json"]);

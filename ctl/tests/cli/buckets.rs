@@ -277,7 +277,7 @@ fn objects_in_a_bucket_are_never_overwritten_and_are_removed_one_by_one() {
 }
 
 #[test]
-fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
+fn snapshot_list_takes_the_bucket_and_its_credentials_from_backup_conf() {
     let scene = Fixture::new(Quirk::NoConditions, b"an archive".to_vec());
     assert_code(&scene.run(&SAVE), 0);
     let settings = "KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY='secret'\n";
@@ -292,7 +292,7 @@ fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
 }
 
 #[test]
-fn a_profile_in_the_environment_precedes_the_keys_of_the_services() {
+fn an_aws_profile_in_the_environment_overrides_the_credentials_in_backup_conf() {
     let scene = Fixture::new(Quirk::Nothing, b"an archive".to_vec());
     let dir = scene.dir.path();
     let keys = |profile: &str| format!("[{profile}]\naws_access_key_id = key\naws_secret_access_key = secret\n");

@@ -57,7 +57,7 @@ fn an_output_pipe_is_written_and_always_closed() {
 }
 
 #[test]
-fn a_dash_is_standard_output_and_nothing_else_is_printed_there() {
+fn a_dash_as_the_destination_writes_only_the_data_to_stdout() {
     let (server, dir) = set_up();
     let output = run(&server, dir.path(), &["kv", "export", "-o", "-"]);
     assert_code(&output, 0);
@@ -100,7 +100,7 @@ fn a_good_backup_is_read_from_a_pipe_and_a_stream_without_end_is_refused() {
 }
 
 #[test]
-fn an_import_from_a_pipe_leaves_nothing_behind_and_neither_does_a_foreign_file() {
+fn kv_import_leaves_no_state_file_after_reading_a_pipe_or_refusing_a_file_of_another_format() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     fs::write(dir.path().join("export"), LINE).expect("write");
     fs::write(dir.path().join("picture.png"), b"\x89PNG\r\n\x1a\n").expect("write");
@@ -134,7 +134,7 @@ fn text_from_windows_editors_is_accepted() {
 }
 
 #[test]
-fn a_save_is_reported_and_succeeds_even_if_the_report_fails() {
+fn snapshot_save_reports_to_the_cluster_and_succeeds_even_if_it_cannot_report() {
     let (server, dir) = set_up();
     let reports = |server: &Server| {
         server.with(|s| s.requests.iter().filter(|r| r.starts_with("PUT /v1/cluster/backup")).count())
@@ -161,7 +161,7 @@ fn at_terminal(server: &Server, dir: &Path, line: &str) -> (Option<i32>, String)
 }
 
 #[test]
-fn a_missing_value_empties_no_key_at_a_terminal_and_causes_a_note_in_a_script() {
+fn kv_put_without_a_value_is_refused_at_a_terminal_and_prints_a_note_in_a_script() {
     let (server, dir) = set_up();
     let value = |key: &str| server.with(|s| s.entries.get(key).map(|entry| entry.value.clone()));
     let (code, text) = at_terminal(&server, dir.path(), "kv put color");
@@ -196,7 +196,7 @@ fn irreversible_deletions_need_a_confirmation_and_cause_a_note_in_a_script() {
 }
 
 #[test]
-fn an_undo_does_not_revert_an_older_deletion_instead_of_one_that_was_not_kept() {
+fn kv_undo_is_refused_if_the_newest_deletion_is_missing_from_the_history() {
     let (server, dir) = set_up();
     let row = |time: &str, what: &str| AuditRow {
         id: format!("{time}.0"),

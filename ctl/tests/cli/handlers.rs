@@ -26,7 +26,7 @@ fn wait_for_content(file: &Path, text: &str) {
 }
 
 #[test]
-fn a_command_reads_the_state_at_the_start_and_after_each_change_until_it_is_asked_to_end() {
+fn watch_runs_its_handler_at_the_start_and_after_each_change_until_sigterm() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     let seen = dir.path().join("seen");
     let handler = r#"grep -o '"Value":"[^"]*"\|null' >>seen; echo "$KONSUL_INDEX" >>seen"#;
@@ -41,7 +41,7 @@ fn a_command_reads_the_state_at_the_start_and_after_each_change_until_it_is_aske
 }
 
 #[test]
-fn a_command_that_fails_runs_again_with_the_same_state() {
+fn a_failed_watch_handler_runs_again_with_the_same_input() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     server.put("p/a", b"1");
     let seen = dir.path().join("seen");

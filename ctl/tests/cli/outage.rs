@@ -26,7 +26,7 @@ fn run_against(server: &Server, is_named: bool, args: &[&str]) -> Output {
 }
 
 #[test]
-fn nothing_is_written_to_consul_unless_it_is_named_on_the_command_line() {
+fn writes_to_a_consul_agent_are_refused_unless_its_address_is_on_the_command_line() {
     let server = start_server(Kind::Consul, false);
     let what = format!("{} is a Consul agent, not Konsul (address from CONSUL_HTTP_ADDR)", server.url());
     for write in [&["kv", "put", "b", "2"][..], &["kv", "delete", "a"], &["bench", "put", "--requests", "9"]] {
@@ -45,7 +45,7 @@ fn nothing_is_written_to_consul_unless_it_is_named_on_the_command_line() {
 }
 
 #[test]
-fn commands_that_consul_does_not_know_say_that_it_is_consul() {
+fn commands_that_consul_does_not_support_report_that_the_server_is_consul() {
     let server = start_server(Kind::Consul, false);
     for is_named in [false, true] {
         for args in [&["cluster", "status"][..], &["health"], &["cluster", "tokens"], &["audit"]] {
@@ -57,7 +57,7 @@ fn commands_that_consul_does_not_know_say_that_it_is_consul() {
 }
 
 #[test]
-fn every_command_that_needs_a_leader_ends_with_code_10_and_counts_the_nodes_that_answer() {
+fn every_command_that_needs_a_leader_exits_with_code_10_and_counts_the_reachable_nodes() {
     let (server, dir) = (start_server(Kind::Konsul, true), tempfile::tempdir().expect("directory"));
     server.with(|s| s.unready_reasons = vec!["no cluster leader: no contact for 900 ms".to_owned()]);
     for args in [

@@ -119,7 +119,7 @@ fn the_next_server_is_asked_when_the_first_cannot_be_reached() {
 }
 
 #[test]
-fn consuls_variable_is_used_where_konsuls_is_absent() {
+fn consuls_environment_variable_is_used_if_konsuls_is_unset() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     server.put("a", b"1");
     let mut command = konsulctl(&server, dir.path());

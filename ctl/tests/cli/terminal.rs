@@ -19,7 +19,7 @@ fn run_at_terminal(server: &Server, columns: u32, environment: &[(&str, &str)], 
 }
 
 #[test]
-fn the_members_fit_a_terminal_and_only_problems_have_a_colour() {
+fn the_member_table_fits_the_terminal_width_and_colours_only_problems() {
     let server = Server::start();
     for columns in [80, 100] {
         let shown = run_at_terminal(&server, columns, &[], "konsulctl cluster status");

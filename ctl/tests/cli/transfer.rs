@@ -77,7 +77,7 @@ fn an_interrupted_import_continues_at_the_same_entry() {
 }
 
 #[test]
-fn no_entry_is_lost_when_one_of_several_batches_under_way_fails() {
+fn an_import_loses_no_entry_when_one_of_several_concurrent_batches_fails() {
     let (server, dir) = set_up();
     fs::write(dir.path().join("f"), lines(1000)).expect("write");
     server.with(|s| s.writes_left = Some(5));
@@ -88,7 +88,7 @@ fn no_entry_is_lost_when_one_of_several_batches_under_way_fails() {
 }
 
 #[test]
-fn an_import_is_never_resumed_in_another_file() {
+fn resuming_an_import_is_refused_if_the_file_or_the_prefix_has_changed() {
     let (server, dir) = set_up();
     fs::write(dir.path().join("f"), lines(10)).expect("write");
     server.with(|s| s.writes_left = Some(1));

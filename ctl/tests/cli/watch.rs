@@ -68,7 +68,7 @@ fn every_change_of_a_key_is_printed_until_ctrl_c() {
 }
 
 #[test]
-fn a_prefix_is_watched_in_json_and_once_ends_after_the_next_change() {
+fn a_prefix_watch_prints_json_and_with_the_once_flag_exits_after_the_first_change() {
     let server = Server::start();
     server.put("p/a", b"1");
     let mut watch = Watch::start(&server, &["--prefix", "p/", "--json", "--once"]);
@@ -105,7 +105,7 @@ fn a_watch_survives_an_index_reset_and_a_lost_leader() {
 }
 
 #[test]
-fn a_watch_of_a_key_with_a_leading_slash_names_the_key_that_was_meant() {
+fn a_watch_of_a_key_with_a_leading_slash_suggests_the_key_without_the_slash() {
     let server = Server::start();
     let mut watch = Watch::start(&server, &["/app/color"]);
     assert_eq!(watch.stderr_line(), "no key begins with '/app/color'; did you mean 'app/color'?");

@@ -5,8 +5,8 @@
 //! them.
 
 use super::{
-    copy_key,
-    format::{self, Format},
+    extra_copy_key,
+    format::{self, ArchiveFormat},
 };
 use crate::{
     backup_conf::{BackupConf, ENV_BACKUP_OPTIONS},
@@ -43,18 +43,18 @@ pub(crate) struct Recipients {
 
 /// The key that decrypts an archive.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Identity {
-    pub(crate) identity: Option<PathBuf>,
+pub(crate) struct DecryptionKey {
+    pub(crate) key_file: Option<PathBuf>,
 }
 
-impl Identity {
+impl DecryptionKey {
     pub(crate) fn is_given(&self) -> bool {
-        self.identity.is_some()
+        self.key_file.is_some()
     }
 
     /// Checks that the identity file can be read, if one is named. `remedy` is the alternative to running this program as the file's owner.
     pub(crate) fn check_readable(&self, remedy: &str) -> anyhow::Result<()> {
-        self.identity.as_deref().map_or(Ok(()), |file| precondition::require_readable(file, remedy))
+        self.key_file.as_deref().map_or(Ok(()), |file| precondition::require_readable(file, remedy))
     }
 }
 
@@ -124,7 +124,7 @@ impl Recipients {
     }
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
-    pub(crate) fn or_configured(&self) -> anyhow::Result<Self> {
+    pub(crate) fn or_from_backup_conf(&self) -> anyhow::Result<Self> {
         if self.is_unspecified() { Self::from_conf_strict(&BackupConf::read()) } else { Ok(self.clone()) }
     }
 
@@ -163,7 +163,7 @@ impl Recipients {
     }
 
     /// Checks that `age` is installed, and that it accepts the recipients.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_accepted_by_age(&self) -> anyhow::Result<()> {
         let nowhere = fs::OpenOptions::new().write(true).open("/dev/null").context("open /dev/null")?;
         self.encrypt(nowhere)?.finish()
     }
@@ -217,9 +217,9 @@ impl Encryptor {
 /// Copies the whole stream if its first bytes are those of an archive. Another stream might never end.
 fn spool_archive(mut from: fs::File, name: &str) -> anyhow::Result<ScratchFile> {
     let mut first = Vec::new();
-    (&mut from).take(STREAM_DETECTION_BYTES).read_to_end(&mut first)?;
+    (&mut from).take(STREAM_HEAD_BYTES).read_to_end(&mut first)?;
     if !first.starts_with(MAGIC) {
-        Format::detect(&first, name)?;
+        ArchiveFormat::detect(&first, name)?;
     }
     let mut scratch = ScratchFile::create()?;
     scratch.write(&first)?;
@@ -242,7 +242,7 @@ enum BackingFile {
 }
 
 /// Number of first bytes that identify a stream before all of it is copied.
-const STREAM_DETECTION_BYTES: u64 = 32;
+const STREAM_HEAD_BYTES: u64 = 32;
 
 impl ArchiveFile {
     /// Opens a file that can be read more than once, and at any position.
@@ -283,13 +283,13 @@ impl ArchiveFile {
     }
 
     /// Returns the format, which the first bytes identify.
-    pub(crate) fn format(&self) -> anyhow::Result<Format> {
+    pub(crate) fn format(&self) -> anyhow::Result<ArchiveFormat> {
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(|| format!("open {}", self.name))?;
         file.take(format::FORMAT_DETECTION_BYTES)
             .read_to_end(&mut head)
             .with_context(|| format!("read {}", self.name))?;
-        Format::detect(&head, &self.name)
+        ArchiveFormat::detect(&head, &self.name)
     }
 
     /// Returns the path by which this process can read the archive.
@@ -310,7 +310,7 @@ impl ArchiveFile {
     }
 
     /// Returns the archive unchanged, or decrypted if it is encrypted.
-    pub(crate) fn decrypted(self, identity: &Identity) -> anyhow::Result<Self> {
+    pub(crate) fn decrypted(self, identity: &DecryptionKey) -> anyhow::Result<Self> {
         let read = || format!("read {}", self.name);
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(read)?;
@@ -318,11 +318,13 @@ impl ArchiveFile {
         if head != MAGIC {
             return Ok(self);
         }
-        let Some(identity) = &identity.identity else {
+        let Some(identity) = &identity.key_file else {
             let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
-            let Some(key) = copy_key::path().filter(|key| key.exists()) else { return Err(precondition_error(text)) };
+            let Some(key) = extra_copy_key::path().filter(|key| key.exists()) else {
+                return Err(precondition_error(text));
+            };
             // That key only opens extra copies, so its failure says nothing about the file.
-            return self.decrypted(&Identity { identity: Some(key) }).map_err(|_| precondition_error(text));
+            return self.decrypted(&DecryptionKey { key_file: Some(key) }).map_err(|_| precondition_error(text));
         };
         let plain = ScratchFile::create()?;
         let mut command = Command::new(AGE_BINARY);

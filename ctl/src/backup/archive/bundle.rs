@@ -1,6 +1,6 @@
 //! Log segments as files of a directory, and bundles: many old segments in one compressed tar file.
 
-use super::age::{ArchiveFile, Identity};
+use super::age::{ArchiveFile, DecryptionKey};
 use crate::exit::{Exit, ExitError};
 use anyhow::Context as _;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
@@ -12,7 +12,12 @@ use std::{
 };
 
 /// Decrypts a segment, and puts it into the directory under its own name.
-pub(crate) fn extract_segment(file: ArchiveFile, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub(crate) fn extract_segment(
+    file: ArchiveFile,
+    name: &str,
+    dir: &Path,
+    identity: &DecryptionKey,
+) -> anyhow::Result<()> {
     let name = name.rsplit('/').next().unwrap_or(name);
     let to = dir.join(name.strip_suffix(super::age::ENCRYPTED_SUFFIX).unwrap_or(name));
     let file = file.decrypted(identity)?;
@@ -20,7 +25,7 @@ pub(crate) fn extract_segment(file: ArchiveFile, name: &str, dir: &Path, identit
 }
 
 /// Unpacks all segments of a bundle into the directory.
-pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub(crate) fn unpack(bundle: &ArchiveFile, dir: &Path, identity: &DecryptionKey) -> anyhow::Result<()> {
     let damaged =
         |error: io::Error| ExitError::with_code(Exit::DamagedArchive, format!("{} is damaged: {error}", bundle.name()));
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;

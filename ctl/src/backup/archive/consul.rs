@@ -24,7 +24,7 @@ const FILE_NAMES: [&str; 3] = ["meta.json", "state.bin", "SHA256SUMS"];
 /// The fields of `meta.json` that are printed.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Meta {
+struct SnapshotMetadata {
     #[serde(default)]
     version: u64,
     #[serde(rename = "ID")]
@@ -58,7 +58,7 @@ pub(crate) fn verify(archive: &ArchiveFile) -> anyhow::Result<VerifiedArchive> {
     let members = read_entries(file).map_err(|e| damaged(format!(" is not a snapshot, or it is incomplete: {e}")))?;
     let meta = verified_entry(&members, "meta.json").map_err(damaged)?;
     let state = verified_entry(&members, "state.bin").map_err(damaged)?;
-    let reported: Meta =
+    let reported: SnapshotMetadata =
         serde_json::from_slice(&meta.content_if_small).map_err(|e| damaged(format!(": read meta.json: {e}")))?;
     Ok(VerifiedArchive {
         id: reported.id,

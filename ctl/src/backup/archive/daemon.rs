@@ -16,15 +16,15 @@ const KONSULD_BINARY: &str = "konsuld";
 
 /// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Konsuld {
-    pub(crate) konsuld: Option<PathBuf>,
+pub(crate) struct KonsuldRunner {
+    pub(crate) binary_path: Option<PathBuf>,
 }
 
-impl Konsuld {
+impl KonsuldRunner {
     fn path(&self) -> PathBuf {
         let beside =
             || std::env::current_exe().ok().map(|own| own.with_file_name(KONSULD_BINARY)).filter(|path| path.exists());
-        self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(KONSULD_BINARY))
+        self.binary_path.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(KONSULD_BINARY))
     }
 
     /// Returns a command of the daemon's binary. `config` is the node's configuration file [default: that of konsuld].

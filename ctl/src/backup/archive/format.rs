@@ -5,7 +5,7 @@ use konsul_api::archive::MAGIC;
 
 /// The format of an archive.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum ArchiveFormat {
     /// An archive of the whole state, which can be tested by restoring it
     #[default]
     Konsul,
@@ -16,7 +16,7 @@ pub(crate) enum Format {
 /// Number of first bytes that identify the format.
 pub(crate) const FORMAT_DETECTION_BYTES: u64 = 8;
 
-impl Format {
+impl ArchiveFormat {
     /// Returns the format of a file with these first bytes. `name` appears in the error.
     pub(crate) fn detect(head: &[u8], name: &str) -> anyhow::Result<Self> {
         if head.starts_with(&MAGIC) {

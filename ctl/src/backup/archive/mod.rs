@@ -3,7 +3,7 @@
 pub(crate) mod age;
 pub(super) mod bundle;
 pub(crate) mod consul;
-pub(super) mod copy_key;
 pub(crate) mod daemon;
+pub(super) mod extra_copy_key;
 pub(crate) mod format;
 pub(super) mod stamp;

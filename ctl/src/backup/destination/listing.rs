@@ -2,7 +2,7 @@
 //! is the log: `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to
 //! list and to prune. The id is followed by a [`IntegrityStamp`].
 
-use super::location::Location;
+use super::location::BackupLocation;
 use crate::{
     backup::archive::{age, stamp::IntegrityStamp},
     exit::precondition_error,
@@ -38,7 +38,7 @@ const BUNDLE_SUFFIX: &str = ".kls.tgz";
 
 /// A log segment in the destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Segment {
+pub(crate) struct StoredSegment {
     file: String,
     /// The path below the destination.
     #[serde(skip)]
@@ -54,14 +54,14 @@ pub(crate) struct Segment {
     pub(crate) bytes: u64,
 }
 
-impl Segment {
+impl StoredSegment {
     /// Returns whether the file contains many segments.
     pub(crate) fn is_bundle(&self) -> bool {
         self.name.ends_with(BUNDLE_SUFFIX)
     }
 
     /// Returns the name of a bundle of all segments from this one to `last`.
-    pub(crate) fn bundle_name(&self, last: &Segment) -> Option<String> {
+    pub(crate) fn bundle_name(&self, last: &StoredSegment) -> Option<String> {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
         let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
@@ -215,29 +215,32 @@ impl StoredArchive {
     }
 
     /// Returns the location of the archive itself.
-    pub(crate) fn location(&self) -> anyhow::Result<Location> {
+    pub(crate) fn location(&self) -> anyhow::Result<BackupLocation> {
         self.file.parse().map_err(anyhow::Error::msg)
     }
 }
 
 /// Returns name and size of every file.
-async fn file_sizes(destination: &Location, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
+async fn file_sizes(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     Ok(match destination {
-        Location::Path(dir) => local_file_sizes(dir, output)?,
-        Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.list().await?,
+        BackupLocation::Path(dir) => local_file_sizes(dir, output)?,
+        BackupLocation::Bucket(address) => super::bucket::Bucket::open(address, output).await?.list().await?,
     })
 }
 
 /// Returns all files of a destination: the archives by cluster, the newest first, and the segments in the order of the log.
 pub(crate) async fn archives_and_segments(
-    destination: &Location,
+    destination: &BackupLocation,
     output: Output,
-) -> anyhow::Result<(Vec<StoredArchive>, Vec<Segment>)> {
+) -> anyhow::Result<(Vec<StoredArchive>, Vec<StoredSegment>)> {
     Ok(parse_and_sort(destination, file_sizes(destination, output).await?))
 }
 
 /// Parses and sorts the names of the files.
-pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) -> (Vec<StoredArchive>, Vec<Segment>) {
+pub(crate) fn parse_and_sort(
+    destination: &BackupLocation,
+    files: Vec<(String, u64)>,
+) -> (Vec<StoredArchive>, Vec<StoredSegment>) {
     let (mut archives, mut segments) = (Vec::new(), Vec::new());
     for (name, bytes) in files {
         archives.extend(parse_archive(destination, name.clone(), bytes));
@@ -256,7 +259,10 @@ pub(crate) fn parse_and_sort(destination: &Location, files: Vec<(String, u64)>) 
 }
 
 /// Returns the time of the newest file, by cluster and epoch.
-pub(crate) fn newest_ms_by_epoch(archives: &[StoredArchive], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
+pub(crate) fn newest_ms_by_epoch(
+    archives: &[StoredArchive],
+    segments: &[StoredSegment],
+) -> BTreeMap<(String, u32), u64> {
     let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
     let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
     let mut times = BTreeMap::new();
@@ -267,11 +273,11 @@ pub(crate) fn newest_ms_by_epoch(archives: &[StoredArchive], segments: &[Segment
     times
 }
 
-pub(crate) async fn segments(destination: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
+pub(crate) async fn segments(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<StoredSegment>> {
     Ok(archives_and_segments(destination, output).await?.1)
 }
 
-pub(crate) async fn archives(destination: &Location, output: Output) -> anyhow::Result<Vec<StoredArchive>> {
+pub(crate) async fn archives(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<StoredArchive>> {
     Ok(archives_and_segments(destination, output).await?.0)
 }
 
@@ -309,7 +315,7 @@ fn list_directory(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns `None` for a file that `save --to` did not write.
-fn parse_archive(destination: &Location, name: String, bytes: u64) -> Option<StoredArchive> {
+fn parse_archive(destination: &BackupLocation, name: String, bytes: u64) -> Option<StoredArchive> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "base", file] = levels[..] else { return None };
     let mut parts = file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(ARCHIVE_SUFFIX)?.split('-');
@@ -329,7 +335,7 @@ fn parse_archive(destination: &Location, name: String, bytes: u64) -> Option<Sto
     })
 }
 
-fn parse_segment(destination: &Location, name: String, bytes: u64) -> Option<Segment> {
+fn parse_segment(destination: &BackupLocation, name: String, bytes: u64) -> Option<StoredSegment> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "log", file] = levels[..] else { return None };
     let one = || file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
@@ -337,7 +343,17 @@ fn parse_segment(destination: &Location, name: String, bytes: u64) -> Option<Seg
     let (first, last) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
     let (until_ms, id) = (parse_time_ms(parts.next()?)?, parts.next()?.to_owned());
     let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
-    Some(Segment { file: destination.display_file(&name), cluster_id, epoch, first, last, until_ms, id, bytes, name })
+    Some(StoredSegment {
+        file: destination.display_file(&name),
+        cluster_id,
+        epoch,
+        first,
+        last,
+        until_ms,
+        id,
+        bytes,
+        name,
+    })
 }
 
 #[cfg(test)]
@@ -345,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_temporary_directories_of_a_service_are_recognized() {
+    fn a_path_in_the_private_tmp_of_a_systemd_service_is_recognized() {
         let mounts = "1 0 8:1 / / rw\n2 1 8:1 /var/tmp/systemd-private-1f-konsul-backup.service-x/tmp /var/tmp rw\n\
                       3 2 8:2 / /var/tmp/disk rw\n";
         let found = ["/var/tmp/b", "/var/tmp2", "/var/tmp/disk/b"].map(|dir| is_private_tmp(Path::new(dir), mounts));
@@ -353,19 +369,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_changes_neither_the_id_nor_the_end_of_a_name() {
+    fn an_integrity_stamp_in_a_file_name_preserves_the_id_and_the_suffix() {
         let stamp = IntegrityStamp::from_file_name("9xab").expect("a stamp");
         let archive = name_with_stamp(&mark_before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
         assert_eq!(archive, "c/e0/base/7-20261220T140000Z-1b-9xab-before-rollback.kbs.age");
         let segment = name_with_stamp(&mark_continuation("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
-        let (archives, segments) = parse_and_sort(&Location::Path("b".into()), vec![(archive, 9), (segment, 9)]);
+        let (archives, segments) = parse_and_sort(&BackupLocation::Path("b".into()), vec![(archive, 9), (segment, 9)]);
         assert_eq!((archives[0].id.as_str(), segments[0].id.as_str()), ("1b", "2c"));
         assert_eq!(IntegrityStamp::from_file_name(&segments[0].name), Some(stamp));
         assert!(segments[0].bundle_name(&segments[0]).expect("a name").ends_with("9-20261220T140000Z-2c-next.kls.tgz"));
     }
 
     #[test]
-    fn a_server_cannot_choose_where_an_archive_goes() {
+    fn archive_metadata_that_would_cause_path_traversal_is_refused() {
         let facts = |cluster_id: &str, created: &str, id: &str| {
             let facts = serde_json::json!({
                 "id": id, "sha256": "", "format": 1, "cluster_id": cluster_id, "epoch": 2, "index": 7, "term": 1,

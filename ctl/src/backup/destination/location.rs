@@ -3,7 +3,7 @@
 use crate::{
     backup::archive::{
         age::{ArchiveFile, Recipients},
-        copy_key,
+        extra_copy_key,
     },
     backup_conf::{BackupConf, ENV_BACKUP_TO, FileAccess},
     context::Context,
@@ -28,14 +28,14 @@ const CONCURRENT_REQUESTS: usize = 16;
 
 /// A path, or an address like `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Location {
+pub(crate) enum BackupLocation {
     /// A file or a directory.
     Path(PathBuf),
     /// An object, or the common prefix of several objects.
-    Bucket(super::bucket::Address),
+    Bucket(super::bucket::BucketAddress),
 }
 
-impl Location {
+impl BackupLocation {
     /// Returns the destination that commands use if none is specified: the backup destination of the services.
     pub(crate) fn default_destination() -> Self {
         let former = Path::new(LEGACY_DIRECTORY);
@@ -50,14 +50,14 @@ impl Location {
     }
 
     /// Returns the backup destination of the services, or `None` if this host has no settings that this user can see.
-    pub(crate) fn of_backup_services(conf: &BackupConf) -> Option<Self> {
+    pub(crate) fn scheduled_destination(conf: &BackupConf) -> Option<Self> {
         Self::from_conf(conf)
             .or_else(|| (conf.file_access == FileAccess::Readable).then(|| Self::Path(DEFAULT_DIRECTORY.into())))
     }
 
     /// Returns whether the services of this host have another destination, so that this one only has extra copies.
-    pub(crate) fn is_extra_copy(&self) -> bool {
-        Self::of_backup_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
+    pub(crate) fn holds_only_extra_copies(&self) -> bool {
+        Self::scheduled_destination(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
@@ -67,7 +67,7 @@ impl Location {
 
     /// Returns the name for reports. It is the same for all spellings of the configured destination.
     pub(crate) fn reported_name(&self) -> String {
-        let configured = Self::of_backup_services(&BackupConf::read()).filter(|configured| self.is_same(configured));
+        let configured = Self::scheduled_destination(&BackupConf::read()).filter(|configured| self.is_same(configured));
         match configured.as_ref().unwrap_or(self) {
             Self::Path(path) => {
                 let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
@@ -78,13 +78,16 @@ impl Location {
     }
 
     /// Returns the recipients of new files in this location, given those that the command line has `named`.
-    pub(crate) fn recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
-        let mut found = named.or_configured()?;
-        if !named.is_unspecified() || found.is_empty() || !self.is_extra_copy() || *self == Self::default_destination()
+    pub(crate) fn effective_recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
+        let mut found = named.or_from_backup_conf()?;
+        if !named.is_unspecified()
+            || found.is_empty()
+            || !self.holds_only_extra_copies()
+            || *self == Self::default_destination()
         {
             return Ok(found);
         }
-        let readers = match self.path().map(|_| copy_key::get_or_create_recipient()) {
+        let readers = match self.path().map(|_| extra_copy_key::get_or_create_recipient()) {
             None => String::new(),
             Some(Ok(own)) => {
                 found.add(own);
@@ -112,7 +115,7 @@ impl Location {
     }
 }
 
-impl FromStr for Location {
+impl FromStr for BackupLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -124,7 +127,7 @@ impl FromStr for Location {
     }
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for BackupLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => write!(f, "{}", path.display()),
@@ -133,7 +136,7 @@ impl fmt::Display for Location {
     }
 }
 
-impl Location {
+impl BackupLocation {
     /// Describes the location of the file with this name.
     pub(crate) fn display_file(&self, name: &str) -> String {
         match self {
@@ -152,7 +155,7 @@ impl Location {
         match self {
             Self::Path(path) => Ok(path.is_dir()),
             Self::Bucket(address) => {
-                Ok(!super::bucket::Bucket::open(address, context.output).await?.address_names_object().await?)
+                Ok(!super::bucket::Bucket::open(address, context.output).await?.has_object_at_address().await?)
             }
         }
     }
@@ -200,25 +203,25 @@ impl Location {
 
 #[cfg(test)]
 mod tests {
-    use super::Location;
+    use super::BackupLocation;
 
     #[test]
     fn a_location_that_is_not_a_url_is_a_path() {
         for path in ["backup.kbs", "/var/lib/konsul-backup", "s3:bucket"] {
-            assert_eq!(path.parse(), Ok(Location::Path(path.into())));
+            assert_eq!(path.parse(), Ok(BackupLocation::Path(path.into())));
         }
         for wrong in ["gs://bucket/x", "s3://", "s3:///key"] {
-            assert!(wrong.parse::<Location>().is_err(), "{wrong}");
+            assert!(wrong.parse::<BackupLocation>().is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn an_address_is_shown_as_it_was_written() {
+    fn an_s3_location_is_displayed_as_its_url_without_a_trailing_slash() {
         for address in ["s3://bucket", "s3://bucket/a/b", "s3://bucket/a.kbs"] {
-            assert_eq!(address.parse::<Location>().map(|location| location.to_string()), Ok(address.to_owned()));
+            assert_eq!(address.parse::<BackupLocation>().map(|location| location.to_string()), Ok(address.to_owned()));
         }
         assert_eq!(
-            "s3://bucket/a/".parse::<Location>().map(|location| location.to_string()),
+            "s3://bucket/a/".parse::<BackupLocation>().map(|location| location.to_string()),
             Ok("s3://bucket/a".to_owned())
         );
     }

@@ -3,7 +3,7 @@
 //! A lost last segment leaves no gap, and only the archiving server knows that index. A record in the cluster could not replace the file,
 //! because the same path may be one shared directory or a local one on each host. A bucket needs none: its archiving server tests it.
 
-use super::{draft::PendingArchive, listing::StoredArchive, location::Location};
+use super::{listing::StoredArchive, location::BackupLocation, pending_archive::PendingArchive};
 use crate::{
     exit::{Exit, ExitError},
     output::Output,
@@ -17,7 +17,7 @@ fn name(cluster_id: &str, epoch: u32) -> String {
 }
 
 /// Records a segment after it was stored, so the file is never ahead of the log.
-pub(crate) async fn write(destination: &Location, segment: &SegmentInfo, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn write(destination: &BackupLocation, segment: &SegmentInfo, output: Output) -> anyhow::Result<()> {
     if destination.path().is_none() {
         return Ok(());
     }
@@ -28,7 +28,7 @@ pub(crate) async fn write(destination: &Location, segment: &SegmentInfo, output:
 }
 
 /// Returns the index for the epoch of this archive, or 0 if none was recorded.
-pub(crate) fn read(destination: &Location, archive: &StoredArchive) -> anyhow::Result<u64> {
+pub(crate) fn read(destination: &BackupLocation, archive: &StoredArchive) -> anyhow::Result<u64> {
     let Some(dir) = destination.path() else { return Ok(0) };
     let file = dir.join(name(&archive.cluster_id, archive.epoch));
     let bytes = match fs::read(&file) {

@@ -1,9 +1,9 @@
 //! Limits the size of the archived log: old segments are bundled or removed, and the disk of a node is never filled.
 
 use super::{
-    draft::PendingArchive,
-    listing::{self, Segment},
-    location::Location,
+    listing::{self, StoredSegment},
+    location::BackupLocation,
+    pending_archive::PendingArchive,
     prune,
 };
 use crate::{
@@ -34,21 +34,21 @@ const TIME_GAP_CAP_DIVISOR: u64 = 4;
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LogLimits {
+pub(crate) struct LogRetention {
     pub(crate) keep_days: Option<u64>,
     pub(crate) keep_mib: Option<u64>,
 }
 
 /// What happens to old log if the disk of a node is nearly full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OldLogPolicy {
+pub(crate) enum LogEvictionPolicy {
     /// The log is limited, so the oldest part of it frees space for newer log and archives.
     RemoveIfDiskFull,
     /// An operator keeps the whole log. Only an operator decides what to delete.
     NeverRemove,
 }
 
-impl OldLogPolicy {
+impl LogEvictionPolicy {
     /// Returns the rule that follows from the options of the services, for `snapshot save`, which has no bounds of its own.
     pub(crate) fn from_backup_conf() -> Self {
         Self::from_options(BackupConf::read().value(ENV_ARCHIVE_KEEP).unwrap_or_default())
@@ -60,35 +60,35 @@ impl OldLogPolicy {
     }
 }
 
-impl LogLimits {
+impl LogRetention {
     /// Returns whether the log may be shortened if the disk is nearly full. Without bounds, all of it is kept.
-    pub(crate) fn old_log_policy(self) -> OldLogPolicy {
+    pub(crate) fn eviction_policy(self) -> LogEvictionPolicy {
         if self.keep_days.is_some() || self.keep_mib.is_some() {
-            OldLogPolicy::RemoveIfDiskFull
+            LogEvictionPolicy::RemoveIfDiskFull
         } else {
-            OldLogPolicy::NeverRemove
+            LogEvictionPolicy::NeverRemove
         }
     }
 
     /// Returns how much new log may be written before old segments are removed again: a small part of the permitted size, so that the log
     /// hardly exceeds it. In a bucket, no size is set.
-    pub(crate) fn bytes_between_prunes(self, destination: &Location) -> u64 {
+    pub(crate) fn bytes_between_prunes(self, destination: &BackupLocation) -> u64 {
         let mib = self.keep_mib.filter(|_| !destination.is_shared_by_nodes());
         mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / PRUNES_PER_SIZE_LIMIT)
     }
 
     /// Returns the segments to remove: always from the beginning of a log, so that it gets no gap. The newest one is always kept, because
     /// the next one continues it.
-    fn segments_to_remove<'s>(&self, segments: &'s [Segment], now_ms: u64) -> Vec<&'s Segment> {
+    fn segments_to_remove<'s>(&self, segments: &'s [StoredSegment], now_ms: u64) -> Vec<&'s StoredSegment> {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
-        let mut logs: Vec<&[Segment]> = segments.chunk_by(|a, b| a.cluster_id == b.cluster_id).collect();
+        let mut logs: Vec<&[StoredSegment]> = segments.chunk_by(|a, b| a.cluster_id == b.cluster_id).collect();
         // The log of a cluster that no longer exists is removed first.
         logs.sort_by_key(|log| log.iter().map(|segment| segment.until_ms).max());
         let newest = logs.last().and_then(|log| log.last());
         let times_ms: Vec<u64> = logs.iter().copied().flatten().map(|segment| segment.until_ms).collect();
-        let mut expired = self.expiry_flags(&times_ms, now_ms).into_iter();
+        let mut expired = self.expired_mask(&times_ms, now_ms).into_iter();
         let mut found = Vec::new();
         for log in logs {
             let of_log: Vec<bool> = expired.by_ref().take(log.len()).collect();
@@ -108,7 +108,7 @@ impl LogLimits {
     ///
     /// Any of these times may be wrong, and so may `now_ms`. So the steps from each segment to the next must also add up to that age. Each
     /// step is limited in both directions: one jump of a clock adds little, and the jump back takes that away again.
-    fn expiry_flags(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
+    fn expired_mask(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
         let mut expired = vec![false; times_ms.len()];
         let Some(keep_ms) = self.keep_days.map(|days| days.saturating_mul(DAY_MS)) else { return expired };
         let step_ms_max = i128::from(keep_ms / TIME_GAP_CAP_DIVISOR);
@@ -124,8 +124,8 @@ impl LogLimits {
 }
 
 /// Returns groups of old segments, each of which becomes one bundle.
-fn bundle_groups(segments: &[Segment]) -> Vec<&[Segment]> {
-    let is_next = |a: &Segment, b: &Segment| {
+fn bundle_groups(segments: &[StoredSegment]) -> Vec<&[StoredSegment]> {
+    let is_next = |a: &StoredSegment, b: &StoredSegment| {
         (&a.cluster_id, a.epoch) == (&b.cluster_id, b.epoch)
             && b.first <= a.last + 1
             && !a.is_bundle()
@@ -150,21 +150,22 @@ fn bundle_groups(segments: &[Segment]) -> Vec<&[Segment]> {
 }
 
 /// Returns single segments that a bundle already contains. They remain if a run was interrupted before it removed them.
-fn already_bundled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
-    let has = |bundle: &Segment, one: &Segment| {
+fn already_bundled(segments: &[StoredSegment]) -> impl Iterator<Item = &StoredSegment> {
+    let has = |bundle: &StoredSegment, one: &StoredSegment| {
         (&bundle.cluster_id, bundle.epoch) == (&one.cluster_id, one.epoch)
             && bundle.first <= one.first
             && one.last <= bundle.last
     };
-    let is_doubled =
-        move |one: &&Segment| !one.is_bundle() && segments.iter().any(|bundle| bundle.is_bundle() && has(bundle, one));
+    let is_doubled = move |one: &&StoredSegment| {
+        !one.is_bundle() && segments.iter().any(|bundle| bundle.is_bundle() && has(bundle, one))
+    };
     segments.iter().filter(is_doubled)
 }
 
 /// Removes and bundles old segments of a destination.
 pub(crate) async fn prune_and_bundle(
-    destination: &Location,
-    bounds: LogLimits,
+    destination: &BackupLocation,
+    bounds: LogRetention,
     context: &Context,
 ) -> anyhow::Result<()> {
     let output = context.output;
@@ -181,7 +182,11 @@ pub(crate) async fn prune_and_bundle(
     Ok(())
 }
 
-async fn write_bundle(destination: &Location, segments: &[Segment], context: &Context) -> anyhow::Result<()> {
+async fn write_bundle(
+    destination: &BackupLocation,
+    segments: &[StoredSegment],
+    context: &Context,
+) -> anyhow::Result<()> {
     let ends = segments.first().zip(segments.last());
     let name = ends.and_then(|(first, last)| first.bundle_name(last)).context("segments have other names")?;
     let draft = PendingArchive::for_destination(destination, name, context.output).await?;
@@ -211,9 +216,9 @@ pub(crate) fn is_nearly_full(dir: &Path) -> bool {
 /// Checks that a node on the same disk can continue after this many bytes are written. Removes the oldest log segments if that is necessary
 /// and permitted.
 pub(crate) async fn ensure_space(
-    destination: &Location,
+    destination: &BackupLocation,
     bytes: u64,
-    old_log: OldLogPolicy,
+    old_log: LogEvictionPolicy,
     output: Output,
 ) -> anyhow::Result<()> {
     let Some(dir) = destination.path() else { return Ok(()) };
@@ -221,9 +226,9 @@ pub(crate) async fn ensure_space(
     if free_bytes(dir)? >= needed {
         return Ok(());
     }
-    if old_log == OldLogPolicy::RemoveIfDiskFull && dir.exists() {
+    if old_log == LogEvictionPolicy::RemoveIfDiskFull && dir.exists() {
         let segments = listing::segments(destination, output).await?;
-        for segment in (LogLimits { keep_days: None, keep_mib: Some(0) }).segments_to_remove(&segments, 0) {
+        for segment in (LogRetention { keep_days: None, keep_mib: Some(0) }).segments_to_remove(&segments, 0) {
             prune::remove(destination, &segment.name, output).await?;
             if free_bytes(dir)? >= needed {
                 return Ok(());
@@ -237,10 +242,10 @@ pub(crate) async fn ensure_space(
         NODE_RESERVE_BYTES / MIB
     );
     let remedy = match old_log {
-        OldLogPolicy::RemoveIfDiskFull => {
+        LogEvictionPolicy::RemoveIfDiskFull => {
             "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned()
         }
-        OldLogPolicy::NeverRemove => format!(
+        LogEvictionPolicy::NeverRemove => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
              {ENV_ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
@@ -253,8 +258,8 @@ mod tests {
     use super::*;
 
     /// Creates segments of one entry and 1000 bytes each, one second apart.
-    fn segments(count: u64, bundle: Option<(u64, u64)>) -> Vec<Segment> {
-        let destination: Location = "backups".parse().expect("a place");
+    fn segments(count: u64, bundle: Option<(u64, u64)>) -> Vec<StoredSegment> {
+        let destination: BackupLocation = "backups".parse().expect("a place");
         let time = |s: u64| format!("20261220T{:02}{:02}{:02}Z", s / 3600, s / 60 % 60, s % 60);
         let name = |first: u64, last: u64, end: &str| {
             format!("8d2c9f0e/e0/log/{first:020}-{last:020}-{}-{last}{end}", time(last))
@@ -266,7 +271,8 @@ mod tests {
 
     #[test]
     fn old_segments_are_bundled_once_and_new_ones_are_not() {
-        let lengths = |segments: &[Segment]| bundle_groups(segments).iter().map(|some| some.len()).collect::<Vec<_>>();
+        let lengths =
+            |segments: &[StoredSegment]| bundle_groups(segments).iter().map(|some| some.len()).collect::<Vec<_>>();
         assert_eq!(lengths(&segments(650, None)), Vec::<usize>::new());
         assert_eq!(lengths(&segments(2_700, None)), [1_000, 1_000, 100]);
         let interrupted = segments(900, Some((1, 200)));
@@ -281,15 +287,16 @@ mod tests {
         let segments = segments(5_000, None);
         let now_ms = segments[4_999].until_ms;
         let beyond =
-            |keep_days, keep_mib| LogLimits { keep_days, keep_mib }.segments_to_remove(&segments, now_ms).len();
+            |keep_days, keep_mib| LogRetention { keep_days, keep_mib }.segments_to_remove(&segments, now_ms).len();
         assert_eq!(beyond(None, None), 0);
         assert_eq!(beyond(None, Some(0)), 4_999);
         // Without 3,952 of the 5,000 segments, 1,048,000 bytes remain, which is less than one MiB.
         assert_eq!(beyond(None, Some(1)), 3_952);
         assert_eq!(beyond(Some(1), None), 0);
 
-        let destination: Location = "backups".parse().expect("a place");
-        let new_bytes_max = |keep_mib| LogLimits { keep_days: Some(30), keep_mib }.bytes_between_prunes(&destination);
+        let destination: BackupLocation = "backups".parse().expect("a place");
+        let new_bytes_max =
+            |keep_mib| LogRetention { keep_days: Some(30), keep_mib }.bytes_between_prunes(&destination);
         assert_eq!([None, Some(0), Some(4)].map(new_bytes_max), [u64::MAX, 0, MIB / 4]);
     }
 
@@ -298,11 +305,11 @@ mod tests {
         let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
         let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
         segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
-        LogLimits { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, today * DAY_MS).len()
+        LogRetention { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, today * DAY_MS).len()
     }
 
     #[test]
-    fn a_wrong_clock_neither_removes_young_log_nor_makes_a_gap() {
+    fn retention_with_a_wrong_clock_neither_removes_recent_segments_nor_leaves_a_gap() {
         assert_eq!(expired_count([500, 500, 500], 540), 0, "the clock of this host is ahead");
         assert_eq!(expired_count([500, 500, 540], 540), 0, "so is that of the leader");
         assert_eq!(expired_count([500, 540].repeat(10), 540), 0, "it jumps back and forth");
@@ -319,20 +326,20 @@ mod tests {
     }
 
     #[test]
-    fn the_log_of_an_earlier_cluster_ages_with_that_of_the_next_one() {
+    fn segments_of_an_earlier_cluster_expire_under_the_same_age_limit_as_those_of_its_successor() {
         let mut segments = segments(40, None);
         segments.iter_mut().zip(0..).for_each(|(segment, day)| segment.until_ms = day * DAY_MS);
         segments[..5].iter_mut().for_each(|segment| segment.cluster_id = "7e2c9f0e".to_owned());
         assert_eq!(
-            LogLimits { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, 39 * DAY_MS).len(),
+            LogRetention { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, 39 * DAY_MS).len(),
             9
         );
     }
 
     #[tokio::test]
-    async fn a_nearly_full_disk_shortens_only_a_log_that_has_bounds() {
+    async fn a_nearly_full_disk_removes_old_segments_only_if_retention_limits_are_set() {
         let dir = tempfile::tempdir().expect("directory");
-        let destination: Location = dir.path().to_str().expect("a path").parse().expect("a place");
+        let destination: BackupLocation = dir.path().to_str().expect("a path").parse().expect("a place");
         for segment in segments(3, None) {
             let file = dir.path().join(&segment.name);
             std::fs::create_dir_all(file.parent().expect("a parent")).expect("directory");
@@ -340,18 +347,18 @@ mod tests {
         }
         let output = Output::new(false);
         let left = async || listing::segments(&destination, output).await.expect("list").len();
-        assert_eq!(LogLimits::default().old_log_policy(), OldLogPolicy::from_options("--every 2s"));
+        assert_eq!(LogRetention::default().eviction_policy(), LogEvictionPolicy::from_options("--every 2s"));
         // No disk has space for this many bytes.
-        let error = ensure_space(&destination, u64::MAX, OldLogPolicy::NeverRemove, output)
+        let error = ensure_space(&destination, u64::MAX, LogEvictionPolicy::NeverRemove, output)
             .await
             .expect_err("no room")
             .to_string();
         assert_eq!(left().await, 3, "{error}");
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
 
-        let bounds = LogLimits { keep_days: Some(30), keep_mib: None };
-        assert_eq!(bounds.old_log_policy(), OldLogPolicy::from_options("--keep-mib=4096"));
-        ensure_space(&destination, u64::MAX, bounds.old_log_policy(), output).await.expect_err("no room");
+        let bounds = LogRetention { keep_days: Some(30), keep_mib: None };
+        assert_eq!(bounds.eviction_policy(), LogEvictionPolicy::from_options("--keep-mib=4096"));
+        ensure_space(&destination, u64::MAX, bounds.eviction_policy(), output).await.expect_err("no room");
         assert_eq!(left().await, 1, "the newest segment stays");
     }
 }

@@ -1,12 +1,12 @@
 //! A backup destination, which is a directory or a bucket: its files, their names, and their retention.
 
-pub(crate) mod backup_index;
 pub(super) mod bucket;
-pub(super) mod draft;
+pub(crate) mod cluster_backups;
 pub(crate) mod listing;
 pub(crate) mod location;
 pub(super) mod log_end;
 pub(crate) mod log_retention;
+pub(super) mod pending_archive;
 pub(crate) mod prune;
 pub(crate) mod read_back;
 pub(crate) mod retention;

@@ -2,7 +2,7 @@
 
 use super::{
     listing::{self, StoredArchive},
-    location::Location,
+    location::BackupLocation,
     retention::RetentionPolicy,
 };
 use crate::{file, output::Output};
@@ -18,17 +18,17 @@ pub(crate) struct PruneDecision {
     pub(crate) archive: StoredArchive,
 }
 
-pub(crate) async fn remove(destination: &Location, name: &str, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Output) -> anyhow::Result<()> {
     match destination {
         // Another run may have removed the file already.
-        Location::Path(dir) => file::remove_if_exists(&dir.join(name)),
-        Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.remove(name).await,
+        BackupLocation::Path(dir) => file::remove_if_exists(&dir.join(name)),
+        BackupLocation::Bucket(address) => super::bucket::Bucket::open(address, output).await?.remove(name).await,
     }
 }
 
 /// Removes log segments that no remaining archive needs, because the cluster's oldest archive contains all of their entries.
 async fn remove_old_segments(
-    destination: &Location,
+    destination: &BackupLocation,
     decisions: &[PruneDecision],
     output: Output,
 ) -> anyhow::Result<()> {
@@ -46,7 +46,7 @@ async fn remove_old_segments(
 
 /// Removes the archives that no rule keeps. A dry run only reports them.
 pub(crate) async fn apply_retention(
-    destination: &Location,
+    destination: &BackupLocation,
     keep: RetentionPolicy,
     dry_run: bool,
     output: Output,
@@ -54,7 +54,7 @@ pub(crate) async fn apply_retention(
     let mut decisions = Vec::new();
     for of_one in group_by_history(listing::archives(destination, output).await?) {
         let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
-        let kept = keep.keep_flags(&days);
+        let kept = keep.keep_mask(&days);
         decisions.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| PruneDecision { kept, archive }));
     }
     if !dry_run {

@@ -1,9 +1,9 @@
 //! Checks what a backup destination holds of one cluster, without the private key: sizes, checksums, and the chain of log segments.
 
 use super::{
-    backup_index::{BackupIndex, RestorableSpan},
-    listing::{self, Segment, StoredArchive},
-    location::Location,
+    cluster_backups::{ClusterBackups, RestorableSpan},
+    listing::{self, StoredArchive, StoredSegment},
+    location::BackupLocation,
 };
 use crate::{
     backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
@@ -24,17 +24,17 @@ const NEW_BACKUP_HINT: &str = "save a new backup with `sudo konsulctl snapshot b
 /// The files of the newest epoch of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EpochInventory {
-    destination: Location,
+    destination: BackupLocation,
     pub(crate) newest_archive: StoredArchive,
     /// From newest to oldest.
     archives: Vec<StoredArchive>,
     /// In the order of the log.
-    segments: Vec<Segment>,
+    segments: Vec<StoredSegment>,
 }
 
 /// The cluster's record of the log in the destination.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ExpectedLog {
+pub(crate) struct ExpectedLogRange {
     /// Gaps up to this entry were reported before.
     pub(crate) gaps_reported_until: u64,
     /// This entry was archived.
@@ -77,7 +77,11 @@ fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
 
 impl EpochInventory {
     /// Returns `None` if the destination has no archive of the cluster.
-    pub(crate) async fn list(destination: &Location, cluster: &str, context: &Context) -> anyhow::Result<Option<Self>> {
+    pub(crate) async fn list(
+        destination: &BackupLocation,
+        cluster: &str,
+        context: &Context,
+    ) -> anyhow::Result<Option<Self>> {
         if destination.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
             return Ok(None);
         }
@@ -85,8 +89,8 @@ impl EpochInventory {
     }
 
     fn from_listing(
-        destination: &Location,
-        (mut archives, mut segments): (Vec<StoredArchive>, Vec<Segment>),
+        destination: &BackupLocation,
+        (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
         cluster: &str,
     ) -> Option<Self> {
         let newest_archive = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
@@ -98,12 +102,12 @@ impl EpochInventory {
     /// Returns the period that can be restored as far as names and sizes show, or `None` if no log continues the newest archive.
     pub(crate) fn span_from_listing(&self) -> anyhow::Result<Option<RestorableSpan>> {
         self.check_sizes()?;
-        self.check_segment_chain(ExpectedLog { gaps_reported_until: self.newest_archive.index, last_index: 0 })?;
+        self.check_segment_chain(ExpectedLogRange { gaps_reported_until: self.newest_archive.index, last_index: 0 })?;
         Ok(self.restorable_span())
     }
 
     fn restorable_span(&self) -> Option<RestorableSpan> {
-        BackupIndex::for_cluster(
+        ClusterBackups::for_cluster(
             (self.archives.clone(), self.segments.clone()),
             &self.newest_archive.cluster_id,
             now_ms(),
@@ -128,7 +132,7 @@ impl EpochInventory {
         Ok(())
     }
 
-    fn check_segment_chain(&self, expected: ExpectedLog) -> anyhow::Result<()> {
+    fn check_segment_chain(&self, expected: ExpectedLogRange) -> anyhow::Result<()> {
         let missing = |end: u64, last: u64| {
             let text =
                 format!("the log entries {} to {last} are missing in {}; {NEW_BACKUP_HINT}", end + 1, self.destination);
@@ -155,7 +159,11 @@ impl EpochInventory {
     }
 
     /// Reads the files back, and returns the period that they can restore.
-    pub(crate) async fn read_back(&self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+    pub(crate) async fn read_back(
+        &self,
+        expected: ExpectedLogRange,
+        context: &Context,
+    ) -> anyhow::Result<RestorablePeriod> {
         let first = self.clone().read_back_once(expected, context).await;
         // The other jobs may have bundled or removed files in the meantime.
         if first.is_err()
@@ -167,7 +175,11 @@ impl EpochInventory {
         first
     }
 
-    async fn read_back_once(mut self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+    async fn read_back_once(
+        mut self,
+        expected: ExpectedLogRange,
+        context: &Context,
+    ) -> anyhow::Result<RestorablePeriod> {
         self.check_sizes()?;
         self.check_segment_chain(expected)?;
         let newest_ms = self.newest_archive.created_ms();
@@ -193,7 +205,7 @@ impl EpochInventory {
     }
 
     /// Returns the period that the files can restore.
-    fn into_restorable_period(mut self, expected: ExpectedLog) -> RestorablePeriod {
+    fn into_restorable_period(mut self, expected: ExpectedLogRange) -> RestorablePeriod {
         let log_end = self.segments.iter().map(|segment| segment.last).max().unwrap_or(0);
         let mut until_ms_min = self.newest_archive.created_ms();
         if log_end < self.newest_archive.index {
@@ -222,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_lost_segment_is_detected_but_a_period_without_archiving_is_accepted() {
-        let destination = Location::Path("b".into());
+        let destination = BackupLocation::Path("b".into());
         // The archives have the indexes 10 and 30. A plus marks a segment that continues another one.
         for (log, gaps_reported_until, last_index, expected) in [
             ("11-20 21-35+ 33-40+", 0, 40, None),
@@ -245,7 +257,7 @@ mod tests {
                 EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
                     .expect("archives");
             let found = inventory
-                .check_segment_chain(ExpectedLog { gaps_reported_until, last_index })
+                .check_segment_chain(ExpectedLogRange { gaps_reported_until, last_index })
                 .err()
                 .map(|error| error.to_string());
             assert_eq!(
@@ -257,15 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn the_period_keeps_its_beginning_while_the_log_is_behind_the_newest_archive() {
-        let destination = Location::Path("b".into());
+    fn the_restorable_period_keeps_its_start_while_the_log_is_behind_the_newest_archive() {
+        let destination = BackupLocation::Path("b".into());
         let names =
             ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
         let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
         let inventory = EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
             .expect("archives");
         let [kept, renewed] = [10, 30].map(|gaps_reported_until| {
-            inventory.clone().into_restorable_period(ExpectedLog { gaps_reported_until, last_index: 0 })
+            inventory.clone().into_restorable_period(ExpectedLogRange { gaps_reported_until, last_index: 0 })
         });
         assert_eq!(kept.from_index, 10);
         assert!(kept.until.as_str() < "2026-12-20T15:00:05", "{kept:?}");
@@ -273,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found_whether_it_came_before_or_after_the_bundling() {
+    fn the_bundle_check_detects_a_truncated_bundle_and_a_damaged_segment_inside_it() {
         let dir = tempfile::tempdir().expect("directory");
         let file = |bytes: &[u8]| {
             fs::write(dir.path().join("file"), bytes).expect("write");

@@ -24,7 +24,7 @@ impl RetentionPolicy {
     }
 
     /// Decides for each archive of one cluster whether it is kept. The list begins with the newest one, which is always kept.
-    pub(crate) fn keep_flags(self, newest_first: &[NaiveDate]) -> Vec<bool> {
+    pub(crate) fn keep_mask(self, newest_first: &[NaiveDate]) -> Vec<bool> {
         let mut kept = vec![false; newest_first.len()];
         for is_kept in kept.iter_mut().take(self.keep_last.max(1)) {
             *is_kept = true;
@@ -58,7 +58,7 @@ mod tests {
         // Two archives per day for 70 days.
         let days: Vec<NaiveDate> = (0..140).map(|n| day(20_000 - n / 2)).collect();
         let kept = |keep: RetentionPolicy| {
-            let plan = keep.keep_flags(&days);
+            let plan = keep.keep_mask(&days);
             (0..days.len()).filter(|n| plan[*n]).collect::<Vec<_>>()
         };
         assert_eq!(kept(nothing), [0]);
@@ -68,9 +68,9 @@ mod tests {
         // The 70 days before day 20,000 are in four months.
         assert_eq!(kept(RetentionPolicy { keep_monthly: 12, ..nothing }).len(), 4);
         assert_eq!(kept(RetentionPolicy { keep_last: 500, ..nothing }).len(), 140);
-        assert!(nothing.keep_flags(&[]).is_empty());
+        assert!(nothing.keep_mask(&[]).is_empty());
         // A day without an archive does not count.
         let with_a_gap = [day(20_000), day(19_000), day(18_000)];
-        assert_eq!(RetentionPolicy { keep_daily: 2, ..nothing }.keep_flags(&with_a_gap), [true, true, false]);
+        assert_eq!(RetentionPolicy { keep_daily: 2, ..nothing }.keep_mask(&with_a_gap), [true, true, false]);
     }
 }

@@ -7,7 +7,7 @@ use crate::{
         acl::{self, ImportSummary},
         transfer,
     },
-    server::Server,
+    server::ServerAddress,
 };
 
 /// `konsulctl acl import`.
@@ -22,16 +22,16 @@ use crate::{
                   konsulctl acl enable --watch` here, because tokens need access control in the mode watch or on.\n\n\
                   Examples:\n  konsulctl acl import http://consul.example:8500 --token-file management.token"
 )]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// A server or an agent of the other cluster
     #[arg(value_name = "URL")]
-    from: Server,
+    from: ServerAddress,
     /// File with a management token of the other cluster; `-` reads stdin
     #[arg(long, value_name = "FILE")]
     token_file: String,
 }
 
-pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &ImportArgs, context: &Context) -> anyhow::Result<Exit> {
     let source = transfer::source(&args.from, Some(&args.token_file), context)?;
     let done = acl::import(&source, context).await?;
     context.output.print_result(&done, || describe(&done))?;

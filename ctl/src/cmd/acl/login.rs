@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
                   CONSUL_HTTP_TOKEN=$(konsulctl acl login kubernetes \
                   /var/run/secrets/kubernetes.io/serviceaccount/token)"
 )]
-pub(crate) struct Login {
+pub(crate) struct LoginArgs {
     /// Name of the auth method
     #[arg(value_name = "METHOD")]
     method: String,
@@ -22,7 +22,7 @@ pub(crate) struct Login {
     file: String,
 }
 
-pub(super) async fn login(args: &Login, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn login(args: &LoginArgs, context: &Context) -> anyhow::Result<Exit> {
     let bearer_token = file::read_text(&args.file)?.trim().to_owned();
     let request = Request { auth_method: args.method.clone(), bearer_token, meta: BTreeMap::new() };
     let token: Token = context.client.send_for_json(&ApiRequest::post("/v1/acl/login").json(&request)?).await?;

@@ -26,9 +26,9 @@ const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_p
 
 /// `konsulctl acl …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Acl {
+pub(crate) enum AclCommand {
     /// Switch access control on, or only record what it would refuse
-    Enable(Enable),
+    Enable(EnableArgs),
     /// Switch access control off: every client may do everything
     #[command(after_help = "Tokens, policies and roles are kept.\n\nExamples:\n  sudo konsulctl acl disable")]
     Disable,
@@ -43,13 +43,13 @@ pub(crate) enum Acl {
     Administration {
         /// Clients that may administer the cluster
         #[arg(value_enum, value_name = "WHO")]
-        who: Administrators,
+        who: AdminAccessArg,
     },
     /// Show whether access control is off, watched or on
     #[command(after_help = "Examples:\n  konsulctl acl status\n  konsulctl acl status --json")]
     Status,
     /// List the requests that were refused, or would have been
-    Refusals(refusals::Refusals),
+    Refusals(refusals::RefusalsArgs),
     /// Check whether a token allows an operation
     #[command(
         after_help = "Checks the token in KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN, also if root runs the command. Exit \
@@ -57,7 +57,7 @@ pub(crate) enum Acl {
                       Examples:\n  konsulctl acl can key:write app/color\n  konsulctl acl can service:write web\n  \
                       konsulctl acl can operator:read"
     )]
-    Can(Permission),
+    Can(PermissionArgs),
     /// List the tokens that allow an operation
     #[command(
         after_help = "The list omits administrators of a node, who may do everything, and applications that could log \
@@ -66,26 +66,26 @@ pub(crate) enum Acl {
                       sudo konsulctl acl who key:read app/color\n  \
                       sudo konsulctl acl who acl:write"
     )]
-    Who(Permission),
+    Who(PermissionArgs),
     /// Create, list and delete tokens
     #[command(subcommand)]
-    Token(token::Tokens),
+    Token(token::TokenCommand),
     /// Write, list and delete policies
     #[command(subcommand)]
-    Policy(policy::Policies),
+    Policy(policy::PolicyCommand),
     /// Write, list and delete roles, which combine several policies
     #[command(subcommand)]
-    Role(object::Roles),
+    Role(object::RoleCommand),
     /// Write, list and delete auth methods, with which clients log in
     #[command(subcommand)]
-    Method(object::Methods),
+    Method(object::AuthMethodCommand),
     /// Write, list and delete binding rules, which grant permissions to logins
     #[command(subcommand)]
-    Rule(object::Rules),
+    Rule(object::BindingRuleCommand),
     /// Copy policies, roles and tokens from a Consul cluster
-    Import(import::Import),
+    Import(import::ImportArgs),
     /// Exchange the signed token of another issuer for an access token
-    Login(login::Login),
+    Login(login::LoginArgs),
     /// Delete the access token of a login
     #[command(after_help = "Deletes the token in KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN.\n\n\
                             Examples:\n  konsulctl acl logout")]
@@ -102,20 +102,20 @@ pub(crate) enum Acl {
                   sudo konsulctl acl refusals         # a day later\n  \
                   sudo konsulctl acl enable"
 )]
-pub(crate) struct Enable {
+pub(crate) struct EnableArgs {
     /// Only record what would be refused. Each use clears the list of refusals
     #[arg(long)]
     watch: bool,
     /// Permissions of clients without a token [default: unchanged; the first time discovery]
     #[arg(long, value_enum)]
-    anonymous: Option<Anonymous>,
+    anonymous: Option<AnonymousAccess>,
     /// Require the level `list`, and not just `read`, to list keys [default: unchanged; the first time false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     key_list: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Anonymous {
+enum AnonymousAccess {
     /// Read hosts and services
     Discovery,
     /// No permissions
@@ -124,7 +124,7 @@ enum Anonymous {
 
 /// The argument of `konsulctl acl administration`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Administrators {
+pub(crate) enum AdminAccessArg {
     /// Every client
     Everyone,
     /// Only administrators of a node
@@ -133,7 +133,7 @@ pub(crate) enum Administrators {
 
 /// An operation.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Permission {
+pub(crate) struct PermissionArgs {
     /// Kind of rule and access level, as in key:write
     #[arg(value_name = "KIND:ACCESS")]
     access: String,
@@ -142,26 +142,26 @@ pub(crate) struct Permission {
     name: String,
 }
 
-pub(crate) async fn run(acl: Acl, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(acl: AclCommand, context: &Context) -> anyhow::Result<Exit> {
     match acl {
-        Acl::Enable(args) => enable(&args, context).await,
-        Acl::Disable => {
+        AclCommand::Enable(args) => enable(&args, context).await,
+        AclCommand::Disable => {
             let now = set_mode(Mode::Off, None, &context.client).await?;
             context.output.print_result(&now, || "Every client may do everything.".to_owned())
         }
-        Acl::Administration { who } => set_administrators(who, context).await,
-        Acl::Status => context.send_and_print(&ApiRequest::get("/v1/acl/mode"), describe_mode).await,
-        Acl::Refusals(args) => refusals::run(&args, context).await,
-        Acl::Can(permission) => check_permission(&permission, context).await,
-        Acl::Who(permission) => list_permitted_tokens(&permission, context).await,
-        Acl::Token(args) => token::run(args, context).await,
-        Acl::Policy(args) => policy::run(args, context).await,
-        Acl::Role(args) => object::run_role_command(args, context).await,
-        Acl::Method(args) => object::run_method_command(args, context).await,
-        Acl::Rule(args) => object::run_rule_command(args, context).await,
-        Acl::Import(args) => import::run(&args, context).await,
-        Acl::Login(args) => login::login(&args, context).await,
-        Acl::Logout => {
+        AclCommand::Administration { who } => set_administrators(who, context).await,
+        AclCommand::Status => context.send_and_print(&ApiRequest::get("/v1/acl/mode"), describe_mode).await,
+        AclCommand::Refusals(args) => refusals::run(&args, context).await,
+        AclCommand::Can(permission) => check_permission(&permission, context).await,
+        AclCommand::Who(permission) => list_permitted_tokens(&permission, context).await,
+        AclCommand::Token(args) => token::run(args, context).await,
+        AclCommand::Policy(args) => policy::run(args, context).await,
+        AclCommand::Role(args) => object::run_role_command(args, context).await,
+        AclCommand::Method(args) => object::run_method_command(args, context).await,
+        AclCommand::Rule(args) => object::run_rule_command(args, context).await,
+        AclCommand::Import(args) => import::run(&args, context).await,
+        AclCommand::Login(args) => login::login(&args, context).await,
+        AclCommand::Logout => {
             let deleted = |_: &bool| "The token is deleted.".to_owned();
             context.send_and_print(&ApiRequest::post("/v1/acl/logout"), deleted).await
         }
@@ -177,7 +177,7 @@ async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow
     Ok(client.send_for_json(&request).await?)
 }
 
-async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
+async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
     let (mut now, mut secret) = (before.clone(), None);
@@ -190,7 +190,7 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     }
     let token = secret.as_deref().map(HeaderValue::from_str).transpose()?;
     let client = context.client.recreate().with_token(token);
-    let at_first = secret.as_ref().map(|_| Anonymous::Discovery);
+    let at_first = secret.as_ref().map(|_| AnonymousAccess::Discovery);
     if let Some(anonymous) = args.anonymous.or(at_first) {
         grant_anonymous(anonymous, &client).await?;
     }
@@ -223,9 +223,9 @@ async fn create_first_token(now: Mode, context: &Context) -> anyhow::Result<Boot
 }
 
 /// Sets the permissions of clients without a token.
-async fn grant_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Result<()> {
+async fn grant_anonymous(anonymous: AnonymousAccess, client: &Client) -> anyhow::Result<()> {
     let mut links = Vec::new();
-    if anonymous == Anonymous::Discovery {
+    if anonymous == AnonymousAccess::Discovery {
         let policy = json!({ "Name": ANONYMOUS_POLICY, "Rules": ANONYMOUS_RULES,
             "Description": "For clients without a token: DNS, HAProxy, Prometheus" });
         policy::create_if_missing(&policy, client).await?;
@@ -237,10 +237,10 @@ async fn grant_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Resul
     Ok(())
 }
 
-async fn set_administrators(who: Administrators, context: &Context) -> anyhow::Result<Exit> {
+async fn set_administrators(who: AdminAccessArg, context: &Context) -> anyhow::Result<Exit> {
     let administration = Some(match who {
-        Administrators::Everyone => Who::Everyone,
-        Administrators::Hosts => Who::Hosts,
+        AdminAccessArg::Everyone => Who::Everyone,
+        AdminAccessArg::Hosts => Who::Hosts,
     });
     let request = ModeRequest { mode: fetch_mode(context).await?.mode, administration, key_list: None };
     let request = ApiRequest::put("/v1/acl/mode").json(&request)?;
@@ -268,7 +268,7 @@ fn describe_mode(now: &ModeResponse) -> String {
     ])
 }
 
-impl Permission {
+impl PermissionArgs {
     /// Returns the kind of rule and the access level.
     fn resource_and_access(&self) -> anyhow::Result<(&str, &str)> {
         let wrong =
@@ -277,7 +277,7 @@ impl Permission {
     }
 }
 
-async fn check_permission(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+async fn check_permission(permission: &PermissionArgs, context: &Context) -> anyhow::Result<Exit> {
     let (resource, access) = permission.resource_and_access()?;
     let prompt = PermissionCheck {
         resource: resource.to_owned(),
@@ -292,7 +292,7 @@ async fn check_permission(permission: &Permission, context: &Context) -> anyhow:
     Ok(if is_allowed { Exit::Done } else { Exit::Failed })
 }
 
-async fn list_permitted_tokens(permission: &Permission, context: &Context) -> anyhow::Result<Exit> {
+async fn list_permitted_tokens(permission: &PermissionArgs, context: &Context) -> anyhow::Result<Exit> {
     permission.resource_and_access()?;
     let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;

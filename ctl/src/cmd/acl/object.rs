@@ -1,7 +1,7 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    acl::{AUTH_METHOD_KIND, AclKind, BINDING_RULE_KIND, ROLE_KIND},
+    acl::{AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, ROLE_KIND},
     client::ApiRequest,
     context::Context,
     exit::{Exit, usage_error},
@@ -13,28 +13,28 @@ use serde_json::Value;
 
 /// `konsulctl acl role …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Roles {
+pub(crate) enum RoleCommand {
     /// Create or replace a role
     #[command(
         after_help = "A token with a role has all policies of the role. The file is JSON, as in Consul's API.\n\n\
                       Examples:\n  \
                       echo '{\"Name\": \"app\", \"Policies\": [{\"Name\": \"app\"}]}' | konsulctl acl role write -"
     )]
-    Write(File),
+    Write(JsonFileArg),
     /// List all roles
     #[command(after_help = "Examples:\n  konsulctl acl role list")]
     List,
     /// Print a role
     #[command(after_help = "Examples:\n  konsulctl acl role show app")]
-    Show(ObjectName),
+    Show(ObjectNameArg),
     /// Delete a role: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl role delete app")]
-    Delete(ObjectName),
+    Delete(ObjectNameArg),
 }
 
 /// `konsulctl acl method …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Methods {
+pub(crate) enum AuthMethodCommand {
     /// Create or replace an auth method: clients log in with signed tokens of an issuer
     #[command(
         after_help = "The file is JSON, as for Consul's auth methods of the type jwt. Config has one of JWKSURL, OIDCDiscoveryURL and \
@@ -42,40 +42,40 @@ pub(crate) enum Methods {
         rules; JWTSupportedAlgs and ClockSkewLeeway.\n\n\
         Examples:\n  konsulctl acl method write nomad.json\n  konsulctl acl method show nomad | konsulctl acl method write -"
     )]
-    Write(File),
+    Write(JsonFileArg),
     /// List the auth methods
     #[command(after_help = "Examples:\n  konsulctl acl method list")]
     List,
     /// Print an auth method
     #[command(after_help = "Examples:\n  konsulctl acl method show nomad")]
-    Show(ObjectName),
+    Show(ObjectNameArg),
     /// Delete an auth method, and all tokens of its logins
     #[command(after_help = "Examples:\n  konsulctl acl method delete nomad")]
-    Delete(ObjectName),
+    Delete(ObjectNameArg),
 }
 
 /// `konsulctl acl rule …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Rules {
+pub(crate) enum BindingRuleCommand {
     /// Create or replace a binding rule, which grants permissions to logins
     #[command(after_help = "The file is JSON, as for Consul's binding rules. With an ID it replaces that rule.\n\n\
         Examples:\n  echo '{\"AuthMethod\": \"nomad\", \"BindType\": \"service\", \"BindName\": \"${value.service}\"}' |\n    \
         konsulctl acl rule write -")]
-    Write(File),
+    Write(JsonFileArg),
     /// List the binding rules
     #[command(after_help = "Examples:\n  konsulctl acl rule list")]
     List,
     /// Print a binding rule
     #[command(after_help = "Examples:\n  konsulctl acl rule show 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Show(ObjectName),
+    Show(ObjectNameArg),
     /// Delete a binding rule
     #[command(after_help = "Examples:\n  konsulctl acl rule delete 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
-    Delete(ObjectName),
+    Delete(ObjectNameArg),
 }
 
 /// The arguments of `write`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct File {
+pub(crate) struct JsonFileArg {
     /// JSON file; `-` reads stdin
     #[arg(value_name = "FILE")]
     file: String,
@@ -83,46 +83,46 @@ pub(crate) struct File {
 
 /// An existing object.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ObjectName {
+pub(crate) struct ObjectNameArg {
     /// Name or ID
     #[arg(value_name = "NAME")]
     pub(super) name: String,
 }
 
-pub(super) async fn run_role_command(roles: Roles, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_role_command(roles: RoleCommand, context: &Context) -> anyhow::Result<Exit> {
     match roles {
-        Roles::Write(args) => ROLE_KIND.write_file(&args, context).await,
-        Roles::List => ROLE_KIND.list(context).await,
-        Roles::Show(args) => ROLE_KIND.show(&args, context).await,
-        Roles::Delete(args) => ROLE_KIND.delete(&args, context).await,
+        RoleCommand::Write(args) => ROLE_KIND.write_file(&args, context).await,
+        RoleCommand::List => ROLE_KIND.list(context).await,
+        RoleCommand::Show(args) => ROLE_KIND.show(&args, context).await,
+        RoleCommand::Delete(args) => ROLE_KIND.delete(&args, context).await,
     }
 }
 
-pub(super) async fn run_method_command(methods: Methods, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_method_command(methods: AuthMethodCommand, context: &Context) -> anyhow::Result<Exit> {
     match methods {
-        Methods::Write(args) => AUTH_METHOD_KIND.write_file(&args, context).await,
-        Methods::List => AUTH_METHOD_KIND.list(context).await,
-        Methods::Show(args) => AUTH_METHOD_KIND.show(&args, context).await,
-        Methods::Delete(args) => AUTH_METHOD_KIND.delete(&args, context).await,
+        AuthMethodCommand::Write(args) => AUTH_METHOD_KIND.write_file(&args, context).await,
+        AuthMethodCommand::List => AUTH_METHOD_KIND.list(context).await,
+        AuthMethodCommand::Show(args) => AUTH_METHOD_KIND.show(&args, context).await,
+        AuthMethodCommand::Delete(args) => AUTH_METHOD_KIND.delete(&args, context).await,
     }
 }
 
-pub(super) async fn run_rule_command(rules: Rules, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run_rule_command(rules: BindingRuleCommand, context: &Context) -> anyhow::Result<Exit> {
     match rules {
-        Rules::Write(args) => BINDING_RULE_KIND.write_file(&args, context).await,
-        Rules::List => BINDING_RULE_KIND.list(context).await,
-        Rules::Show(args) => BINDING_RULE_KIND.show(&args, context).await,
-        Rules::Delete(args) => BINDING_RULE_KIND.delete(&args, context).await,
+        BindingRuleCommand::Write(args) => BINDING_RULE_KIND.write_file(&args, context).await,
+        BindingRuleCommand::List => BINDING_RULE_KIND.list(context).await,
+        BindingRuleCommand::Show(args) => BINDING_RULE_KIND.show(&args, context).await,
+        BindingRuleCommand::Delete(args) => BINDING_RULE_KIND.delete(&args, context).await,
     }
 }
 
-impl AclKind {
+impl AclObjectKind {
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
         let written = |written: &Value| format!("written: {}", str_field(written, self.columns[0].1));
         context.send_and_print(&self.upsert_request(wanted, context).await?, written).await
     }
 
-    async fn write_file(&self, File { file }: &File, context: &Context) -> anyhow::Result<Exit> {
+    async fn write_file(&self, JsonFileArg { file }: &JsonFileArg, context: &Context) -> anyhow::Result<Exit> {
         let wanted = serde_json::from_str(&file::read_text(file)?);
         let wanted = wanted.map_err(|error| usage_error(format!("{file}: not valid JSON: {error}")))?;
         self.write(&wanted, context).await
@@ -136,12 +136,12 @@ impl AclKind {
         context.output.print_result(&all, || output::table(&names, all.iter().map(row)))
     }
 
-    async fn show(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
+    async fn show(&self, args: &ObjectNameArg, context: &Context) -> anyhow::Result<Exit> {
         let object = self.read(&args.name, context).await?;
         context.output.print_result(&object, || format!("{object:#}"))
     }
 
-    pub(super) async fn delete(&self, args: &ObjectName, context: &Context) -> anyhow::Result<Exit> {
+    pub(super) async fn delete(&self, args: &ObjectNameArg, context: &Context) -> anyhow::Result<Exit> {
         let object = self.read(&args.name, context).await?;
         let _done: bool = context.client.send_for_json(&ApiRequest::delete(self.path(&object))).await?;
         context.output.print_result(&object, || format!("deleted: {}", args.name))

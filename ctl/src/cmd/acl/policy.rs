@@ -1,6 +1,6 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::ObjectName;
+use super::object::ObjectNameArg;
 use crate::{
     acl::POLICY_KIND,
     client::{ApiRequest, Client},
@@ -13,18 +13,18 @@ use serde_json::{Value, json};
 
 /// `konsulctl acl policy …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Policies {
+pub(crate) enum PolicyCommand {
     /// Create a policy, or replace its rules
-    Write(Write),
+    Write(WritePolicyArgs),
     /// List all policies
     #[command(after_help = "Examples:\n  konsulctl acl policy list")]
     List,
     /// Print the rules of a policy
     #[command(after_help = "Examples:\n  konsulctl acl policy show web")]
-    Show(ObjectName),
+    Show(ObjectNameArg),
     /// Delete a policy: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl policy delete web")]
-    Delete(ObjectName),
+    Delete(ObjectNameArg),
 }
 
 /// `konsulctl acl policy write`.
@@ -36,7 +36,7 @@ pub(crate) enum Policies {
                   Examples:\n  echo 'key_prefix \"app/\" { policy = \"write\" }' | konsulctl acl policy write app -\n  \
                   konsulctl acl policy write web web.hcl --description \"for the web servers\""
 )]
-pub(crate) struct Write {
+pub(crate) struct WritePolicyArgs {
     /// Letters, digits, - and _
     #[arg(value_name = "POLICY")]
     name: String,
@@ -48,20 +48,20 @@ pub(crate) struct Write {
     description: Option<String>,
 }
 
-pub(super) async fn run(policies: Policies, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(policies: PolicyCommand, context: &Context) -> anyhow::Result<Exit> {
     match policies {
-        Policies::Write(args) => write(&args, context).await,
-        Policies::List => POLICY_KIND.list(context).await,
-        Policies::Show(ObjectName { name }) => {
+        PolicyCommand::Write(args) => write(&args, context).await,
+        PolicyCommand::List => POLICY_KIND.list(context).await,
+        PolicyCommand::Show(ObjectNameArg { name }) => {
             let policy = POLICY_KIND.read(&name, context).await?;
             context.output.print_result(&policy, || str_field(&policy, "Rules").trim_end().to_owned())
         }
-        Policies::Delete(args) => POLICY_KIND.delete(&args, context).await,
+        PolicyCommand::Delete(args) => POLICY_KIND.delete(&args, context).await,
     }
 }
 
-async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
-    let Write { name, file, description } = args;
+async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit> {
+    let WritePolicyArgs { name, file, description } = args;
     // Not in the servers: all of their versions must read a stored policy alike.
     let rules = hcl::convert_cr_line_ends(file::read_text(file)?);
     let before = POLICY_KIND.find_summary(&[name], context).await?.unwrap_or_default();

@@ -21,7 +21,7 @@ use std::{
 #[command(after_help = "Lists the refusals of all servers and agents, since the last `acl enable --watch` or the \
                         last start of a server. Exit code 7 if one of them is silent.\n\n\
                         Examples:\n  sudo konsulctl acl refusals\n  sudo konsulctl acl refusals --as-policy")]
-pub(crate) struct Refusals {
+pub(crate) struct RefusalsArgs {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
     #[arg(long)]
     as_policy: bool,
@@ -30,8 +30,8 @@ pub(crate) struct Refusals {
     with_period: bool,
 }
 
-pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
-    let response = context.client.send_ok(&ApiRequest::get("/v1/acl/refusals")).await?;
+pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Result<Exit> {
+    let response = context.client.send_expecting_success(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 =
         response.header(headers::DROPPED_DENIAL_COUNT).and_then(|count| count.parse().ok()).unwrap_or(0);
     let unreached = response.header(headers::UNREACHED_SERVERS).map(str::to_owned);
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_become_the_rules_that_would_allow_them() {
+    fn acl_refusals_are_converted_to_the_policy_rules_that_would_allow_the_requests() {
         let refusal = |resource: &str, name: &str, prefix, access: &str| PermissionDenial {
             accessor: ANONYMOUS_TOKEN_ID.to_owned(),
             from: "10.0.0.7".to_owned(),

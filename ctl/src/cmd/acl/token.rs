@@ -15,9 +15,9 @@ use std::time::Duration;
 
 /// `konsulctl acl token …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Tokens {
+pub(crate) enum TokenCommand {
     /// Create a token, and print its secret once
-    Create(Box<Create>),
+    Create(Box<CreateTokenArgs>),
     /// List all tokens, without their secrets
     #[command(after_help = "Examples:\n  konsulctl acl token list")]
     List,
@@ -41,7 +41,7 @@ pub(crate) enum Tokens {
                         konsulctl acl token create --service web\n  \
                         konsulctl acl token create --for patroni:pg1 >patroni.token\n  \
                         konsulctl acl token create --management --ttl 8h")]
-pub(crate) struct Create {
+pub(crate) struct CreateTokenArgs {
     /// Policy of the token; may be repeated
     #[arg(long, value_name = "POLICY")]
     policy: Vec<String>,
@@ -68,13 +68,13 @@ pub(crate) struct Create {
     description: Option<String>,
 }
 
-pub(super) async fn run(tokens: Tokens, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(tokens: TokenCommand, context: &Context) -> anyhow::Result<Exit> {
     match tokens {
-        Tokens::Create(args) => create(&args, context).await,
-        Tokens::List => {
+        TokenCommand::Create(args) => create(&args, context).await,
+        TokenCommand::List => {
             context.send_and_print(&ApiRequest::get("/v1/acl/tokens"), |tokens: &Vec<Token>| tokens_table(tokens)).await
         }
-        Tokens::Delete { accessor } => delete(&accessor, context).await,
+        TokenCommand::Delete { accessor } => delete(&accessor, context).await,
     }
 }
 
@@ -106,7 +106,7 @@ fn preset_policy(client: &str) -> anyhow::Result<(String, String)> {
     Ok((name, rules))
 }
 
-async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
+async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut policies = args.policy.clone();
     if args.management {
         policies.push("global-management".to_owned());
@@ -132,7 +132,7 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
         "Policies": links(policies),
         "Roles": links(args.role.clone()),
         "ServiceIdentities": services.collect::<Vec<_>>(),
-        "ExpirationTTL": args.ttl.map(duration::to_query).unwrap_or_default(),
+        "ExpirationTTL": args.ttl.map(duration::to_query_value).unwrap_or_default(),
     });
     let token: Token = context.client.send_for_json(&ApiRequest::put("/v1/acl/token").json(&body)?).await?;
     context.output.print_result(&token, || token.secret_id.clone())?;

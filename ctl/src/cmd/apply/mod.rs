@@ -5,11 +5,11 @@ mod show;
 use crate::{
     apply::{
         Differences, cluster,
-        directory::{Directory, UnappliableFile},
-        find_differences, init, is_temporary,
-        plan::{Step, StepId},
+        directory::{ConfigDirectory, UnappliableFile},
+        find_differences, init, is_retryable,
+        plan::{ApplyStep, StepId},
         read_directory,
-        validate::Validator,
+        validate::ServerSideValidator,
     },
     client::ClientError,
     context::Context,
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
                   Examples:\n  \
                   konsulctl diff config"
 )]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// Directory with the configuration
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -63,7 +63,7 @@ pub(crate) struct Diff {
                   konsulctl apply config\n  \
                   konsulctl apply config --yes --prune"
 )]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     /// Directory with the configuration
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -75,7 +75,7 @@ pub(crate) struct Apply {
     ignore: Vec<String>,
     /// Also delete keys that the directory lacks, below the prefixes that it owns. `all`: even most of them
     #[arg(long, value_name = "all", num_args = 0..=1, require_equals = true, default_missing_value = "some")]
-    prune: Option<Prune>,
+    prune: Option<PruneLimit>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -88,13 +88,13 @@ pub(crate) struct Apply {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Prune {
+enum PruneLimit {
     /// At most half of the keys of each prefix
     Some,
     All,
 }
 
-pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run_diff(diff: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
     show_differences(diff, context).await.map_err(|error| {
         let has_own_code = error.is::<ExitError>() || error.is::<StdoutClosed>();
         let is_leaderless = error.chain().filter_map(|cause| cause.downcast_ref()).any(ClientError::is_leaderless);
@@ -103,10 +103,10 @@ pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<E
     })
 }
 
-async fn show_differences(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
+async fn show_differences(diff: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
     let directory = read_directory(&diff.directory, diff.literal, context).await?;
     let Differences { steps, unappliable_files } =
-        find_differences(&directory, &Validator::new(context), context).await?;
+        find_differences(&directory, &ServerSideValidator::new(context), context).await?;
     let style = StepStyle { will_be_applied: false, hides_values: diff.hide_values };
     match show::print_steps(&steps, style, context)
         .await
@@ -125,7 +125,7 @@ async fn show_differences(diff: &Diff, context: &Context) -> anyhow::Result<Exit
 
 /// What `apply` has shown and done so far.
 #[derive(Debug, Default)]
-struct Progress {
+struct ApplyProgress {
     shown_steps: HashSet<StepId>,
     /// The number of changes that were made.
     applied_count: usize,
@@ -135,7 +135,7 @@ struct Progress {
     unappliable_files: Vec<UnappliableFile>,
 }
 
-impl Progress {
+impl ApplyProgress {
     fn describe(&self) -> String {
         let made = count_with_noun(to_u64(self.applied_count), "change");
         if self.applied_count == 0 {
@@ -146,22 +146,22 @@ impl Progress {
     }
 }
 
-pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
         let count = init::run(&apply.directory, prefix, &apply.ignore, context).await?;
         let shown = format!("{} written to {}", count_with_noun(count, "key"), apply.directory.display());
         return context.output.print_result(&serde_json::json!({ "keys": count }), || shown);
     }
     let directory = read_directory(&apply.directory, apply.literal, context).await?;
-    let validator = Validator::new(context);
-    let mut progress = Progress::default();
+    let validator = ServerSideValidator::new(context);
+    let mut progress = ApplyProgress::default();
     let mut deadline = None;
     loop {
         match Box::pin(try_apply(apply, &directory, &validator, &mut progress, context)).await {
             Ok(true) => break,
             Ok(false) => deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
-            Err(error) if !progress.shown_steps.is_empty() && is_temporary(&error) => {
+            Err(error) if !progress.shown_steps.is_empty() && is_retryable(&error) => {
                 if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT) {
                     return Err(error.context(format!("{}; run this again to continue", progress.describe())));
                 }
@@ -173,11 +173,11 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
         }
     }
     show::print_skipped(&progress.unappliable_files, context)?;
-    let Progress { applied_count, remaining_differences, .. } = progress;
+    let ApplyProgress { applied_count, remaining_differences, .. } = progress;
     let done =
         serde_json::json!({ "changed": applied_count > 0, "changes": applied_count, "left": remaining_differences });
     let same = "the cluster matches the directory";
-    context.output.print_step("apply", &done, || match remaining_differences {
+    context.output.print_step_result("apply", &done, || match remaining_differences {
         0 => same.to_owned(),
         remaining_differences => format!(
             "{same}, except {} that `konsulctl diff` shows",
@@ -190,24 +190,24 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
 /// Compares the directory with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
 /// something meanwhile.
 async fn try_apply(
-    apply: &Apply,
-    directory: &Directory,
-    validator: &Validator<'_>,
-    progress: &mut Progress,
+    apply: &ApplyArgs,
+    directory: &ConfigDirectory,
+    validator: &ServerSideValidator<'_>,
+    progress: &mut ApplyProgress,
     context: &Context,
 ) -> anyhow::Result<bool> {
     let Differences { mut steps, unappliable_files } = find_differences(directory, validator, context).await?;
     let all = steps.len();
     steps.retain(|step| {
-        step.conflicting_lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. }))
+        step.conflicting_lock().is_none() && (apply.prune.is_some() || !matches!(step, ApplyStep::Delete { .. }))
     });
     progress.remaining_differences = all - steps.len() + unappliable_files.len();
     progress.unappliable_files = unappliable_files;
     if steps.is_empty() {
         return Ok(true);
     }
-    let of_most = steps.iter().find(|step| matches!(step, Step::Delete { is_mass_deletion: true, .. }));
-    if let Some(step) = of_most.filter(|_| apply.prune != Some(Prune::All)) {
+    let of_most = steps.iter().find(|step| matches!(step, ApplyStep::Delete { is_mass_deletion: true, .. }));
+    if let Some(step) = of_most.filter(|_| apply.prune != Some(PruneLimit::All)) {
         let place = match directory.scope.owning_prefix(step.kind_and_name().1).unwrap_or_default() {
             "" => "of the cluster".to_owned(),
             prefix => format!("below {prefix}"),
@@ -216,7 +216,7 @@ async fn try_apply(
             "this would delete more than half of the keys {place}; --prune=all confirms that"
         )));
     }
-    let new: Vec<Step> = steps.iter().filter(|step| !progress.shown_steps.contains(&step.id())).cloned().collect();
+    let new: Vec<ApplyStep> = steps.iter().filter(|step| !progress.shown_steps.contains(&step.id())).cloned().collect();
     if !new.is_empty() {
         let is_repeated = !progress.shown_steps.is_empty();
         if apply.yes && is_repeated {
@@ -248,7 +248,7 @@ async fn try_apply(
         if !apply.yes && !prompt::ask_confirmation(&prompt, "use --yes to confirm the changes", context.output)? {
             bail!(progress.describe());
         }
-        progress.shown_steps.extend(new.iter().map(Step::id));
+        progress.shown_steps.extend(new.iter().map(ApplyStep::id));
     }
     let _busy = context.output.spinner(format!("making {}", count_with_noun(to_u64(steps.len()), "change")));
     cluster::apply_steps(steps, &mut progress.applied_count, context).await

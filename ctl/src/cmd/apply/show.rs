@@ -4,7 +4,7 @@ use crate::{
     apply::{
         cluster,
         directory::{KvValue, UnappliableFile},
-        plan::Step,
+        plan::ApplyStep,
     },
     context::Context,
     difference::{diff_lines, escape_line},
@@ -28,12 +28,12 @@ pub(super) struct StepStyle {
 }
 
 /// Prints what differs, and who made the difference.
-pub(super) async fn print_steps(steps: &[Step], style: StepStyle, context: &Context) -> anyhow::Result<()> {
+pub(super) async fn print_steps(steps: &[ApplyStep], style: StepStyle, context: &Context) -> anyhow::Result<()> {
     if steps.is_empty() {
         return Ok(());
     }
     let changes = cluster::last_changes(steps, context).await?;
-    let last = |step: &Step| step.key().and_then(|key| changes.get(key));
+    let last = |step: &ApplyStep| step.key().and_then(|key| changes.get(key));
     if !context.output.is_json() {
         let lines: Vec<String> = steps.iter().map(|step| describe_step(step, last(step), style)).collect();
         return context.output.print_line(lines.join("\n"));
@@ -41,7 +41,7 @@ pub(super) async fn print_steps(steps: &[Step], style: StepStyle, context: &Cont
     for step in steps {
         let (kind, name) = step.kind_and_name();
         let by = last(step).map(|change| describe_writer(&change.writer));
-        context.output.json_line(
+        context.output.print_json_line(
             &json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": action_name(step), "by": by,
                      "locked": step.conflicting_lock().is_some(), "text": describe_step(step, last(step), style) }),
         )?;
@@ -57,7 +57,7 @@ pub(super) fn print_skipped(files: &[UnappliableFile], context: &Context) -> any
         if context.output.is_json() {
             let line =
                 json!({ "kind": "file", "name": name, "change": "none", "by": null, "locked": false, "text": text });
-            context.output.json_line(&line)?;
+            context.output.print_json_line(&line)?;
         } else {
             context.output.print_line(text)?;
         }
@@ -65,16 +65,16 @@ pub(super) fn print_skipped(files: &[UnappliableFile], context: &Context) -> any
     Ok(())
 }
 
-fn action_name(step: &Step) -> &'static str {
+fn action_name(step: &ApplyStep) -> &'static str {
     match step {
-        Step::WriteAcl { stored: None, .. } | Step::Put { stored: None, .. } => "create",
-        Step::WriteAcl { .. } | Step::Put { .. } => "change",
-        Step::Delete { .. } => "delete",
+        ApplyStep::WriteAcl { stored: None, .. } | ApplyStep::Put { stored: None, .. } => "create",
+        ApplyStep::WriteAcl { .. } | ApplyStep::Put { .. } => "change",
+        ApplyStep::Delete { .. } => "delete",
     }
 }
 
 /// Describes a step: `~ app/color  blue → red  (last change: anna, 2026-12-22T14:02:00.000Z)`.
-fn describe_step(step: &Step, last: Option<&KeyChange>, style: StepStyle) -> String {
+fn describe_step(step: &ApplyStep, last: Option<&KeyChange>, style: StepStyle) -> String {
     let (kind, name) = step.kind_and_name();
     let name = escape_line(name);
     let mark = if step.index() == 0 { '+' } else { '~' };
@@ -83,11 +83,11 @@ fn describe_step(step: &Step, last: Option<&KeyChange>, style: StepStyle) -> Str
         format!("  ({what} {}, {})", describe_writer(&change.writer), format_time(change.time))
     });
     match step {
-        Step::WriteAcl { stored, wanted, .. } => {
+        ApplyStep::WriteAcl { stored, wanted, .. } => {
             let stored = stored.as_ref().map(|stored| stored.text.as_bytes());
             format!("{mark} {kind} {name}{}", indented(&diff_lines(stored, wanted.text.as_bytes())))
         }
-        Step::Put { stored, value, .. } => {
+        ApplyStep::Put { stored, value, .. } => {
             let stays = match step.conflicting_lock().map(|lock| &lock.session) {
                 Some(Some(session)) => format!("  (stays: locked by the session {session})"),
                 Some(None) => "  (stays: part of a lock or a semaphore)".to_owned(),
@@ -95,7 +95,7 @@ fn describe_step(step: &Step, last: Option<&KeyChange>, style: StepStyle) -> Str
             };
             format!("{mark} {name}{}", describe_put(stored.as_ref(), value, &format!("{stays}{by}"), style))
         }
-        Step::Delete { is_mass_deletion, .. } => {
+        ApplyStep::Delete { is_mass_deletion, .. } => {
             let note = match (style.will_be_applied, is_mass_deletion) {
                 (true, _) => "",
                 (false, false) => "  (only with --prune)",
@@ -136,7 +136,7 @@ mod tests {
     use super::inline_value;
 
     #[test]
-    fn a_short_value_is_escaped_once_and_its_ends_are_visible() {
+    fn an_inline_value_is_escaped_once_and_quoted_if_it_is_empty_or_ends_with_a_space() {
         for (value, shown) in [
             (r#"{"a":"it's"}"#, r#"{"a":"it's"}"#),
             ("a\tb", r"a\tb"),

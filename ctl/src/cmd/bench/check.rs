@@ -3,8 +3,8 @@
 use crate::{
     context::Context,
     exit::Exit,
-    load_generator::{acked, check::find_missing_keys, data::Mode},
-    output::{self, ApiName},
+    load_generator::{acked, check::find_missing_keys, data::ReadConsistency},
+    output::{self, ApiNameCell},
 };
 use anyhow::bail;
 use serde::Serialize;
@@ -17,13 +17,13 @@ const LISTED_KEYS_MAX: usize = 10;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit code 0 if every server has every key, 1 if one is missing or could not be read.\n\n\
     Examples:\n  konsulctl bench put --acked acked.txt --duration 30s\n  konsulctl bench check --acked acked.txt")]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// File with the keys, written by `bench put --acked`
     #[arg(long, value_name = "FILE")]
     acked: PathBuf,
     /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = Mode::Strong)]
-    mode: Mode,
+    #[arg(long, value_enum, default_value_t = ReadConsistency::Strong)]
+    mode: ReadConsistency,
     /// Number of clients, each with one request at a time
     #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
@@ -33,23 +33,23 @@ pub(crate) struct Check {
 #[derive(Debug, Serialize)]
 struct CheckReport {
     op: &'static str,
-    mode: Mode,
+    mode: ReadConsistency,
     keys: usize,
     seconds: f64,
     /// Missing keys, summed over all servers.
     missing: usize,
     /// The first missing keys.
     missing_keys: Vec<String>,
-    servers: Vec<ServerResult>,
+    servers: Vec<MissingKeyCount>,
 }
 
 #[derive(Debug, Serialize)]
-struct ServerResult {
+struct MissingKeyCount {
     server: String,
     missing: usize,
 }
 
-pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &CheckArgs, context: &Context) -> anyhow::Result<Exit> {
     let keys = acked::read_keys(&args.acked)?;
     if keys.is_empty() {
         bail!("{} contains no keys: nothing was acknowledged, so nothing can be checked", args.acked.display());
@@ -67,7 +67,7 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
     for server in context.client.servers() {
         let missing = find_missing_keys(server, &keys, args.mode, args.clients, context.client.timeout()).await?;
         checked.missing += missing.len();
-        checked.servers.push(ServerResult { server: server.to_string(), missing: missing.len() });
+        checked.servers.push(MissingKeyCount { server: server.to_string(), missing: missing.len() });
         let room = LISTED_KEYS_MAX - checked.missing_keys.len();
         checked.missing_keys.extend(missing.into_iter().take(room).map(|at| keys[at].clone()));
     }
@@ -83,7 +83,7 @@ impl CheckReport {
                 "Run",
                 format!(
                     "check, {} reads of {} keys from each server, {} s",
-                    ApiName(self.mode),
+                    ApiNameCell(self.mode),
                     self.keys,
                     self.seconds
                 ),

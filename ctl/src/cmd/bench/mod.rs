@@ -8,9 +8,9 @@ use crate::{
     duration,
     exit::Exit,
     load_generator::{
-        BulkOptions, CommonOptions, DiscoveryLoadOptions, KvLoadOptions, WatchOptions, acked::AckLog, data::Mode,
-        load::BulkMethod, parse_url_safe_key, put_unique_keys, report::Report, run_bulk_load, run_closed_loop,
-        run_discovery, run_watch, work::Op,
+        BulkOptions, CommonOptions, DiscoveryLoadOptions, KvLoadOptions, WatchOptions, acked::AckLog,
+        bulk_load::BulkMethod, data::ReadConsistency, parse_url_safe_key, put_unique_keys, report::Report,
+        run_bulk_load, run_closed_loop, run_discovery_load, run_watch, worker::Op,
     },
 };
 use std::{path::PathBuf, time::Duration};
@@ -27,62 +27,62 @@ use std::{path::PathBuf, time::Duration};
                   konsulctl bench load --keys 1000000 --value-size 256 --via batch\n  \
                   konsulctl bench put --acked acked.txt --duration 30s; konsulctl bench check --acked acked.txt"
 )]
-pub(crate) enum Bench {
+pub(crate) enum BenchCommand {
     /// Write random keys
     Put {
         #[command(flatten)]
-        load: LoadArgs,
+        load: KvLoadArgs,
         /// Write each key once, under a name that no other run uses, and record the acknowledged keys in this file, one per line
         #[arg(long, value_name = "FILE", conflicts_with = "keys")]
         acked: Option<PathBuf>,
     },
     /// Read random keys; those that are missing are written first
-    Get(Reads),
+    Get(ReadLoadArgs),
     /// Read and write random keys
     Mixed {
         #[command(flatten)]
-        reads: Reads,
+        reads: ReadLoadArgs,
         /// Percentage of operations that write
         #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=100))]
         write_percent: u32,
     },
     /// Read a random key, then write it if unchanged; a lost race counts as cas_conflict
-    Cas(LoadArgs),
+    Cas(KvLoadArgs),
     /// Read the health of a service with many instances, which the benchmark registers and removes
-    Health(Instances),
+    Health(ServiceLoadArgs),
     /// Change the status of checks in the catalog
-    Status(Instances),
+    Status(ServiceLoadArgs),
     /// Create, renew and end sessions; one operation is all three
-    Sessions(LoopArgs),
+    Sessions(DiscoveryLoadArgs),
     /// Wake many blocking queries with one write; the times are those of each round's last watcher
     Watch(WatchArgs),
     /// Write many keys in bulk
     Load(BulkArgs),
     /// Read back what `put --acked` recorded, from every server
-    Check(check::Check),
+    Check(check::CheckArgs),
 }
 
 /// `konsulctl bench health` and `konsulctl bench status`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Instances {
+pub(crate) struct ServiceLoadArgs {
     #[command(flatten)]
-    pace: LoopArgs,
+    load: DiscoveryLoadArgs,
     /// Number of instances of the service, each on its own host
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     instances: u64,
     /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = Mode::Leader)]
-    mode: Mode,
+    #[arg(long, value_enum, default_value_t = ReadConsistency::Leader)]
+    mode: ReadConsistency,
 }
 
 /// `konsulctl bench get`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Reads {
+pub(crate) struct ReadLoadArgs {
     #[command(flatten)]
-    load: LoadArgs,
+    load: KvLoadArgs,
     /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = Mode::Leader)]
-    mode: Mode,
+    #[arg(long, value_enum, default_value_t = ReadConsistency::Leader)]
+    mode: ReadConsistency,
 }
 
 /// Options of every benchmark.
@@ -119,7 +119,7 @@ impl CommonArgs {
 
 /// Options of the closed loops.
 #[derive(Debug, clap::Args)]
-pub(crate) struct LoadArgs {
+pub(crate) struct KvLoadArgs {
     #[command(flatten)]
     common: CommonArgs,
     /// Number of clients, each with one request at a time
@@ -142,7 +142,7 @@ pub(crate) struct LoadArgs {
     rate: Option<u32>,
 }
 
-impl LoadArgs {
+impl KvLoadArgs {
     fn options(&self) -> KvLoadOptions {
         KvLoadOptions {
             common: self.common.options(),
@@ -158,7 +158,7 @@ impl LoadArgs {
 
 /// Options of the closed loops about services and sessions.
 #[derive(Debug, clap::Args)]
-pub(crate) struct LoopArgs {
+pub(crate) struct DiscoveryLoadArgs {
     /// Number of clients, each with one request at a time
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
@@ -173,7 +173,7 @@ pub(crate) struct LoopArgs {
     spread: bool,
 }
 
-impl LoopArgs {
+impl DiscoveryLoadArgs {
     fn options(&self) -> DiscoveryLoadOptions {
         DiscoveryLoadOptions {
             clients: self.clients,
@@ -237,32 +237,36 @@ impl BulkArgs {
     }
 }
 
-pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(bench: BenchCommand, context: &Context) -> anyhow::Result<Exit> {
     // The benchmark clients have their own connections, which do not check for a Consul agent.
-    context.client.refuse_consul().await?;
+    context.client.reject_unintended_consul().await?;
     let report = match bench {
-        Bench::Put { load, acked: None } => run_closed_loop("put", Op::Put, &load.options(), None, context).await,
-        Bench::Put { load, acked: Some(path) } => {
+        BenchCommand::Put { load, acked: None } => {
+            run_closed_loop("put", Op::Put, &load.options(), None, context).await
+        }
+        BenchCommand::Put { load, acked: Some(path) } => {
             put_unique_keys(&load.options(), AckLog::create(&path)?, context).await
         }
-        Bench::Get(reads) => {
+        BenchCommand::Get(reads) => {
             run_closed_loop("get", Op::Get(reads.mode), &reads.load.options(), Some(reads.mode), context).await
         }
-        Bench::Mixed { reads, write_percent } => {
+        BenchCommand::Mixed { reads, write_percent } => {
             let op = Op::Mixed { mode: reads.mode, write_percent: u64::from(write_percent) };
             run_closed_loop("mixed", op, &reads.load.options(), Some(reads.mode), context).await
         }
-        Bench::Cas(load) => run_closed_loop("cas", Op::Cas, &load.options(), None, context).await,
-        Bench::Health(Instances { pace, instances, mode }) => {
-            run_discovery("health", Op::ReadHealth(mode), pace.options(), instances, context).await
+        BenchCommand::Cas(load) => run_closed_loop("cas", Op::Cas, &load.options(), None, context).await,
+        BenchCommand::Health(ServiceLoadArgs { load: pace, instances, mode }) => {
+            run_discovery_load("health", Op::ReadHealth(mode), pace.options(), instances, context).await
         }
-        Bench::Status(Instances { pace, instances, .. }) => {
-            run_discovery("status", Op::SetCheckStatus, pace.options(), instances, context).await
+        BenchCommand::Status(ServiceLoadArgs { load: pace, instances, .. }) => {
+            run_discovery_load("status", Op::SetCheckStatus, pace.options(), instances, context).await
         }
-        Bench::Sessions(pace) => run_discovery("sessions", Op::SessionLifecycle, pace.options(), 0, context).await,
-        Bench::Watch(watch) => run_watch(&watch.options(), context).await,
-        Bench::Load(bulk) => return load_keys(&bulk.options(), context).await,
-        Bench::Check(check) => return check::run(&check, context).await,
+        BenchCommand::Sessions(pace) => {
+            run_discovery_load("sessions", Op::SessionLifecycle, pace.options(), 0, context).await
+        }
+        BenchCommand::Watch(watch) => run_watch(&watch.options(), context).await,
+        BenchCommand::Load(bulk) => return load_keys(&bulk.options(), context).await,
+        BenchCommand::Check(check) => return check::run(&check, context).await,
     };
     print_report(&report?, context).await
 }

@@ -4,8 +4,8 @@ use super::{WatchFlag, decode_or_default, output_summary, status_cell};
 use crate::{
     context::Context,
     exit::Exit,
-    feed::Body,
-    output::{self, ApiName},
+    feed::OptionalBody,
+    output::{self, ApiNameCell},
     path::Path,
 };
 use clap::ValueEnum;
@@ -16,37 +16,37 @@ use serde::Serialize;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  konsulctl checks\n  konsulctl checks --state critical\n  \
     konsulctl checks --state critical --watch")]
-pub(crate) struct Checks {
+pub(crate) struct ChecksArgs {
     /// Only checks in this state
     #[arg(long, value_name = "STATE", default_value = "any")]
-    state: State,
+    state: StatusFilter,
     #[command(flatten)]
-    watched: WatchFlag,
+    watch_flag: WatchFlag,
 }
 
 /// The status of a check.
 #[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum State {
+pub(crate) enum StatusFilter {
     Any,
     Passing,
     Warning,
     Critical,
 }
 
-impl State {
+impl StatusFilter {
     /// Returns the query for the checks in this state.
     pub(crate) fn path(self) -> Path {
-        Path::new(&format!("/v1/health/state/{}", ApiName(self)))
+        Path::new(&format!("/v1/health/state/{}", ApiNameCell(self)))
     }
 }
 
-pub(crate) async fn run(args: &Checks, context: &Context) -> anyhow::Result<Exit> {
-    let show = |bodies: &[Body]| {
+pub(crate) async fn run(args: &ChecksArgs, context: &Context) -> anyhow::Result<Exit> {
+    let show = |bodies: &[OptionalBody]| {
         let checks: Vec<Check> = decode_or_default(&bodies[0])?;
         context.output.print_list(&checks, "no such checks", || checks_table(&checks))
     };
-    args.watched.show_once_or_watch(vec![args.state.path()], context, show).await
+    args.watch_flag.show_once_or_watch(vec![args.state.path()], context, show).await
 }
 
 pub(super) fn checks_table(checks: &[Check]) -> String {

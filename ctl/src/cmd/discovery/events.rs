@@ -1,7 +1,7 @@
 //! `konsulctl events`: events that clients send to each other.
 
 use super::{WatchFlag, decode_or_default};
-use crate::{client::ApiRequest, context::Context, exit::Exit, feed::Body, output, path::Path};
+use crate::{client::ApiRequest, context::Context, exit::Exit, feed::OptionalBody, output, path::Path};
 use konsul_api::{event::Event, text};
 
 /// `konsulctl events`.
@@ -10,20 +10,20 @@ use konsul_api::{event::Event, text};
 #[command(after_help = "The answering server shows the newest 256 events that are addressed to it.\n\n\
                         Examples:\n  konsulctl events\n  konsulctl events deploy --watch\n  \
                         konsulctl events fire deploy v2 --service web")]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<EventsCommand>,
     /// Only events with this name
     #[arg(value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
-    watched: WatchFlag,
+    watch_flag: WatchFlag,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Action {
+enum EventsCommand {
     /// Fire an event
-    Fire(Fire),
+    Fire(FireArgs),
 }
 
 /// `konsulctl events fire`.
@@ -31,7 +31,7 @@ enum Action {
 #[command(
     after_help = "Examples:\n  konsulctl events fire deploy v2\n  konsulctl events fire restart --service web --tag 'v1|v2'"
 )]
-struct Fire {
+struct FireArgs {
     /// Name of the event
     #[arg(value_name = "NAME")]
     name: String,
@@ -49,15 +49,15 @@ struct Fire {
     tag: Option<String>,
 }
 
-pub(crate) async fn run(args: &Events, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(Action::Fire(args)) = &args.action {
+pub(crate) async fn run(args: &EventsArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(EventsCommand::Fire(args)) = &args.action {
         return fire(args, context).await;
     }
     let path = Path::new("/v1/event/list").with_optional_param("name", args.name.as_ref());
-    args.watched.show_once_or_watch(vec![path], context, |bodies| show(bodies, context)).await
+    args.watch_flag.show_once_or_watch(vec![path], context, |bodies| show(bodies, context)).await
 }
 
-fn show(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
+fn show(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let events: Vec<Event> = decode_or_default(&bodies[0])?;
     let row = |event: &Event| {
         let filters = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
@@ -69,7 +69,7 @@ fn show(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
     context.output.print_list(&events, "no events", || output::table(&columns, events.iter().map(row)))
 }
 
-async fn fire(args: &Fire, context: &Context) -> anyhow::Result<Exit> {
+async fn fire(args: &FireArgs, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::of_object("/v1/event/fire/", &args.name)
         .with_optional_param("node", args.node.as_ref())
         .with_optional_param("service", args.service.as_ref())

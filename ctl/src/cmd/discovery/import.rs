@@ -8,7 +8,7 @@ use crate::{
         transfer,
     },
     interrupt,
-    server::Server,
+    server::ServerAddress,
 };
 
 /// `konsulctl services import`.
@@ -24,10 +24,10 @@ use crate::{
                   Examples:\n  konsulctl services import http://consul.example:8500\n  \
                   konsulctl services import http://127.0.0.1:8500 --watch     # while clients move, one after the other"
 )]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// A server or an agent of the other cluster
     #[arg(value_name = "URL")]
-    from: Server,
+    from: ServerAddress,
     /// File with a management token of the other cluster; `-` reads stdin [default: the same token as here]
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
@@ -36,9 +36,9 @@ pub(crate) struct Import {
     watch: bool,
 }
 
-pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &ImportArgs, context: &Context) -> anyhow::Result<Exit> {
     // An import into a Consul agent would change nothing, and look like a success.
-    context.client.refuse_consul().await?;
+    context.client.reject_unintended_consul().await?;
     let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
     let mut importer = Importer::new(from, args.from.to_string(), context);
     let imported = Box::pin(importer.sync()).await?;

@@ -7,13 +7,13 @@ pub(crate) mod nodes;
 pub(crate) mod registration;
 pub(crate) mod services;
 
-pub(super) use checks::State;
+pub(super) use checks::StatusFilter;
 pub(super) use services::instances_path;
 
 use crate::{
     context::Context,
     exit::Exit,
-    feed::{Body, ChangeFeed, decode_or_default},
+    feed::{ChangeFeed, OptionalBody, decode_or_default},
     interrupt,
     output::{self, Cell},
     path::Path,
@@ -39,7 +39,7 @@ impl WatchFlag {
         self,
         paths: Vec<Path>,
         context: &Context,
-        show: impl Fn(&[Body]) -> anyhow::Result<Exit>,
+        show: impl Fn(&[OptionalBody]) -> anyhow::Result<Exit>,
     ) -> anyhow::Result<Exit> {
         let mut feed = ChangeFeed::new(paths, context);
         let shown = show(&feed.read().await?)?;
@@ -62,7 +62,7 @@ impl WatchFlag {
 
 /// Returns the name to show in detail, or `None` for all. `list` means all, as in `konsulctl services list`, unless something has that
 /// name.
-async fn selected_name<'a>(
+async fn name_unless_list_keyword<'a>(
     name: Option<&'a String>,
     path: impl FnOnce(&String) -> Path,
     context: &Context,
@@ -78,7 +78,7 @@ fn status_cell(status: &str) -> Cell {
 }
 
 /// Returns a cell with the number of failing instances.
-fn failing_cell(count: u64) -> Cell {
+fn failing_count_cell(count: u64) -> Cell {
     if count == 0 { Cell::new(count) } else { output::problem_cell(count.to_string()) }
 }
 
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_is_shown_by_its_first_line_with_text() {
+    fn check_output_is_summarized_by_its_first_non_blank_line() {
         let check = |output: &str| Check { output: output.to_owned(), ..Check::default() };
         assert_eq!(output_summary(&check("\n  \nHTTP 500\nmore")), "HTTP 500");
         assert_eq!(output_summary(&check(&"x".repeat(61))), format!("{}…", "x".repeat(60)));

@@ -5,8 +5,8 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::Exit,
-    feed::Body,
-    output::{self, ApiName, Cell},
+    feed::OptionalBody,
+    output::{self, ApiNameCell, Cell},
     path::Path,
 };
 use anyhow::anyhow;
@@ -23,9 +23,9 @@ use serde_json::json;
                         Examples:\n  konsulctl nodes\n  konsulctl nodes web1\n  konsulctl nodes --silent\n  \
                         konsulctl nodes --watch\n  konsulctl nodes remove web1-consul")]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct Nodes {
+pub(crate) struct NodesArgs {
     #[command(subcommand)]
-    change: Option<Change>,
+    subcommand: Option<NodesCommand>,
     /// Show the services and checks of this host
     #[arg(value_name = "HOST")]
     name: Option<String>,
@@ -33,12 +33,12 @@ pub(crate) struct Nodes {
     #[arg(long, conflicts_with = "name")]
     silent: bool,
     #[command(flatten)]
-    watched: WatchFlag,
+    watch_flag: WatchFlag,
 }
 
 /// A change of the list of hosts.
 #[derive(Debug, clap::Subcommand)]
-enum Change {
+enum NodesCommand {
     /// Remove external hosts, with their services and checks
     #[command(after_help = "`konsulctl cluster remove` removes servers and agents.")]
     Remove {
@@ -50,23 +50,23 @@ enum Change {
 
 /// The details of one host.
 #[derive(Debug, Serialize)]
-struct Host {
+struct HostDetails {
     node: Node,
     services: Vec<Service>,
     checks: Vec<Check>,
 }
 
-pub(crate) async fn run(args: &Nodes, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(Change::Remove { names }) = &args.change {
+pub(crate) async fn run(args: &NodesArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(NodesCommand::Remove { names }) = &args.subcommand {
         return remove(names, context).await;
     }
     let named = |name: &String| Path::of_object("/v1/health/node/", name);
-    let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
+    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/nodes")];
-        return args.watched.show_once_or_watch(all, context, |bodies| show_all(bodies, args.silent, context)).await;
+        return args.watch_flag.show_once_or_watch(all, context, |bodies| show_all(bodies, args.silent, context)).await;
     };
     let paths = vec![Path::of_object("/v1/catalog/node-services/", name), Path::of_object("/v1/health/node/", name)];
-    args.watched.show_once_or_watch(paths, context, |bodies| show_one(name, bodies, context)).await
+    args.watch_flag.show_once_or_watch(paths, context, |bodies| show_one(name, bodies, context)).await
 }
 
 async fn remove(names: &[String], context: &Context) -> anyhow::Result<Exit> {
@@ -76,7 +76,7 @@ async fn remove(names: &[String], context: &Context) -> anyhow::Result<Exit> {
             return Err(unknown_host_error(name));
         }
         let request = ApiRequest::put("/v1/catalog/deregister").json(&json!({ "Node": name }))?;
-        context.client.send_ok(&request).await?;
+        context.client.send_expecting_success(&request).await?;
     }
     context.output.print_result(&names, || format!("removed: {}", names.join(", ")))
 }
@@ -85,7 +85,7 @@ fn unknown_host_error(name: &str) -> anyhow::Error {
     anyhow!("no such node: {name}; `konsulctl nodes` lists all")
 }
 
-fn show_all(bodies: &[Body], is_silent: bool, context: &Context) -> anyhow::Result<Exit> {
+fn show_all(bodies: &[OptionalBody], is_silent: bool, context: &Context) -> anyhow::Result<Exit> {
     let mut nodes: Vec<NodeOverview> = decode_or_default(&bodies[0])?;
     if is_silent && nodes.iter().any(|node| node.kind.is_none()) {
         anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
@@ -104,7 +104,7 @@ fn nodes_table(nodes: &[NodeOverview]) -> String {
     let known = |text: &Option<String>| Cell::new(text.as_deref().unwrap_or("-"));
     let row = |node: &NodeOverview| {
         let (kind, status) =
-            (node.kind.map_or_else(|| "-".to_owned(), |kind| ApiName(kind).to_string()), status_cell(&node.status));
+            (node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string()), status_cell(&node.status));
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status, &node.services]);
         cells.extend(has_versions.then(|| known(&node.version)));
         cells.extend(has_times.then(|| known(&node.heard)));
@@ -116,16 +116,16 @@ fn nodes_table(nodes: &[NodeOverview]) -> String {
     output::table_with_optional_columns(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
 }
 
-fn show_one(name: &str, bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
+fn show_one(name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let NodeServices { node, services } = decode_or_default(&bodies[0])?;
     let Some(node) = node else {
         return Err(unknown_host_error(name));
     };
-    let host = Host { node, services, checks: decode_or_default(&bodies[1])? };
+    let host = HostDetails { node, services, checks: decode_or_default(&bodies[1])? };
     context.output.print_result(&host, || describe_host(&host))
 }
 
-fn describe_host(host: &Host) -> String {
+fn describe_host(host: &HostDetails) -> String {
     let pairs = |pairs: &Option<std::collections::BTreeMap<String, String>>| {
         let pairs = pairs.iter().flatten().map(|(name, value)| format!("{name}={value}"));
         pairs.collect::<Vec<_>>().join(", ")

@@ -1,6 +1,6 @@
 //! `konsulctl services register|deregister` and `konsulctl maintenance`: manage the services of the host that answers.
 
-use super::import::{self, Import};
+use super::import::{self, ImportArgs};
 use crate::{
     client::{ApiRequest, ApiResponse},
     context::Context,
@@ -14,16 +14,16 @@ use std::path::PathBuf;
 
 /// `konsulctl services register` and `deregister`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Registration {
+pub(crate) enum RegistrationCommand {
     /// Register a service on the answering host
-    Register(Box<Register>),
+    Register(Box<RegisterArgs>),
     /// Deregister a service of the answering host, with its checks
     Deregister {
         /// Id of the service, not its name
         id: String,
     },
     /// Copy the services of a Consul cluster into this one
-    Import(Import),
+    Import(ImportArgs),
 }
 
 /// `konsulctl services register`.
@@ -35,7 +35,7 @@ pub(crate) enum Registration {
                   konsulctl services register --name web --port 80 --http http://127.0.0.1/health\n  \
                   konsulctl services register --name db --port 5432 --unit postgresql@15-main.service"
 )]
-pub(crate) struct Register {
+pub(crate) struct RegisterArgs {
     /// A file with definitions: *.json, *.toml or *.hcl; `-` reads JSON from stdin
     #[arg(value_name = "FILE", conflicts_with = "name", required_unless_present = "name")]
     file: Option<PathBuf>,
@@ -87,7 +87,7 @@ struct CheckArgs {
                   Examples:\n  konsulctl maintenance on --reason \"new disk\"\n  konsulctl maintenance on web\n  \
                   konsulctl maintenance off web"
 )]
-pub(crate) enum Maintenance {
+pub(crate) enum MaintenanceCommand {
     /// Take the host, or one service on it, out of service
     On {
         /// Id of the service [default: the whole host]
@@ -113,7 +113,7 @@ impl CheckArgs {
     }
 }
 
-impl Register {
+impl RegisterArgs {
     /// Returns the body of the request for a service that is described by flags.
     fn definition(&self, name: &str) -> Value {
         let Self { id, address, port, tags, .. } = self;
@@ -126,15 +126,15 @@ impl Register {
     }
 }
 
-pub(crate) async fn run(registration: &Registration, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(registration: &RegistrationCommand, context: &Context) -> anyhow::Result<Exit> {
     match registration {
-        Registration::Register(register) => run_register(register, context).await,
-        Registration::Deregister { id } => run_deregister(id, context).await,
-        Registration::Import(import) => import::run(import, context).await,
+        RegistrationCommand::Register(register) => run_register(register, context).await,
+        RegistrationCommand::Deregister { id } => run_deregister(id, context).await,
+        RegistrationCommand::Import(import) => import::run(import, context).await,
     }
 }
 
-async fn run_register(args: &Register, context: &Context) -> anyhow::Result<Exit> {
+async fn run_register(args: &RegisterArgs, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new("/v1/agent/service/register");
     let (request, what) = match (&args.name, &args.file) {
         (Some(name), _) => (ApiRequest::put(path).json(&args.definition(name))?, name.clone()),
@@ -146,7 +146,7 @@ async fn run_register(args: &Register, context: &Context) -> anyhow::Result<Exit
         }
         (None, None) => return Err(usage_error("specify a file, or a service with --name")),
     };
-    let response = context.client.send_ok(&request).await?;
+    let response = context.client.send_expecting_success(&request).await?;
     print_outcome(&response, "registered", &what, context)
 }
 
@@ -169,7 +169,7 @@ async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
     let known = context.client.get::<AgentService>(Path::of_object("/v1/agent/service/", id)).await;
     // If another host has the service, this error names that host.
     let request = ApiRequest::put(Path::of_object("/v1/agent/service/deregister/", id));
-    let response = context.client.send_ok(&request).await?;
+    let response = context.client.send_expecting_success(&request).await?;
     // The host does not list a service whose registration waits.
     if !is_pending(&response) {
         known?;
@@ -177,17 +177,17 @@ async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
     print_outcome(&response, "deregistered", id, context)
 }
 
-pub(crate) async fn run_maintenance(maintenance: &Maintenance, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run_maintenance(maintenance: &MaintenanceCommand, context: &Context) -> anyhow::Result<Exit> {
     let (service, enable, reason) = match maintenance {
-        Maintenance::On { service, reason } => (service.as_deref(), "true", reason.as_str()),
-        Maintenance::Off { service } => (service.as_deref(), "false", ""),
+        MaintenanceCommand::On { service, reason } => (service.as_deref(), "true", reason.as_str()),
+        MaintenanceCommand::Off { service } => (service.as_deref(), "false", ""),
     };
     let path = match service {
         Some(id) => Path::of_object("/v1/agent/service/maintenance/", id),
         None => Path::new("/v1/agent/maintenance"),
     };
     let path = path.with_param("enable", enable).with_param("reason", reason);
-    context.client.send_ok(&ApiRequest::put(path)).await?;
+    context.client.send_expecting_success(&ApiRequest::put(path)).await?;
     let what = service.unwrap_or("this host");
     let state = if enable == "true" { "in maintenance" } else { "in service" };
     context.output.print_result(&true, || format!("{state}: {what}"))
@@ -201,15 +201,15 @@ mod tests {
     #[derive(Debug, Parser)]
     struct CommandLine {
         #[command(flatten)]
-        register: Register,
+        register: RegisterArgs,
     }
 
-    fn parse(flags: &[&str]) -> Result<Register, clap::Error> {
+    fn parse(flags: &[&str]) -> Result<RegisterArgs, clap::Error> {
         CommandLine::try_parse_from(["register"].iter().chain(flags)).map(|line| line.register)
     }
 
     #[test]
-    fn flags_describe_a_service_with_one_check() {
+    fn register_flags_define_a_service_with_one_check() {
         let register = parse(&["--name", "db", "--port", "5432", "--tag", "a", "--unit", "db.service"]).unwrap();
         let expected = json!({ "Name": "db", "Port": 5432, "Tags": ["a"], "Check": { "Unit": "db.service" } });
         assert_eq!(register.definition("db"), expected);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_or_a_name_is_needed_and_not_both() {
+    fn register_requires_either_a_file_or_a_name_and_refuses_conflicting_flags() {
         for wrong in
             [&[][..], &["web.hcl", "--name", "web"], &["--port", "80"], &["--name", "a", "--tcp", "h:1", "--ttl", "5s"]]
         {

@@ -1,13 +1,13 @@
 //! `konsulctl services`: all services, or the instances of one.
 
-use super::registration::{self, Registration};
+use super::registration::{self, RegistrationCommand};
 use super::{
-    WatchFlag, decode_or_default, failing_cell, format_address, output_summary, status_cell, worst_failing_check,
+    WatchFlag, decode_or_default, failing_count_cell, format_address, output_summary, status_cell, worst_failing_check,
 };
 use crate::{
     context::Context,
     exit::Exit,
-    feed::Body,
+    feed::OptionalBody,
     output::{self, Cell},
     path::Path,
 };
@@ -24,9 +24,9 @@ use konsul_api::catalog::{Instance, ServiceOverview};
                   konsulctl services --watch"
 )]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct Services {
+pub(crate) struct ServicesArgs {
     #[command(subcommand)]
-    registration: Option<Registration>,
+    registration: Option<RegistrationCommand>,
     /// Show the instances of this service
     #[arg(value_name = "SERVICE")]
     name: Option<String>,
@@ -37,20 +37,20 @@ pub(crate) struct Services {
     #[arg(long, value_name = "TAG", requires = "name")]
     tag: Option<String>,
     #[command(flatten)]
-    watched: WatchFlag,
+    watch_flag: WatchFlag,
 }
 
-pub(crate) async fn run(args: &Services, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &ServicesArgs, context: &Context) -> anyhow::Result<Exit> {
     if let Some(registration) = &args.registration {
         return registration::run(registration, context).await;
     }
     let named = |name: &String| instances_path(name, false, None);
-    let Some(name) = super::selected_name(args.name.as_ref(), named, context).await? else {
+    let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), named, context).await? else {
         let all = vec![Path::new("/v1/cluster/services")];
-        return args.watched.show_once_or_watch(all, context, |bodies| show_all(bodies, context)).await;
+        return args.watch_flag.show_once_or_watch(all, context, |bodies| show_all(bodies, context)).await;
     };
     let path = instances_path(name, args.passing, args.tag.as_deref());
-    args.watched.show_once_or_watch(vec![path], context, |bodies| show_one(args, name, bodies, context)).await
+    args.watch_flag.show_once_or_watch(vec![path], context, |bodies| show_one(args, name, bodies, context)).await
 }
 
 /// Returns the query for the instances of a service.
@@ -58,10 +58,10 @@ pub(crate) fn instances_path(name: &str, passing: bool, tag: Option<&str>) -> Pa
     Path::of_object("/v1/health/service/", name).with_flag("passing", passing).with_optional_param("tag", tag)
 }
 
-fn show_all(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
+fn show_all(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let services: Vec<ServiceOverview> = decode_or_default(&bodies[0])?;
     let row = |service: &ServiceOverview| {
-        let [warning, critical] = [service.warning, service.critical].map(failing_cell);
+        let [warning, critical] = [service.warning, service.critical].map(failing_count_cell);
         output::row(&[&service.name, &service.passing, &warning, &critical, &service.tags.join(", ")])
     };
     let header = ["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"];
@@ -69,9 +69,9 @@ fn show_all(bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
     context.output.print_list(&services, "no services", table)
 }
 
-fn show_one(args: &Services, name: &str, bodies: &[Body], context: &Context) -> anyhow::Result<Exit> {
+fn show_one(args: &ServicesArgs, name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let found: Vec<Instance> = decode_or_default(&bodies[0])?;
-    if found.is_empty() && !args.watched.watch {
+    if found.is_empty() && !args.watch_flag.watch {
         match (args.passing, &args.tag) {
             (false, None) => bail!("no such service: {name}; `konsulctl services` lists all"),
             (true, None) => bail!("no instance of {name} passes all checks; `konsulctl services {name}` shows why"),

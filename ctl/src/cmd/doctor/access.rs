@@ -1,8 +1,8 @@
 //! Checks access control: whether it is on, whether tokens can be read on the network, and which join tokens never expire.
 
 use super::finding::{Finding, ok, problem, unknown, warning};
-use super::settings::Settings;
-use crate::{client::ApiRequest, context::Context, server::Server};
+use super::settings::DaemonSettings;
+use crate::{client::ApiRequest, context::Context, server::ServerAddress};
 use hyper::header::HeaderValue;
 use konsul_api::acl::{AdminAccess, Mode, ModeResponse, PermissionDenial};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 const CHECK_NAME: &str = "access control";
 
 /// Returns `None` if the server does not report it. `is_agent`: a server of another host reports it.
-pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> Option<Finding> {
+pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &Context) -> Option<Finding> {
     let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
         // Clients of an agent always need a token to administer the cluster.
@@ -46,17 +46,17 @@ pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context
 }
 
 /// Checks the default token that is in use, by a request without a token. Returns `None` if there is none, or access control is off.
-pub(super) async fn check_default_token(settings: &Settings, context: &Context) -> Option<Finding> {
+pub(super) async fn check_default_token(settings: &DaemonSettings, context: &Context) -> Option<Finding> {
     const CHECK_NAME: &str = "default token";
     let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_on_side_ports())?;
     let (_, address) = settings.listen_addresses().into_iter().find(|(key, _)| *key == "http.listen")?;
-    let server = Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
+    let server = ServerAddress::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
     // An empty token counts as none, and replaces that of this user.
     let client = context
         .client
         .with_servers(vec![server], context.client.timeout())
         .with_token(Some(HeaderValue::from_static("")));
-    let Err(error) = client.send_ok(&ApiRequest::get("/v1/acl/token/self")).await else {
+    let Err(error) = client.send_expecting_success(&ApiRequest::get("/v1/acl/token/self")).await else {
         return Some(ok(CHECK_NAME, "the cluster accepts it"));
     };
     match error.status() {
@@ -71,7 +71,7 @@ pub(super) async fn check_default_token(settings: &Settings, context: &Context) 
 }
 
 /// Describes the effect of disabled access control: which clients can do what.
-fn disabled_finding(settings: &Settings, administration: AdminAccess) -> Finding {
+fn disabled_finding(settings: &DaemonSettings, administration: AdminAccess) -> Finding {
     const ENABLE_HINT: &str =
         "sudo konsulctl acl enable --watch shows what clients need before sudo konsulctl acl enable";
     let everyone = administration == AdminAccess::Everyone;
@@ -151,7 +151,7 @@ mod tests {
             ("[https]\nlisten = [\"0.0.0.0:8501\"]", FindingLevel::Warning),
             ("[https]\nlisten = [\"0.0.0.0:8501\"]\nclient_ca_file = \"ca.pem\"", FindingLevel::Ok),
         ] {
-            let found = disabled_finding(&Settings::parse(config), AdminAccess::Hosts);
+            let found = disabled_finding(&DaemonSettings::parse(config), AdminAccess::Hosts);
             assert_eq!(found.verdict, verdict, "{config}: {}", found.found);
         }
     }

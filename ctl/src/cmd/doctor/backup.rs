@@ -5,8 +5,8 @@ use crate::{
     backup::{
         archive::age::Recipients,
         destination::{
-            backup_index::RestorableSpan,
-            location::{DEFAULT_DIRECTORY, Location},
+            cluster_backups::RestorableSpan,
+            location::{BackupLocation, DEFAULT_DIRECTORY},
             log_retention::is_nearly_full,
             read_back::EpochInventory,
         },
@@ -41,8 +41,8 @@ const ARCHIVER_STOPPED_REMEDY: &str =
 const DISK_FULL_REMEDY: &str =
     "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
 
-fn destination(conf: &BackupConf) -> Location {
-    Location::from_conf(conf).unwrap_or_else(|| Location::Path(DEFAULT_DIRECTORY.into()))
+fn destination(conf: &BackupConf) -> BackupLocation {
+    BackupLocation::from_conf(conf).unwrap_or_else(|| BackupLocation::Path(DEFAULT_DIRECTORY.into()))
 }
 
 /// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
@@ -93,7 +93,7 @@ pub(super) async fn check_restorable_period(conf: &BackupConf, context: &Context
     status.leader = status.leader.filter(|_| destination.path().is_some());
     let remedy =
         if destination.path().is_some_and(is_nearly_full) { DISK_FULL_REMEDY } else { ARCHIVER_STOPPED_REMEDY };
-    Some(period_finding(span, &status, now_ms(), remedy))
+    Some(restorable_period_finding(span, &status, now_ms(), remedy))
 }
 
 /// Returns what the list of files would not show: a service with earlier settings, or a test that has failed.
@@ -116,7 +116,12 @@ fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Opti
 }
 
 /// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not archive the log.
-fn period_finding(span: Option<RestorableSpan>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
+fn restorable_period_finding(
+    span: Option<RestorableSpan>,
+    status: &ClusterStatus,
+    now_ms: u64,
+    remedy: &str,
+) -> Finding {
     let leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
     match (span, leader) {
         (Some(span), None)
@@ -181,7 +186,7 @@ pub(super) fn check_encryption(conf: &BackupConf) -> Option<Finding> {
             let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
             return ok(CHECK_NAME, format!("off: a backup reveals every key; {how}"));
         }
-        match recipients.check() {
+        match recipients.check_accepted_by_age() {
             Ok(()) => ok(CHECK_NAME, "on"),
             Err(error) => problem(
                 CHECK_NAME,
@@ -198,7 +203,7 @@ mod tests {
     use crate::cmd::doctor::finding::FindingLevel;
 
     #[test]
-    fn backups_are_encrypted_if_the_last_options_name_a_recipient() {
+    fn only_the_last_assignment_of_backup_options_decides_whether_backups_are_encrypted() {
         let has_recipient = |file: &str| !Recipients::from_conf(&BackupConf::parse(file.as_bytes())).is_empty();
         assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS = \"--recipient age1x\"\n"));
         assert!(!has_recipient("KONSUL_BACKUP_OPTIONS=--recipient age1x\nKONSUL_BACKUP_OPTIONS=--keep 3\n"));
@@ -213,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_destination_is_that_of_the_last_setting() {
+    fn the_last_assignment_in_backup_conf_determines_the_destination() {
         let destination = |file: &str| destination(&BackupConf::parse(file.as_bytes())).to_string();
         assert_eq!(destination("#KONSUL_BACKUP_TO=/x\n"), DEFAULT_DIRECTORY);
         assert_eq!(destination("KONSUL_BACKUP_TO=/x\nKONSUL_BACKUP_TO=\"/mnt/b\"\n"), "/mnt/b");
@@ -221,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ended_on_the_leader_is_a_warning_with_the_given_advice() {
+    fn doctor_gives_a_remedy_if_the_archived_log_lags_behind_the_leader_for_too_long() {
         let node = serde_json::json!({"id": 1, "name": "n1", "version": "0.2.0", "role": "leader", "term": 1, "last_log_index": 9,
             "commit_index": 9, "applied_index": 9, "snapshot_index": 0, "last_contact_ms": 0, "read_only": null});
         let status = serde_json::json!({"cluster_id": "c", "node": node, "leader": null, "has_quorum": true, "members": [],
             "failure_tolerance": 0, "healthy": true});
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
         let judged = |last_index, now_ms| {
-            period_finding(
+            restorable_period_finding(
                 Some(RestorableSpan { from_ms: 0, until_ms: 1, first_index: 0, last_index }),
                 &status,
                 now_ms,

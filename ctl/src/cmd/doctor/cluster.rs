@@ -3,7 +3,7 @@
 
 use super::{
     finding::{AGENT_PERMISSION_REMEDY, Finding, SUDO_REMEDY, ok, problem, unknown, warning},
-    settings::{Settings, installed_version},
+    settings::{DaemonSettings, installed_version},
 };
 use crate::{
     client::{ApiRequest, Client, ClientError},
@@ -24,8 +24,8 @@ use std::{
 use x509_parser::pem::Pem;
 
 /// A larger difference is a wrong clock: the header has whole seconds, and the response takes time.
-const SKEW_WARNING: Duration = Duration::from_secs(3);
-const SKEW_CRITICAL: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_WARNING: Duration = Duration::from_secs(3);
+const CLOCK_SKEW_CRITICAL: Duration = Duration::from_secs(60);
 const START_OR_UPGRADE_REMEDY: &str = "start these servers, or upgrade them if they run an older version";
 /// A service that restarted as often does not work.
 const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
@@ -49,7 +49,7 @@ pub(super) struct ClusterFindings {
 }
 
 /// `is_agent`: this host has no certificate for other nodes, and the status is that of the server that it uses.
-pub(super) async fn check(settings: &Settings, is_agent: bool, context: &Context) -> ClusterFindings {
+pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &Context) -> ClusterFindings {
     let only = |findings| ClusterFindings { findings, peer_addresses: Vec::new(), is_leaderless: false };
     let mut findings = if is_agent { Vec::new() } else { check_certificate_files(settings) };
     let reported = match fetch_report(&context.client).await {
@@ -112,24 +112,24 @@ fn check_learner_takeover(status: &ClusterStatus, key: &Path) -> Option<Finding>
 }
 
 /// Describes a host whose server does not answer, without another request to it.
-pub(super) fn unreachable_findings(error: &anyhow::Error, settings: &Settings) -> ClusterFindings {
+pub(super) fn unreachable_findings(error: &anyhow::Error, settings: &DaemonSettings) -> ClusterFindings {
     let mut findings = check_certificate_files(settings);
     findings.push(diagnose_no_status(error, settings));
     ClusterFindings { findings, peer_addresses: Vec::new(), is_leaderless: false }
 }
 
-fn check_certificate_files(settings: &Settings) -> Vec<Finding> {
+fn check_certificate_files(settings: &DaemonSettings) -> Vec<Finding> {
     settings.certificate_paths().into_iter().map(|(key, path)| check_certificate_file(key, &path)).collect()
 }
 
 /// Explains why the server gave no status, as far as systemd and the journal of this host know it.
-fn diagnose_no_status(error: &anyhow::Error, settings: &Settings) -> Finding {
+fn diagnose_no_status(error: &anyhow::Error, settings: &DaemonSettings) -> Finding {
     let is_refused = error.downcast_ref::<ClientError>().and_then(ClientError::status) == Some(403);
     if is_refused {
         return unknown("cluster", error.to_string(), SUDO_REMEDY);
     }
-    let service = UnitProperties::query();
-    let ended = explain_exit(service.as_ref().and_then(UnitProperties::exit_code), settings);
+    let service = SystemdUnitProperties::query();
+    let ended = explain_exit(service.as_ref().and_then(SystemdUnitProperties::exit_code), settings);
     ended.or_else(|| service.as_ref().and_then(check_restart_loop)).unwrap_or_else(|| {
         let remedy = "start it (systemctl start konsul), or name a node with --server URL";
         unknown("cluster", error.to_string(), remedy)
@@ -137,13 +137,13 @@ fn diagnose_no_status(error: &anyhow::Error, settings: &Settings) -> Finding {
 }
 
 /// The daemon's service, as systemd describes it.
-pub(super) struct UnitProperties(String);
+pub(super) struct SystemdUnitProperties(String);
 
-impl UnitProperties {
-    pub(super) fn query() -> Option<UnitProperties> {
+impl SystemdUnitProperties {
+    pub(super) fn query() -> Option<SystemdUnitProperties> {
         const PROPERTY_OPTION: &str = "--property=ExecMainPID,ExecMainStatus,MainPID,NRestarts";
         let shown = Command::new("systemctl").args(["show", PROPERTY_OPTION, "konsul.service"]).output().ok()?;
-        String::from_utf8(shown.stdout).ok().map(UnitProperties)
+        String::from_utf8(shown.stdout).ok().map(SystemdUnitProperties)
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
@@ -158,7 +158,7 @@ impl UnitProperties {
 }
 
 /// Reports a server that systemd starts again and again, with the last error in its journal.
-fn check_restart_loop(service: &UnitProperties) -> Option<Finding> {
+fn check_restart_loop(service: &SystemdUnitProperties) -> Option<Finding> {
     let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= CRASH_LOOP_RESTARTS_MIN)?;
     let arguments = ["--unit=konsul", "--priority=err", "--lines=3", "--output=cat", "--quiet", "--no-pager"];
     let journal = Command::new("journalctl").args(arguments).output().map(|shown| shown.stdout).unwrap_or_default();
@@ -173,7 +173,7 @@ fn last_error(journal: &str) -> Option<&str> {
 }
 
 /// Explains why a node stays stopped, if another start would not help.
-fn explain_exit(code: Option<u8>, settings: &Settings) -> Option<Finding> {
+fn explain_exit(code: Option<u8>, settings: &DaemonSettings) -> Option<Finding> {
     let (found, remedy) = match code? {
         2 => (
             "the node stopped: its configuration is wrong, or another process uses one of its ports",
@@ -200,7 +200,7 @@ fn explain_exit(code: Option<u8>, settings: &Settings) -> Option<Finding> {
 }
 
 async fn fetch_report(client: &Client) -> anyhow::Result<NodeReport> {
-    let response = client.send_ok(&ApiRequest::get("/v1/cluster/status")).await?;
+    let response = client.send_expecting_success(&ApiRequest::get("/v1/cluster/status")).await?;
     let clock_skew = response.date().map(|there| {
         let here = SystemTime::now();
         here.duration_since(there).or_else(|_| there.duration_since(here)).unwrap_or_default()
@@ -330,9 +330,9 @@ fn check_clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
     let found = format!("the clocks of {hosts} differ by {} s", skew.as_secs());
     let remedy = "run chrony or systemd-timesyncd on both: the validity of certificates and tokens depends on the \
                   clocks";
-    if skew >= SKEW_CRITICAL {
+    if skew >= CLOCK_SKEW_CRITICAL {
         problem(CHECK_NAME, found, remedy)
-    } else if skew >= SKEW_WARNING {
+    } else if skew >= CLOCK_SKEW_WARNING {
         warning(CHECK_NAME, found, remedy)
     } else if silent.is_empty() {
         ok(CHECK_NAME, "the clocks of all nodes agree with this host")
@@ -406,15 +406,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_of_a_failed_start_is_not_the_summary_of_systemd() {
+    fn doctor_takes_the_cause_of_a_failed_start_from_the_journal_and_skips_systemds_summary() {
         let first = "konsul.service: Failed to set up mount namespacing: /bin/kill: No such file or directory";
         let journal = format!("{first}\nkonsul.service: Failed at step NAMESPACE\nFailed to start konsul.service.\n");
         assert_eq!(last_error(&journal), Some(first));
     }
 
     #[test]
-    fn the_advice_for_a_removed_node_is_not_a_restart() {
-        let settings = Settings::parse("");
+    fn doctor_does_not_advise_a_removed_node_to_restart() {
+        let settings = DaemonSettings::parse("");
         let removed = explain_exit(Some(3), &settings).expect("a finding").remedy.expect("a remedy");
         assert!(removed.starts_with("to join again, as root: konsulctl recover rejoin -"), "{removed}");
         assert!(removed.contains("mv /var/lib/konsul/*") && removed.contains("cluster join"), "{removed}");

@@ -1,7 +1,7 @@
 //! Checks the data directory: the kind of file system, the free space, and the duration of a flush.
 
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
-use super::settings::Settings;
+use super::settings::DaemonSettings;
 use indicatif::HumanBytes;
 use rustix::fs::{Mode, OFlags, StatVfs};
 use std::io;
@@ -31,7 +31,7 @@ const UNSUITABLE_FILE_SYSTEMS: [(u64, &str, &str); 8] = [
     (0x794c_7630, "overlayfs", "it is deleted with the container; mount a volume"),
 ];
 
-pub(super) fn check(settings: &Settings) -> Vec<Finding> {
+pub(super) fn check(settings: &DaemonSettings) -> Vec<Finding> {
     let data_dir = settings.data_dir();
     let directory = existing_ancestor(&data_dir);
     let reserve = settings.free_reserve_bytes();

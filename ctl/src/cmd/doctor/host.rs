@@ -1,9 +1,9 @@
 //! Checks the host and the daemon's process: the clock, the limits of the kernel, the sandbox.
 
-use super::cluster::UnitProperties;
+use super::cluster::SystemdUnitProperties;
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use super::net;
-use super::settings::Settings;
+use super::settings::DaemonSettings;
 use std::fs;
 use std::process::Command;
 
@@ -22,8 +22,8 @@ pub(super) struct DaemonProcess {
 
 impl DaemonProcess {
     /// Finds the process that listens on a configured address, or else the main process of this host's unit.
-    pub(super) fn find(settings: &Settings) -> Option<DaemonProcess> {
-        let of_unit = || UnitProperties::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
+    pub(super) fn find(settings: &DaemonSettings) -> Option<DaemonProcess> {
+        let of_unit = || SystemdUnitProperties::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
         let holders = settings.listen_addresses().into_iter().find_map(|(_, address)| net::port_owner(address));
         let pid = holders.filter(|(_, name)| name == "konsuld").map(|(pid, _)| pid).or_else(of_unit)?;
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
@@ -43,7 +43,7 @@ impl DaemonProcess {
     }
 }
 
-pub(super) fn check(settings: &Settings, process: Option<&DaemonProcess>) -> Vec<Finding> {
+pub(super) fn check(settings: &DaemonSettings, process: Option<&DaemonProcess>) -> Vec<Finding> {
     let mut findings = vec![check_clock(), check_listen_backlog()];
     match process {
         Some(process) => findings.extend([check_open_files_limit(settings, process), check_sandbox(process)]),
@@ -80,7 +80,7 @@ fn check_listen_backlog() -> Finding {
     ok(CHECK_NAME, found)
 }
 
-fn check_open_files_limit(settings: &Settings, process: &DaemonProcess) -> Finding {
+fn check_open_files_limit(settings: &DaemonSettings, process: &DaemonProcess) -> Finding {
     const CHECK_NAME: &str = "open files";
     let wanted = settings.connections_max() + EXTRA_OPEN_FILES;
     match process.open_files_max() {

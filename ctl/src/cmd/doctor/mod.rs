@@ -6,9 +6,9 @@ mod access;
 mod agent;
 mod backup;
 mod cluster;
+mod cluster_problems;
 mod definitions;
 mod disk;
-mod failures;
 mod finding;
 mod host;
 mod net;
@@ -21,7 +21,7 @@ use finding::{Finding, FindingLevel};
 use host::DaemonProcess;
 use konsul_api::text::{escape_multiline, escape_single_line};
 use serde::Serialize;
-use settings::Settings;
+use settings::DaemonSettings;
 use std::path::PathBuf;
 
 /// `konsulctl doctor`.
@@ -32,7 +32,7 @@ use std::path::PathBuf;
                   Examples:\n  konsulctl doctor\n  konsulctl doctor --json --strict\n  \
                   konsulctl doctor --config ./konsul.toml"
 )]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorArgs {
     /// Configuration file to check [default: that of konsuld on this host]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -50,8 +50,8 @@ struct Report {
     findings: Vec<Finding>,
 }
 
-pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Exit> {
-    let (settings, of_settings) = Settings::load(doctor.config.as_deref());
+pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Result<Exit> {
+    let (settings, of_settings) = DaemonSettings::load(doctor.config.as_deref());
     let mut findings = vec![of_settings];
     let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;
@@ -82,20 +82,20 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
     findings.extend(cluster.findings);
     let mut failures = None;
     if responses {
-        failures = failures::fetch(context)
+        failures = cluster_problems::fetch(context)
             .await
-            .filter(|response| !cluster.is_leaderless || failures::reports_no_leader(response));
+            .filter(|response| !cluster.is_leaderless || cluster_problems::reports_no_leader(response));
         findings.extend(definitions::check(context, failures.as_mut()).await);
         findings.extend(access::check(&settings, is_agent, context).await);
         findings.extend(access::check_join_tokens(context).await);
         findings.extend(access::check_default_token(&settings, context).await);
-        let of_cluster = failures.iter().flat_map(|response| failures::findings(response, now_ms()));
+        let of_cluster = failures.iter().flat_map(|response| cluster_problems::findings(response, now_ms()));
         findings.extend(of_cluster.map(|found| if is_agent { finding::with_agent_remedy(found) } else { found }));
     }
     findings.push(net::check_service_dns(&settings).await);
     let findings = finding::merge_sudo_findings(findings);
     let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingLevel::Ok);
-    let report = Report { headline: failures::headline(failures.as_ref(), &findings), verdict, findings };
+    let report = Report { headline: cluster_problems::headline(failures.as_ref(), &findings), verdict, findings };
     context.output.print_result(&report, || describe(&report))?;
     context.has_printed_reachability.set(true);
     let bad = if doctor.strict { FindingLevel::Warning } else { FindingLevel::Problem };

@@ -2,7 +2,7 @@
 
 use super::{
     finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning},
-    settings::Settings,
+    settings::DaemonSettings,
 };
 use crate::migration;
 use std::{
@@ -16,9 +16,9 @@ use std::{
 /// Timeout of a DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The link that configures systemd-resolved to ask Konsul.
-const RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
+const SYSTEMD_RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
 /// The service that every cluster has. Its instances are the members.
-const MEMBERS_SERVICE: &str = "consul";
+const SERVER_SERVICE_NAME: &str = "consul";
 const PORT_CHECK_NAME: &str = "port";
 /// The state of a listening socket in /proc/net/tcp.
 const TCP_STATE_LISTEN: &str = "0A";
@@ -26,7 +26,7 @@ const TCP_STATE_LISTEN: &str = "0A";
 const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 
 /// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
-pub(super) fn check_ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
+pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, is_running: bool) -> Vec<Finding> {
     let listening = listening_sockets();
     let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migration::is_konsul_on_side_ports();
@@ -128,7 +128,7 @@ fn socket_owner(inode: &str) -> Option<(u32, String)> {
 }
 
 /// Checks the names in the configuration and those of the cluster's members.
-pub(super) async fn check_name_resolution(settings: &Settings, members: Vec<String>) -> Finding {
+pub(super) async fn check_name_resolution(settings: &DaemonSettings, members: Vec<String>) -> Finding {
     const CHECK_NAME: &str = "names";
     let of_members = members.into_iter().map(|address| ("a member", address));
     let names: BTreeSet<(&str, String)> = settings.host_names().into_iter().chain(of_members).collect();
@@ -157,17 +157,17 @@ pub(super) async fn check_name_resolution(settings: &Settings, members: Vec<Stri
 }
 
 /// Checks whether applications on this host find services by name.
-pub(super) async fn check_service_dns(settings: &Settings) -> Finding {
+pub(super) async fn check_service_dns(settings: &DaemonSettings) -> Finding {
     const CHECK_NAME: &str = "dns";
-    let name = format!("{MEMBERS_SERVICE}.service.{}", settings.domain());
+    let name = format!("{SERVER_SERVICE_NAME}.service.{}", settings.domain());
     let response = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
     if response.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
         return ok(CHECK_NAME, format!("applications on this host resolve {name}"));
     }
-    if Path::new(RESOLVED_DROP_IN).symlink_metadata().is_ok() {
+    if Path::new(SYSTEMD_RESOLVED_DROP_IN).symlink_metadata().is_ok() {
         let remedy =
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
-        return problem(CHECK_NAME, format!("{RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
+        return problem(CHECK_NAME, format!("{SYSTEMD_RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
     }
     let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
     ok(CHECK_NAME, format!("the resolver of this host does not query Konsul; {how}"))
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listening_sockets_are_read_as_the_kernel_writes_them() {
+    fn listening_sockets_are_parsed_from_the_kernels_socket_table() {
         let line =
             "   0: 0100007F:2134 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0";
         assert_eq!(parse_listening_socket(line), Some(("127.0.0.1:8500".parse().expect("address"), "4711".to_owned())));

@@ -51,7 +51,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn messages_that_wait_and_hosts_without_a_receiver_are_found() {
+    fn doctor_reports_undelivered_notifications_and_a_host_without_a_receiver() {
         let now_ms = 1_800_000_000_000;
         let found = |is_configured: Result<bool, &str>, queued_messages, notifying_nodes: &[&str]| {
             let is_configured = is_configured.map_err(usage_error);

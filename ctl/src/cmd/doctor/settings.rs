@@ -1,7 +1,7 @@
 //! The daemon's configuration. The doctor reads it from the daemon's binary, because only that binary knows the keys.
 
 use super::finding::{Finding, ok, problem};
-use crate::{backup::archive::daemon::Konsuld, server::ADMIN_SOCKET};
+use crate::{backup::archive::daemon::KonsuldRunner, server::ADMIN_SOCKET};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -13,21 +13,21 @@ const CHECK_NAME: &str = "configuration";
 
 /// The effective configuration, as far as the doctor checks it.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct DaemonSettings {
     table: Table,
 }
 
 /// Returns the output of `konsuld --version`.
 pub(super) fn installed_version() -> Option<String> {
-    let text = Konsuld::default().command(None).arg("--version").output().ok()?;
+    let text = KonsuldRunner::default().command(None).arg("--version").output().ok()?;
     Some(String::from_utf8_lossy(&text.stdout).split_whitespace().nth(1)?.to_owned())
 }
 
-impl Settings {
+impl DaemonSettings {
     /// Reads the configuration. If it is not valid, the defaults are used.
-    pub(super) fn load(config: Option<&Path>) -> (Settings, Finding) {
-        let nothing = Settings { table: Table::new() };
-        let mut command = Konsuld::default().command(config);
+    pub(super) fn load(config: Option<&Path>) -> (DaemonSettings, Finding) {
+        let nothing = DaemonSettings { table: Table::new() };
+        let mut command = KonsuldRunner::default().command(config);
         let message = command.arg("--print-config").output();
         let program = Path::new(command.get_program()).display();
         let message = match message {
@@ -44,7 +44,7 @@ impl Settings {
             return (nothing, problem(CHECK_NAME, text, remedy));
         }
         match String::from_utf8_lossy(&message.stdout).parse::<Table>() {
-            Ok(table) => (Settings { table }, ok(CHECK_NAME, "valid")),
+            Ok(table) => (DaemonSettings { table }, ok(CHECK_NAME, "valid")),
             Err(error) => {
                 let found = format!("the output of {program} --print-config cannot be read: {error}");
                 (nothing, problem(CHECK_NAME, found, "install konsuld and konsulctl of the same version"))
@@ -53,8 +53,8 @@ impl Settings {
     }
 
     #[cfg(test)]
-    pub(super) fn parse(text: &str) -> Settings {
-        Settings { table: text.parse().expect("TOML") }
+    pub(super) fn parse(text: &str) -> DaemonSettings {
+        DaemonSettings { table: text.parse().expect("TOML") }
     }
 
     fn get(&self, section: &str, key: &str) -> Option<&Value> {

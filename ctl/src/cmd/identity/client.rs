@@ -11,7 +11,7 @@ use konsul_api::identity::{DeleteResponse, Tenant, TenantClient, TenantClientReq
 
 /// `konsulctl client …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Clients {
+pub(crate) enum ClientCommand {
     /// Create a client, and print its secret once
     #[command(after_help = "Only the secret is written to stdout. The client exchanges it for tokens:\n  \
                             curl -u web -d grant_type=client_credentials https://id.example.net/t/acme/token\n\n\
@@ -93,24 +93,24 @@ pub(crate) struct ClientName {
     #[arg(value_name = "CLIENT")]
     id: String,
     #[command(flatten)]
-    of: TenantArg,
+    tenant: TenantArg,
 }
 
 impl ClientName {
     fn path(&self, what: &str) -> Path {
-        Path::of_object(&format!("/v1/identity/{what}/"), &format!("{}/{}", self.of.tenant, self.id))
+        Path::of_object(&format!("/v1/identity/{what}/"), &format!("{}/{}", self.tenant.tenant, self.id))
     }
 }
 
-pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(clients: ClientCommand, context: &Context) -> anyhow::Result<Exit> {
     match clients {
-        Clients::Create { client, audience, scope } => {
+        ClientCommand::Create { client, audience, scope } => {
             let request = TenantClientRequest { audiences: Some(audience), scopes: Some(scope), enabled: None };
             create(&client, &request, context).await
         }
-        Clients::List(of) => list(&of, context).await,
-        Clients::Show(client) => context.send_and_print(&ApiRequest::get(client.path("client")), describe).await,
-        Clients::Set { client, audience, scope, no_scopes } => {
+        ClientCommand::List(of) => list(&of, context).await,
+        ClientCommand::Show(client) => context.send_and_print(&ApiRequest::get(client.path("client")), describe).await,
+        ClientCommand::Set { client, audience, scope, no_scopes } => {
             let request = TenantClientRequest {
                 audiences: (!audience.is_empty()).then_some(audience),
                 scopes: (no_scopes || !scope.is_empty()).then_some(scope),
@@ -121,8 +121,8 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             }
             update_client(&client, &request, context).await
         }
-        Clients::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
-        Clients::Disable(client) => {
+        ClientCommand::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
+        ClientCommand::Disable(client) => {
             update_client(
                 &client,
                 &TenantClientRequest { enabled: Some(false), ..TenantClientRequest::default() },
@@ -130,7 +130,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             )
             .await
         }
-        Clients::Enable(client) => {
+        ClientCommand::Enable(client) => {
             update_client(
                 &client,
                 &TenantClientRequest { enabled: Some(true), ..TenantClientRequest::default() },
@@ -138,7 +138,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             )
             .await
         }
-        Clients::Delete(client) => {
+        ClientCommand::Delete(client) => {
             let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
             context.send_and_print(&ApiRequest::delete(client.path("client")), deleted).await
         }
@@ -149,7 +149,7 @@ async fn create(client: &ClientName, request: &TenantClientRequest, context: &Co
     let made: TenantClient =
         context.client.send_for_json(&ApiRequest::post(client.path("client")).json(request)?).await?;
     context.output.print_result(&made, || made.secret.clone().unwrap_or_default())?;
-    let tenant = Path::of_object("/v1/identity/tenant/", &client.of.tenant);
+    let tenant = Path::of_object("/v1/identity/tenant/", &client.tenant.tenant);
     let Tenant { issuer, .. } = context.client.get(tenant).await?;
     context.output.note(&format!(
         "This is the secret of {}, which is not shown again. The application gets its tokens at {issuer}/token",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// `konsulctl tenant …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Tenants {
+pub(crate) enum TenantCommand {
     /// Create a tenant: an issuer of signed tokens with its own keys
     #[command(
         after_help = "Applications that accept its tokens must reach the issuer's address, over HTTPS, at any node or \
@@ -82,10 +82,10 @@ fn path(name: &str) -> Path {
     Path::of_object("/v1/identity/tenant/", name)
 }
 
-pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(tenants: TenantCommand, context: &Context) -> anyhow::Result<Exit> {
     match tenants {
-        Tenants::Create { name, issuer, ttl } => {
-            let request = TenantRequest { issuer: Some(issuer), token_ttl: ttl.map(duration::to_query) };
+        TenantCommand::Create { name, issuer, ttl } => {
+            let request = TenantRequest { issuer: Some(issuer), token_ttl: ttl.map(duration::to_query_value) };
             let tenant: Tenant = context.client.send_for_json(&ApiRequest::post(path(&name)).json(&request)?).await?;
             context.output.print_result(&tenant, || format!("created: {name}"))?;
             context.output.note(&format!(
@@ -95,20 +95,20 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             ));
             Ok(Exit::Done)
         }
-        Tenants::List => {
+        TenantCommand::List => {
             let all: Vec<Tenant> = context.client.get("/v1/identity/tenants").await?;
             let row = |tenant: &Tenant| output::row(&[&tenant.name, &tenant.issuer, &tenant.token_ttl]);
             context
                 .output
                 .print_result(&all, || output::table(&["TENANT", "ISSUER", "TOKENS LAST"], all.iter().map(row)))
         }
-        Tenants::Show { name } => context.send_and_print(&ApiRequest::get(path(&name)), describe).await,
-        Tenants::Set { name, ttl } => {
-            let request = TenantRequest { issuer: None, token_ttl: Some(duration::to_query(ttl)) };
+        TenantCommand::Show { name } => context.send_and_print(&ApiRequest::get(path(&name)), describe).await,
+        TenantCommand::Set { name, ttl } => {
+            let request = TenantRequest { issuer: None, token_ttl: Some(duration::to_query_value(ttl)) };
             let changed = |tenant: &Tenant| format!("changed: new tokens of {name} last {}", tenant.token_ttl);
             context.send_and_print(&ApiRequest::put(path(&name)).json(&request)?, changed).await
         }
-        Tenants::Rotate { name, compromised } => {
+        TenantCommand::Rotate { name, compromised } => {
             let at = Path::of_object("/v1/identity/rotate/", &name);
             context.send_and_print(&ApiRequest::post(at).json(&KeyRotationRequest { compromised })?, describe).await?;
             if compromised {
@@ -119,7 +119,7 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             }
             Ok(Exit::Done)
         }
-        Tenants::Delete { name } => {
+        TenantCommand::Delete { name } => {
             context
                 .send_and_print(&ApiRequest::delete(path(&name)), |_: &DeleteResponse| format!("deleted: {name}"))
                 .await

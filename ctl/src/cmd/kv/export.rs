@@ -1,15 +1,15 @@
 //! `konsulctl kv export`: writes every entry as it arrives.
 
 use super::{
-    Consistency, get_optional,
+    ConsistencyArgs, get_optional,
     key::{Key, note_if_not_normalized},
 };
 use crate::{
     context::Context,
     exit::Exit,
     file::{AtomicFile, Destination, Stream},
-    import::transfer::may_hide_entries,
-    keys::entries::{Entry, ObjectReader},
+    import::transfer::may_filter_lists_silently,
+    keys::entries::{ExportedEntry, JsonObjectReader},
     output::Output,
     path::Path,
 };
@@ -30,7 +30,7 @@ const FLUSH_BYTES: usize = 64 * 1024;
                   Examples:\n  konsulctl kv export > all.ndjson\n  konsulctl kv export app/ --output app.ndjson\n  \
                   konsulctl kv export app/ --format consul | consul kv import -"
 )]
-pub(crate) struct Export {
+pub(crate) struct ExportArgs {
     /// Only keys that start with it
     #[arg(default_value = "", hide_default_value = true, value_parser = Key::parser())]
     prefix: Key,
@@ -44,7 +44,7 @@ pub(crate) struct Export {
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
-    consistency: Consistency,
+    consistency: ConsistencyArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -57,7 +57,7 @@ enum Format {
 
 impl Format {
     /// Returns the entry, with the separator after the previous one.
-    fn encode_entry(self, entry: Entry<'_>, is_first: bool) -> anyhow::Result<Vec<u8>> {
+    fn encode_entry(self, entry: ExportedEntry<'_>, is_first: bool) -> anyhow::Result<Vec<u8>> {
         let encoded = |text: &str| serde_json::to_string(text).context("encode an entry");
         match self {
             Self::Konsul => {
@@ -93,13 +93,13 @@ impl Format {
     }
 }
 
-pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
     let path = export.consistency.add_to(Path::kv(&export.prefix)).with_flag("recurse", true);
-    let mut objects = ObjectReader::default();
+    let mut objects = JsonObjectReader::default();
     let mut doubtful = Vec::new();
     let response = get_optional(context, &path, export.partial).await?;
-    if !export.partial && may_hide_entries(&context.client).await? {
+    if !export.partial && may_filter_lists_silently(&context.client).await? {
         context.output.note(
             "Warning: this export may be incomplete, because Consul silently omits the keys that a token may not read. \
              Set KONSUL_HTTP_TOKEN to a management token of Consul, or accept a part with --partial",
@@ -134,7 +134,7 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
 
 /// Copies all entries. `doubtful` receives the keys that an older server may have garbled.
 fn copy_entries(
-    objects: &mut ObjectReader,
+    objects: &mut JsonObjectReader,
     sink: &mut Sink,
     doubtful: &mut Vec<String>,
     format: Format,
@@ -142,7 +142,7 @@ fn copy_entries(
 ) -> anyhow::Result<()> {
     loop {
         let is_first = objects.count() == 0;
-        let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? else {
+        let Some(entry) = objects.next::<ExportedEntry<'_>>().context("read the server's response")? else {
             break;
         };
         doubtful.extend(entry.key_text().filter(|key| key.contains(char::REPLACEMENT_CHARACTER)).map(str::to_owned));

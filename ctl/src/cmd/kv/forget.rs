@@ -15,7 +15,7 @@ use konsul_api::history::History;
 #[command(after_help = "The current values stay. Backups and the log keep their copies until they expire.\n\n\
     Examples:\n  konsulctl kv forget app/password\n  konsulctl kv forget vault/ --recurse --always\n  \
     konsulctl kv forget vault/ --recurse --always=false   # keep old values again")]
-pub(crate) struct Forget {
+pub(crate) struct ForgetArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "all", value_parser = Key::parser())]
     key: Option<Key>,
@@ -30,7 +30,7 @@ pub(crate) struct Forget {
     always: Option<bool>,
 }
 
-pub(super) async fn run(args: &Forget, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = &args.key.clone().unwrap_or_default();
     match (args.all, key.is_empty()) {
         (true, false) => return Err(usage_error("--all needs no key; use one of them")),

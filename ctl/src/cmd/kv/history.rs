@@ -6,7 +6,7 @@ use crate::{
     duration::now_ms,
     exit::Exit,
     keys::display::{describe_writer, format_time, value_as_table_cell},
-    output::{self, ApiName},
+    output::{self, ApiNameCell},
     path::Path,
 };
 use konsul_api::{
@@ -23,7 +23,7 @@ use std::time::Duration;
                   count as one. To get an old value back, use `konsulctl kv undo`.\n\n\
                   Examples:\n  konsulctl kv history app/color\n  konsulctl kv history app/ --recurse --since 1d"
 )]
-pub(crate) struct ShowHistory {
+pub(crate) struct HistoryArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "recurse", value_parser = Key::parser())]
     key: Option<Key>,
@@ -38,7 +38,7 @@ pub(crate) struct ShowHistory {
     limit: u16,
 }
 
-pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &HistoryArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = &args.key.clone().unwrap_or_default();
     let since_ms = args.since.map_or(0, |since| now_ms().saturating_sub(millis(since)));
     let limit = usize::from(args.limit);
@@ -88,7 +88,7 @@ pub(super) async fn fetch(key: &Key, context: &Context) -> anyhow::Result<Histor
 /// Returns a table of changes. `last` is the name of the last column, and `cell` returns its content.
 fn changes_table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
     let row = |c: &KeyChange| {
-        output::row(&[&format_time(c.time), &c.index, &describe_writer(&c.writer), &ApiName(c.kind), &cell(c)])
+        output::row(&[&format_time(c.time), &c.index, &describe_writer(&c.writer), &ApiNameCell(c.kind), &cell(c)])
     };
     output::table(&["TIME", "INDEX", "BY", "CHANGE", last], changes.iter().map(row))
 }

@@ -22,7 +22,7 @@ use std::{
                   interrupted, FILE.import-state contains its progress, and --resume continues from there.\n\n\
                   Examples:\n  konsulctl kv import all.ndjson\n  konsulctl kv import all.ndjson --resume\n  \
                   consul kv export app/ | konsulctl kv import --prefix copy/")]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// The file; - is stdin. An @ before its name, which Consul needs, is ignored
     #[arg(default_value = "-", value_parser = strip_at_sign)]
     file: String,
@@ -47,7 +47,7 @@ fn strip_at_sign(given: &str) -> Result<String, Infallible> {
     Ok(given.strip_prefix('@').unwrap_or(given).to_owned())
 }
 
-pub(super) async fn run(import: &Import, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Result<Exit> {
     let (source, length): (Box<dyn Read>, _) = match import.file.as_str() {
         "-" if io::stdin().is_terminal() => {
             return Err(usage_error("name a file, or pipe an export into this command"));

@@ -4,7 +4,7 @@
 //! such keys, so the entries are read if a list has replacement characters.
 
 use super::{
-    Consistency, get_optional,
+    ConsistencyArgs, get_optional,
     key::{Key, note_if_not_normalized},
 };
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     exit::Exit,
     keys::{
         display::escape_if_terminal,
-        entries::{Entry, ObjectReader},
+        entries::{ExportedEntry, JsonObjectReader},
     },
     path::Path,
 };
@@ -25,14 +25,14 @@ pub(super) struct ListQuery<'a> {
     pub(super) prefix: &'a Key,
     /// If set, each key is cut after the first separator behind the prefix.
     pub(super) separator: Option<&'a str>,
-    pub(super) consistency: Consistency,
+    pub(super) consistency: ConsistencyArgs,
 }
 
 pub(super) async fn run(wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Exit> {
     let path = wanted.consistency.add_to(Path::kv(wanted.prefix)).with_flag("keys", true);
     let names: Vec<String> = context.client.list(path.with_optional_param("separator", wanted.separator)).await?;
     if context.output.is_json() {
-        context.output.json(&names)?;
+        context.output.print_json(&names)?;
         return Ok(Exit::Done);
     }
     if names.is_empty() {
@@ -66,10 +66,10 @@ async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Contex
     let Some(mut response) = get_optional(context, &path, true).await? else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
-    let mut objects = ObjectReader::default();
+    let mut objects = JsonObjectReader::default();
     while let Some(chunk) = response.chunk().await? {
         objects.push(&chunk);
-        while let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? {
+        while let Some(entry) = objects.next::<ExportedEntry<'_>>().context("read the server's response")? {
             let name = cut_at_separator(&entry.name().context("read the server's response")?, wanted);
             if may_be_lossy(&String::from_utf8_lossy(&name)) {
                 all.insert(name);

@@ -31,13 +31,13 @@ use undoable::{MutationKind, WriteOutcome};
 
 /// `konsulctl kv …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Kv {
+pub(crate) enum KvCommand {
     /// Print the value of a key
-    Get(Get),
+    Get(GetArgs),
     /// Write a key
-    Put(Put),
+    Put(PutArgs),
     /// Delete a key, or everything under a prefix
-    Delete(Delete),
+    Delete(DeleteArgs),
     /// List the keys under a prefix
     #[command(after_help = "Examples:\n  konsulctl kv list\n  konsulctl kv list app/ --separator /")]
     List {
@@ -48,27 +48,27 @@ pub(crate) enum Kv {
         #[arg(long, value_name = "S")]
         separator: Option<String>,
         #[command(flatten)]
-        consistency: Consistency,
+        consistency: ConsistencyArgs,
     },
     /// Write a key if it has not changed since the given index
-    Cas(Cas),
+    Cas(CasArgs),
     /// Print who changed a key, and its old values
-    History(history::ShowHistory),
+    History(history::HistoryArgs),
     /// Restore the value from before the last change
-    Undo(undo::Undo),
+    Undo(undo::UndoArgs),
     /// Remove old values from the history
-    Forget(forget::Forget),
+    Forget(forget::ForgetArgs),
     /// Print changes as they happen
-    Watch(watch::Watch),
+    Watch(watch::WatchArgs),
     /// Write the keys under a prefix to a file
-    Export(export::Export),
+    Export(export::ExportArgs),
     /// Read keys from a file written by `kv export` or `consul kv export`
-    Import(import::Import),
+    Import(import::ImportArgs),
 }
 
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Consistency {
+pub(crate) struct ConsistencyArgs {
     /// Use the state of the answering node, which may be outdated
     #[arg(long, conflicts_with_all = ["consistent", "leader"])]
     stale: bool,
@@ -80,7 +80,7 @@ pub(crate) struct Consistency {
     leader: bool,
 }
 
-impl Consistency {
+impl ConsistencyArgs {
     pub(crate) fn add_to(self, path: Path) -> Path {
         path.with_flag("stale", self.stale).with_flag("consistent", self.consistent).with_flag("leader", self.leader)
     }
@@ -91,7 +91,7 @@ impl Consistency {
 #[command(after_help = "Exit code 1 if there is no such key.\n\n\
     Examples:\n  konsulctl kv get app/color\n  konsulctl kv get app/ --recurse\n  \
     konsulctl kv get logo.png --raw > logo.png\n  konsulctl kv get app/ --keys --separator /")]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// The key; with --recurse or --keys a prefix
     #[arg(required_unless_present_any = ["recurse", "keys"], value_parser = Key::parser())]
     key: Option<Key>,
@@ -111,14 +111,14 @@ pub(crate) struct Get {
     #[arg(long, value_name = "S", requires = "keys")]
     separator: Option<String>,
     #[command(flatten)]
-    consistency: Consistency,
+    consistency: ConsistencyArgs,
 }
 
 /// `konsulctl kv put`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  konsulctl kv put app/color blue\n  konsulctl kv put app/config @config.json\n  \
     date | konsulctl kv put app/started -\n  konsulctl kv put app/flag '' --flags 42")]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// The key
     #[arg(value_parser = Key::parser())]
     key: Key,
@@ -134,7 +134,7 @@ pub(crate) struct Put {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  konsulctl kv delete app/color\n  konsulctl kv delete app/ --recurse\n  \
     konsulctl kv delete app/color --cas 17\n  konsulctl kv delete --all")]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// The key; with --recurse a prefix
     #[arg(required_unless_present = "all", value_parser = Key::parser())]
     key: Option<Key>,
@@ -157,7 +157,7 @@ pub(crate) struct Delete {
 #[command(after_help = "Exit code 1 if the key has changed in the meantime.\n\n\
                         Examples:\n  konsulctl kv cas app/color green --index 17\n  \
                         konsulctl kv cas app/lock me --index 0   # only if absent")]
-pub(crate) struct Cas {
+pub(crate) struct CasArgs {
     /// The key
     #[arg(value_parser = Key::parser())]
     key: Key,
@@ -172,25 +172,25 @@ pub(crate) struct Cas {
     flags: u64,
 }
 
-pub(crate) async fn run(kv: Kv, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(kv: KvCommand, context: &Context) -> anyhow::Result<Exit> {
     match kv {
-        Kv::Get(get) => run_get(&get, context).await,
-        Kv::Put(put) => run_put(&put, context).await,
-        Kv::Delete(delete) => run_delete(&delete, context).await,
-        Kv::List { prefix, separator, consistency } => {
+        KvCommand::Get(get) => run_get(&get, context).await,
+        KvCommand::Put(put) => run_put(&put, context).await,
+        KvCommand::Delete(delete) => run_delete(&delete, context).await,
+        KvCommand::List { prefix, separator, consistency } => {
             list::run(&ListQuery { prefix: &prefix, separator: separator.as_deref(), consistency }, context).await
         }
-        Kv::Cas(cas) => run_cas(&cas, context).await,
-        Kv::History(show) => history::run(&show, context).await,
-        Kv::Undo(undo) => undo::run(&undo, context).await,
-        Kv::Forget(forget) => forget::run(&forget, context).await,
-        Kv::Watch(watch) => watch::run(&watch, context).await,
-        Kv::Export(export) => export::run(&export, context).await,
-        Kv::Import(import) => import::run(&import, context).await,
+        KvCommand::Cas(cas) => run_cas(&cas, context).await,
+        KvCommand::History(show) => history::run(&show, context).await,
+        KvCommand::Undo(undo) => undo::run(&undo, context).await,
+        KvCommand::Forget(forget) => forget::run(&forget, context).await,
+        KvCommand::Watch(watch) => watch::run(&watch, context).await,
+        KvCommand::Export(export) => export::run(&export, context).await,
+        KvCommand::Import(import) => import::run(&import, context).await,
     }
 }
 
-async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
+async fn run_get(get: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = &get.key.clone().unwrap_or_default();
     let consistency = get.consistency;
     if get.keys {
@@ -209,7 +209,7 @@ async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
     }
     let Some(entry) = fetch_entry(context, path).await? else { bail!(not_found_message(key)) };
     if context.output.is_json() {
-        context.output.json(&entry)?;
+        context.output.print_json(&entry)?;
     } else if get.detailed {
         context.output.print_line(describe_entry(&entry))?;
     } else {
@@ -222,7 +222,7 @@ fn not_found_message(key: &Key) -> String {
     format!("no such key: {key}{}", key.not_found_hint())
 }
 
-async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context) -> anyhow::Result<Exit> {
+async fn run_get_tree(prefix: &Key, consistency: ConsistencyArgs, context: &Context) -> anyhow::Result<Exit> {
     let entries: Vec<KvEntry> =
         context.client.list(consistency.add_to(Path::kv(prefix)).with_flag("recurse", true)).await?;
     if entries.is_empty() {
@@ -236,11 +236,11 @@ async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context)
         .print_result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
 }
 
-async fn run_put(put: &Put, context: &Context) -> anyhow::Result<Exit> {
+async fn run_put(put: &PutArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = put.key.require_non_empty()?;
     let given = match &put.value {
         Some(given) => given.as_str(),
-        None => default_value(put, context).await?,
+        None => value_when_omitted(put, context).await?,
     };
     reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with_param("flags", &put.flags.unwrap_or_default());
@@ -257,7 +257,7 @@ async fn run_put(put: &Put, context: &Context) -> anyhow::Result<Exit> {
 
 /// Returns the empty value, or an error if a user at a terminal probably forgot the value. In a script, a note reports the empty value:
 /// stdin is not read, because it may belong to another command.
-async fn default_value(put: &Put, context: &Context) -> anyhow::Result<&'static str> {
+async fn value_when_omitted(put: &PutArgs, context: &Context) -> anyhow::Result<&'static str> {
     let key = &put.key;
     if !io::stdin().is_terminal() {
         context
@@ -283,7 +283,7 @@ async fn reject_likely_typo(key: &Key, context: &Context) -> anyhow::Result<()> 
     Ok(())
 }
 
-async fn run_delete(delete: &Delete, context: &Context) -> anyhow::Result<Exit> {
+async fn run_delete(delete: &DeleteArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = &delete.key.clone().unwrap_or_default();
     if delete.all || delete.recurse {
         return run_delete_tree(key, delete, context).await;
@@ -291,9 +291,9 @@ async fn run_delete(delete: &Delete, context: &Context) -> anyhow::Result<Exit> 
     reject_likely_typo(key.require_non_empty()?, context).await?;
     let path = Path::kv(key).with_optional_param("cas", delete.cas);
     if !send_deletion(MutationKind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
-        bail!("{key} was not deleted: {}", describe_index(context, key).await?);
+        bail!("{key} was not deleted: {}", describe_modify_index(context, key).await?);
     }
-    forget_deleted(key, delete, context).await?;
+    forget_deleted_values(key, delete, context).await?;
     context.output.print_result(&true, || format!("deleted: {key}"))
 }
 
@@ -303,7 +303,7 @@ async fn send_deletion(
     key: &Key,
     what: &str,
     path: Path,
-    delete: &Delete,
+    delete: &DeleteArgs,
     context: &Context,
 ) -> anyhow::Result<WriteOutcome> {
     if delete.forget {
@@ -316,7 +316,7 @@ async fn send_deletion(
 }
 
 /// Removes the old values if the command line asks for it.
-async fn forget_deleted(key: &Key, delete: &Delete, context: &Context) -> anyhow::Result<()> {
+async fn forget_deleted_values(key: &Key, delete: &DeleteArgs, context: &Context) -> anyhow::Result<()> {
     if !delete.forget {
         return Ok(());
     }
@@ -324,7 +324,7 @@ async fn forget_deleted(key: &Key, delete: &Delete, context: &Context) -> anyhow
     forgotten.context("deleted, but the history still has the old values; run `konsulctl kv forget`")
 }
 
-async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> anyhow::Result<Exit> {
+async fn run_delete_tree(prefix: &Key, delete: &DeleteArgs, context: &Context) -> anyhow::Result<Exit> {
     let all = delete.all;
     match (all, prefix.is_empty()) {
         (true, false) => {
@@ -346,7 +346,7 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
     if !sent.is_applied {
         bail!("the keys under {prefix} were not deleted");
     }
-    forget_deleted(prefix, delete, context).await?;
+    forget_deleted_values(prefix, delete, context).await?;
     if keys.is_empty() {
         note_if_not_normalized(prefix, context);
     } else if sent.is_undoable {
@@ -357,20 +357,20 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
     })
 }
 
-async fn run_cas(cas: &Cas, context: &Context) -> anyhow::Result<Exit> {
+async fn run_cas(cas: &CasArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = cas.key.require_non_empty()?;
     reject_likely_typo(key, context).await?;
     let path = Path::kv(key).with_param("flags", &cas.flags).with_param("cas", &cas.index);
     let written: bool =
         context.client.send_for_json(&ApiRequest::put(path).bytes(read_value_argument(&cas.value)?)).await?;
     if !written {
-        bail!("{key} was not written: {}", describe_index(context, key).await?);
+        bail!("{key} was not written: {}", describe_modify_index(context, key).await?);
     }
     context.output.print_result(&true, || format!("written: {key}"))
 }
 
 /// Describes the current index of a key, after a conditional change has failed.
-async fn describe_index(context: &Context, key: &Key) -> anyhow::Result<String> {
+async fn describe_modify_index(context: &Context, key: &Key) -> anyhow::Result<String> {
     Ok(match fetch_entry(context, Path::kv(key)).await? {
         Some(entry) => format!("its current index is {}", entry.modify_index),
         None => "it does not exist".to_owned(),

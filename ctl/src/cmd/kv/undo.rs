@@ -13,7 +13,7 @@ use crate::{
     exit::Exit,
     keys::{
         display::{describe_writer, format_time},
-        writes::{BATCH_WRITES_MAX, Write, send, split_into_batches},
+        writes::{BATCH_WRITES_MAX, KeyWrite, send, split_into_batches},
     },
     output::count_with_noun,
     path::Path,
@@ -41,7 +41,7 @@ const PAGE_SIZE: &str = "1000";
 #[command(after_help = "Exit code 1 if there is no old value, or if the key changes at the same time.\n\n\
     Examples:\n  konsulctl kv undo app/color\n  konsulctl kv undo app/color --to 57   # an index of `kv history app/color`\n  \
     konsulctl kv undo app/ --recurse --yes")]
-pub(crate) struct Undo {
+pub(crate) struct UndoArgs {
     /// The key; with --recurse a prefix
     #[arg(value_parser = Key::parser())]
     key: Key,
@@ -56,15 +56,15 @@ pub(crate) struct Undo {
     yes: bool,
 }
 
-pub(super) async fn run(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit> {
     if undo.recurse { undo_deletion(undo, context).await } else { undo_change(undo, context).await }
 }
 
-fn is_confirmed(undo: &Undo, prompt: &str, context: &Context) -> anyhow::Result<bool> {
+fn is_confirmed(undo: &UndoArgs, prompt: &str, context: &Context) -> anyhow::Result<bool> {
     Ok(undo.yes || prompt::ask_confirmation(prompt, "use --yes to confirm the change", context.output)?)
 }
 
-async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
+async fn undo_change(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = undo.key.require_non_empty()?;
     // Read before the history, so that a change in between makes the write fail.
     let now = fetch_entry(context, Path::kv(key)).await?;
@@ -73,7 +73,7 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     let Some((old, value)) = change.old.as_ref().and_then(|old| Some((old, old.value.as_ref()?))) else {
         bail!(explain_no_old_value(undo, now.as_ref(), change));
     };
-    if has_value(now.as_ref(), old) {
+    if matches_old_value(now.as_ref(), old) {
         bail!("{key} already has its old value");
     }
     for line in diff_lines(now.as_ref().map(|now| now.value.as_slice()), value) {
@@ -83,7 +83,7 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
         bail!("{key} was not changed");
     }
     let index = Some(now.map_or(0, |now| now.modify_index));
-    let write = Write { key: key.as_ref().to_vec(), value_and_flags: Some((value.clone(), old.flags)), index };
+    let write = KeyWrite { key: key.as_ref().to_vec(), value_and_flags: Some((value.clone(), old.flags)), index };
     if send(vec![write], false, context).await? == 0 {
         bail!("{key} was not changed, because another client changed it at the same time");
     }
@@ -92,7 +92,7 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
 
 /// Returns the change that the command line names, or the last one. The last one is refused if it was an undo itself: of two operators who
 /// undo a mistake at the same time, the second one would make it again.
-fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) -> anyhow::Result<&'h KeyChange> {
+fn change_to_undo<'h>(undo: &UndoArgs, now: Option<&KvEntry>, history: &'h History) -> anyhow::Result<&'h KeyChange> {
     let (key, changes) = (&undo.key, &history.changes);
     let Some(last) = changes.first() else {
         bail!(
@@ -113,14 +113,14 @@ fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) 
         );
     }
     let before = changes.get(1).and_then(|change| change.old.as_ref());
-    if before.is_some_and(|before| has_value(now, before)) {
+    if before.is_some_and(|before| matches_old_value(now, before)) {
         bail!("{} has already restored an older value of {key}; {others}", describe(last));
     }
     Ok(last)
 }
 
 /// Returns whether the key has this value and these flags.
-fn has_value(now: Option<&KvEntry>, old: &OldValue) -> bool {
+fn matches_old_value(now: Option<&KvEntry>, old: &OldValue) -> bool {
     now.is_some_and(|now| now.flags == old.flags && old.value.as_ref() == Some(&now.value))
 }
 
@@ -130,7 +130,7 @@ fn describe(change: &KeyChange) -> String {
 }
 
 /// Explains why there is no value from before a change.
-fn explain_no_old_value(undo: &Undo, now: Option<&KvEntry>, change: &KeyChange) -> String {
+fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChange) -> String {
     let key = &undo.key;
     if change.kind != ChangeKind::Created {
         let is_restore = change.writer.kind == AuthorKind::Restore;
@@ -148,7 +148,7 @@ fn explain_no_old_value(undo: &Undo, now: Option<&KvEntry>, change: &KeyChange) 
     why
 }
 
-async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
+async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit> {
     let prefix = &undo.key;
     let Some(last) = last_deletion(prefix, context).await? else {
         bail!("the history has no deletion under '{prefix}'; an archive may have the keys: `konsulctl snapshot get`");
@@ -268,10 +268,10 @@ async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context)
 }
 
 /// Returns the write that creates a deleted key again.
-fn restoring_write(change: &KeyChange) -> Write {
+fn restoring_write(change: &KeyChange) -> KeyWrite {
     let old = change.old.as_ref();
     let value = old.and_then(|old| old.value.clone()).unwrap_or_default();
-    Write {
+    KeyWrite {
         key: change.name().to_vec(),
         value_and_flags: Some((value, old.map_or(0, |old| old.flags))),
         index: Some(0),

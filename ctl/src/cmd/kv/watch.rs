@@ -4,7 +4,7 @@
 //! last state is always printed. After a failure, the watch prints a note and retries with growing pauses.
 
 use super::{
-    Consistency,
+    ConsistencyArgs,
     key::{Key, note_if_not_normalized},
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decode_or_default},
     interrupt,
     keys::display::{escape_if_terminal, value_as_table_cell},
-    output::ApiName,
+    output::ApiNameCell,
     path::Path,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -29,7 +29,7 @@ use std::{borrow::Cow, collections::BTreeMap};
                   Examples:\n  konsulctl kv watch app/color\n  konsulctl kv watch --prefix app/ --json\n  \
                   konsulctl kv watch app/ready --once   # wait for the next change"
 )]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     /// The key
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix", value_parser = Key::parser())]
     key: Option<Key>,
@@ -43,13 +43,13 @@ pub(crate) struct Watch {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    consistency: Consistency,
+    consistency: ConsistencyArgs,
 }
 
 /// The kind of line that is printed for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Event {
+enum KeyEventKind {
     /// The key existed when the watch began.
     Present,
     Set,
@@ -59,7 +59,7 @@ enum Event {
 /// A line of `--json`. Fields are `null` if the key no longer exists.
 #[derive(Debug, Serialize)]
 struct JsonEventLine<'a> {
-    event: Event,
+    event: KeyEventKind,
     key: Cow<'a, str>,
     /// The key in base64, if it is not text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,11 +69,11 @@ struct JsonEventLine<'a> {
     index: Option<u64>,
 }
 
-pub(super) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     interrupt::succeed_on_ctrl_c(Box::pin(follow(watch, context))).await
 }
 
-async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
+async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut seen: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     let mut index = None;
     let mut pause = RETRY_DELAY_MIN;
@@ -101,7 +101,7 @@ async fn follow(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Returns the current entries, as soon as the index has passed `after`.
-async fn poll_entries(watch: &Watch, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
+async fn poll_entries(watch: &WatchArgs, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
     let path = match (&watch.key, &watch.prefix) {
         (Some(key), _) => Path::kv(key),
         (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).with_flag("recurse", true),
@@ -123,9 +123,9 @@ fn print_changes(
     let mut changed = false;
     for key in seen.keys().filter(|key| !now.contains_key(key.as_slice())) {
         changed = true;
-        print(Event::Deleted, key, None, context)?;
+        print(KeyEventKind::Deleted, key, None, context)?;
     }
-    let event = if is_first { Event::Present } else { Event::Set };
+    let event = if is_first { KeyEventKind::Present } else { KeyEventKind::Set };
     for (key, entry) in now.iter().filter(|(key, entry)| seen.get(**key) != Some(&entry.modify_index)) {
         changed = true;
         print(event, key, Some(entry), context)?;
@@ -134,15 +134,15 @@ fn print_changes(
     Ok(changed)
 }
 
-fn print(event: Event, key: &[u8], entry: Option<&KvEntry>, context: &Context) -> anyhow::Result<()> {
+fn print(event: KeyEventKind, key: &[u8], entry: Option<&KvEntry>, context: &Context) -> anyhow::Result<()> {
     if context.output.is_json() {
         let value = entry.map(|e| STANDARD.encode(&e.value));
         let key_base64 = std::str::from_utf8(key).is_err().then(|| STANDARD.encode(key));
         let (flags, index) = (entry.map(|e| e.flags), entry.map(|e| e.modify_index));
         let line = JsonEventLine { event, key: String::from_utf8_lossy(key), key_base64, value, flags, index };
-        return context.output.json_line(&line);
+        return context.output.print_json_line(&line);
     }
-    let word = format!("{} ", ApiName(event));
+    let word = format!("{} ", ApiNameCell(event));
     let rest = entry
         .map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, value_as_table_cell(&entry.value)));
     context

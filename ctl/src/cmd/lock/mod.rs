@@ -41,7 +41,7 @@ Examples:
   konsulctl lock jobs/backup -- /usr/local/bin/backup
   konsulctl lock jobs/report --try 0s -- make report      # skipped if it runs elsewhere
   konsulctl lock jobs/convert -n 3 -- ./convert           # on three hosts at a time")]
-pub(crate) struct Lock {
+pub(crate) struct LockArgs {
     /// The key that is locked
     #[arg(value_name = "KEY")]
     key: String,
@@ -67,7 +67,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     if (TTL_MIN..=TTL_MAX).contains(&ttl) { Ok(ttl) } else { Err("a TTL is between 10s and 24h".to_owned()) }
 }
 
-impl Lock {
+impl LockArgs {
     /// Returns the keys of which one is to be locked.
     fn candidate_keys(&self) -> Vec<String> {
         match self.limit {
@@ -81,7 +81,7 @@ impl Lock {
     }
 }
 
-pub(crate) async fn run(args: &Lock, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Exit> {
     if args.key.is_empty() {
         return Err(usage_error("the key is empty"));
     }
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: &Lock, context: &Context) -> anyhow::Result<Exit> 
     ended
 }
 
-async fn acquire_and_run(args: &Lock, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
+async fn acquire_and_run(args: &LockArgs, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
     let mut stop = StopSignals::listen()?;
     let slots = args.candidate_keys();
     let taken = tokio::select! {
@@ -113,7 +113,7 @@ async fn acquire_and_run(args: &Lock, session: &Session<'_>, context: &Context) 
 }
 
 async fn run_command(
-    args: &Lock,
+    args: &LockArgs,
     session: &Session<'_>,
     taken: &AcquiredLock,
     context: &Context,

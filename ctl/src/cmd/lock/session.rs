@@ -38,7 +38,7 @@ pub(super) struct AcquiredLock {
     pub(super) fencing_token: u64,
 }
 
-enum AttemptResult {
+enum LockAttemptResult {
     Acquired(AcquiredLock),
     HeldByOther,
     /// The last holder ended a moment ago, and the lock delay has not passed.
@@ -98,7 +98,7 @@ impl<'c> Session<'c> {
             if Instant::now() + RETRY_DELAY >= lost_at {
                 return format!("its session could not be renewed for {:?}: {failed}", self.ttl);
             }
-            self.renewal_client.skip_server();
+            self.renewal_client.switch_to_next_server();
             sleep(RETRY_DELAY).await;
         }
     }
@@ -123,9 +123,9 @@ impl<'c> Session<'c> {
                 Err(error) => Err(error),
             };
             let is_delayed = match tried {
-                Ok(AttemptResult::Acquired(taken)) => return Ok(Some(taken)),
-                Ok(AttemptResult::HeldByOther) => false,
-                Ok(AttemptResult::InLockDelay) => true,
+                Ok(LockAttemptResult::Acquired(taken)) => return Ok(Some(taken)),
+                Ok(LockAttemptResult::HeldByOther) => false,
+                Ok(LockAttemptResult::InLockDelay) => true,
                 Err(error) if has_waited && is_transient(&error) => true,
                 // It is not known yet whether the lock is free.
                 Err(error) if may_elect_leader_soon(&error, begun) => {
@@ -161,22 +161,22 @@ impl<'c> Session<'c> {
         Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
     }
 
-    async fn try_lock_any(&self, slots: &[String]) -> anyhow::Result<AttemptResult> {
-        let mut tried = AttemptResult::HeldByOther;
+    async fn try_lock_any(&self, slots: &[String]) -> anyhow::Result<LockAttemptResult> {
+        let mut tried = LockAttemptResult::HeldByOther;
         // Clients start with different slots, to avoid conflicts on the first one.
         let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
         for slot in slots[first..].iter().chain(&slots[..first]) {
             match self.try_lock_key(slot).await? {
-                AttemptResult::Acquired(taken) => return Ok(AttemptResult::Acquired(taken)),
-                AttemptResult::InLockDelay => tried = AttemptResult::InLockDelay,
-                AttemptResult::HeldByOther => {}
+                LockAttemptResult::Acquired(taken) => return Ok(LockAttemptResult::Acquired(taken)),
+                LockAttemptResult::InLockDelay => tried = LockAttemptResult::InLockDelay,
+                LockAttemptResult::HeldByOther => {}
             }
         }
         Ok(tried)
     }
 
     /// Returns an error if the key holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
-    async fn ensure_no_data(&self, key: &str) -> anyhow::Result<()> {
+    async fn ensure_key_has_no_data(&self, key: &str) -> anyhow::Result<()> {
         let entries: Vec<KvEntry> = self.context.client.list(Path::kv(key)).await?;
         let is_data =
             |entry: &KvEntry| entry.lock_index == 0 && entry.flags != CONSUL_LOCK_FLAGS && !entry.value.is_empty();
@@ -187,8 +187,8 @@ impl<'c> Session<'c> {
     }
 
     /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
-    async fn try_lock_key(&self, key: &str) -> anyhow::Result<AttemptResult> {
-        self.ensure_no_data(key).await?;
+    async fn try_lock_key(&self, key: &str) -> anyhow::Result<LockAttemptResult> {
+        self.ensure_key_has_no_data(key).await?;
         let op = KvOp {
             verb: "lock".to_owned(),
             key: key.to_owned(),
@@ -201,15 +201,15 @@ impl<'c> Session<'c> {
         let response: TxnResponse =
             self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?.json().await?;
         if let Some(locked) = response.results.unwrap_or_default().into_iter().next() {
-            return Ok(AttemptResult::Acquired(AcquiredLock {
+            return Ok(LockAttemptResult::Acquired(AcquiredLock {
                 key: key.to_owned(),
                 fencing_token: locked.kv.lock_index,
             }));
         }
         let why = response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
         match why.as_str() {
-            why if why.ends_with("lock is already held") => Ok(AttemptResult::HeldByOther),
-            why if why.ends_with("due to lock delay") => Ok(AttemptResult::InLockDelay),
+            why if why.ends_with("lock is already held") => Ok(LockAttemptResult::HeldByOther),
+            why if why.ends_with("due to lock delay") => Ok(LockAttemptResult::InLockDelay),
             why => bail!("lock {key}: {why}"),
         }
     }
@@ -264,7 +264,9 @@ impl<'c> Session<'c> {
     }
 
     async fn send_cleanup(&self, request: ApiRequest) {
-        if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, self.context.client.send_ok(&request)).await {
+        if let Ok(Err(error)) =
+            tokio::time::timeout(CLEANUP_TIMEOUT, self.context.client.send_expecting_success(&request)).await
+        {
             self.context.output.note(&format!("{error}; the lock is released when the session expires"));
         }
     }

@@ -6,7 +6,7 @@ use crate::{
     migration::{
         cancel::{check_preconditions, leave_cluster},
         host::{
-            Installation,
+            ConsulInstallation,
             removal::{self, MIGRATION_UNIT},
             system::{self, systemctl},
         },
@@ -25,13 +25,13 @@ use serde_json::json;
                   and `migrate prepare` can begin again.\n\n\
                   Examples:\n  sudo konsulctl migrate cancel"
 )]
-pub(crate) struct Cancel {
+pub(crate) struct CancelArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }
 
-pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &CancelArgs, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
     system::require_root()?;
     if !system::state_path("").exists() {
@@ -52,7 +52,7 @@ pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit
         systemctl(&["start", MIGRATION_UNIT]).await?;
         return Err(refusal);
     }
-    if let Ok(host) = Installation::load()
+    if let Ok(host) = ConsulInstallation::load()
         && let Err(error) = leave_cluster(&context.client).await
     {
         let step =

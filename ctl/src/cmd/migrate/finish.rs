@@ -4,8 +4,8 @@ use crate::{
     context::Context,
     exit::{Exit, precondition_error},
     migration::{
-        finish::{HostResponses, request_finish_phase, require_server},
-        record::{self, Dependencies, FinishPhase, MigrationState, PROTOCOL_VERSION, Step, StoredState},
+        finish::{FinishResponses, request_finish_phase, require_server},
+        record::{self, ConsulDependents, FinishPhase, MigrationState, PROTOCOL_VERSION, Step, StoredMigrationState},
     },
     prompt,
 };
@@ -33,7 +33,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
                   finished.\n\n\
                   Examples:\n  sudo konsulctl migrate finish --dry-run\n  sudo konsulctl migrate finish"
 )]
-pub(crate) struct Finish {
+pub(crate) struct FinishArgs {
     /// Only show what depends on Consul
     #[arg(long)]
     dry_run: bool,
@@ -42,9 +42,9 @@ pub(crate) struct Finish {
     yes: bool,
 }
 
-impl HostResponses {
+impl FinishResponses {
     /// Returns a paragraph in which equal lines of several hosts appear once.
-    fn merged_paragraph(&self, heading: &str, list: impl Fn(&Dependencies) -> &BTreeSet<String>) -> String {
+    fn merged_paragraph(&self, heading: &str, list: impl Fn(&ConsulDependents) -> &BTreeSet<String>) -> String {
         let mut hosts = BTreeMap::<_, Vec<&str>>::new();
         for (name, dependencies) in &self.hosts {
             list(dependencies).iter().for_each(|line| hosts.entry(line).or_default().push(name));
@@ -69,10 +69,10 @@ fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{heading}:\n{lines}\n") }
 }
 
-pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &FinishArgs, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
-    StoredState::read_with_retry(DEPENDENCY_LIST_TIMEOUT, konsul).await?;
-    let mut record = StoredState::read(konsul).await?;
+    StoredMigrationState::read_with_retry(DEPENDENCY_LIST_TIMEOUT, konsul).await?;
+    let mut record = StoredMigrationState::read(konsul).await?;
     require_server(konsul).await?;
     if !record.state.is_finished() {
         show_dependencies(&mut record, context).await?;
@@ -85,12 +85,12 @@ pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit
         request_finish_phase(&mut record, FinishPhase::Decided, konsul).await?;
     }
     let timeout = if args.dry_run { Duration::ZERO } else { TAKEOVER_TIMEOUT };
-    let responses = HostResponses::wait_for_all(timeout, &record.state, context).await?;
-    context.output.print_step("done", &responses, || responses.describe_outcome())?;
+    let responses = FinishResponses::wait_for_all(timeout, &record.state, context).await?;
+    context.output.print_step_result("done", &responses, || responses.describe_outcome())?;
     Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }
 
-async fn show_dependencies(record: &mut StoredState, context: &Context) -> anyhow::Result<()> {
+async fn show_dependencies(record: &mut StoredMigrationState, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
     if record.state.step != Step::Switched {
         return Err(precondition_error(format!(
@@ -98,7 +98,7 @@ async fn show_dependencies(record: &mut StoredState, context: &Context) -> anyho
             record.state.step.describe()
         )));
     }
-    let running = HostResponses::read(&record.state, konsul).await?.awaited.into_iter();
+    let running = FinishResponses::read(&record.state, konsul).await?.awaited.into_iter();
     let older: Vec<String> = running.filter(|(_, it)| it.version < PROTOCOL_VERSION).map(|(name, _)| name).collect();
     if !older.is_empty() {
         return Err(precondition_error(format!(
@@ -107,13 +107,13 @@ async fn show_dependencies(record: &mut StoredState, context: &Context) -> anyho
         )));
     }
     request_finish_phase(record, FinishPhase::Proposed { round: record.index }, konsul).await?;
-    let mut responses = HostResponses::wait_for_all(DEPENDENCY_LIST_TIMEOUT, &record.state, context).await?;
+    let mut responses = FinishResponses::wait_for_all(DEPENDENCY_LIST_TIMEOUT, &record.state, context).await?;
     for name in &record.state.without - &record::joined_hosts(konsul).await? {
         responses
             .missing
             .insert(name, "was left out; `migrate prepare` takes it over only until the move is finished".into());
     }
-    context.output.print_step("dependencies", &responses, || {
+    context.output.print_step_result("dependencies", &responses, || {
         responses.merged_paragraph("Depends on Consul, and is taken over", |it| &it.taken_over)
             + &responses.describe_remaining_work("The dependencies of these hosts are unknown")
             + "Finishing disables konsul-migrate.service and deletes the tokens that the move has created. Afterwards, the \
@@ -124,7 +124,7 @@ async fn show_dependencies(record: &mut StoredState, context: &Context) -> anyho
 /// Replaces `migrate status` after the decision, with the same fields.
 pub(super) async fn show_status(state: &MigrationState, context: &Context) -> anyhow::Result<Exit> {
     require_server(&context.client).await?;
-    let responses = HostResponses::read(state, &context.client).await?;
+    let responses = FinishResponses::read(state, &context.client).await?;
     let mut hosts = responses.missing.clone();
     hosts.extend(responses.hosts.keys().map(|name| (name.clone(), "finished".to_owned())));
     let status = json!({ "step": state.step, "finished": true, "hosts": hosts, "failure": null, "stays_behind": [],

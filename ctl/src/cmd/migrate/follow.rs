@@ -7,7 +7,7 @@ use crate::{
     journal,
     migration::{
         cluster::LiveCluster,
-        host::{self, Installation, LiveHost},
+        host::{self, ConsulInstallation, LiveHostEffects},
         protocol, record,
     },
 };
@@ -16,23 +16,23 @@ use serde_json::json;
 /// `konsulctl migrate follow`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  systemctl status konsul-migrate")]
-pub(crate) struct Follow {
+pub(crate) struct FollowArgs {
     /// Only check that a restart of the service would disturb no attempt; exit code 3 if it would
     #[arg(long)]
     can_restart: bool,
 }
 
-pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &FollowArgs, konsul: &Context) -> anyhow::Result<Exit> {
     if args.can_restart {
-        let is_relaying = host::attempt_blocking_consul()?.is_some() && host::is_konsul_on_side_ports();
+        let is_relaying = host::attempt_that_blocked_consul()?.is_some() && host::is_konsul_on_side_ports();
         if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_transient()) {
             return Err(precondition_error("`konsulctl migrate switch` or `back` is running"));
         }
         return konsul.output.print_result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
     }
     journal::connect("migrate");
-    let installation = Installation::load()?;
-    let host = LiveHost::new(&installation, &konsul.client)?;
+    let installation = ConsulInstallation::load()?;
+    let host = LiveHostEffects::new(&installation, &konsul.client)?;
     let cluster = LiveCluster { installation: &installation, konsul };
     tokio::select! {
         biased;
@@ -42,8 +42,8 @@ pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit>
 }
 
 pub(super) async fn reload_service_files(konsul: &Context) -> anyhow::Result<Exit> {
-    Installation::load()?;
-    konsul.client.send_ok(&ApiRequest::put("/v1/agent/reload")).await?;
+    ConsulInstallation::load()?;
+    konsul.client.send_expecting_success(&ApiRequest::put("/v1/agent/reload")).await?;
     konsul
         .output
         .print_result(&json!({ "reloaded": true }), || "Konsul has read the service files of Consul".to_owned())

@@ -5,8 +5,8 @@ mod finish;
 mod follow;
 mod plan;
 mod prepare;
-mod request;
 mod status;
+mod switch_and_back;
 
 use crate::{
     context::Context,
@@ -16,50 +16,50 @@ use crate::{
 
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Migrate {
+pub(crate) enum MigrateCommand {
     /// Show what of a running Consul comes along, and what stays behind
-    Plan(plan::Plan),
+    Plan(plan::PlanArgs),
     /// Set up Konsul beside Consul on this host; clients notice nothing
-    Prepare(prepare::Prepare),
+    Prepare(prepare::PrepareArgs),
     /// Show how far each host is, and where Consul and Konsul differ
     #[command(after_help = "Run it on a server. It changes nothing.\n\nExamples:\n  sudo konsulctl migrate status")]
     Status,
     /// Give Konsul the data and the ports of Consul, on all hosts
-    Switch(request::Switch),
+    Switch(switch_and_back::SwitchArgs),
     /// Give Consul the data and its ports again, on all hosts
-    Back(request::Back),
+    Back(switch_and_back::SwitchBackArgs),
     /// End the move for good, on all hosts, so that Consul can be removed
-    Finish(finish::Finish),
+    Finish(finish::FinishArgs),
     /// Give up the move on this host, and delete Konsul's copy of the data
-    Cancel(cancel::Cancel),
+    Cancel(cancel::CancelArgs),
     /// Read the service files of Consul again; after the switch, the unit of Consul runs this command
     #[command(after_help = "Examples:\n  sudo konsulctl migrate reload")]
     Reload,
     /// Carry out the switch and the way back on this host; konsul-migrate.service runs this command
-    Follow(follow::Follow),
+    Follow(follow::FollowArgs),
 }
 
-pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(migrate: &MigrateCommand, context: &Context) -> anyhow::Result<Exit> {
     // The environment of an operator usually names Consul.
     let konsul = &Context::new(host::konsul_admin_client(), context.output);
     // A host that has finished has no files of the move, and would count as not prepared.
-    if !matches!(migrate, Migrate::Plan(_) | Migrate::Finish(_) | Migrate::Follow(_))
+    if !matches!(migrate, MigrateCommand::Plan(_) | MigrateCommand::Finish(_) | MigrateCommand::Follow(_))
         && let Some(state) = record::state_if_reachable(&konsul.client).await
     {
-        if state.is_finished() && matches!(migrate, Migrate::Status) {
+        if state.is_finished() && matches!(migrate, MigrateCommand::Status) {
             return Box::pin(finish::show_status(&state, konsul)).await;
         }
         state.refuse_finished()?;
     }
     match migrate {
-        Migrate::Plan(args) => Box::pin(plan::run(args, context)).await,
-        Migrate::Prepare(args) => Box::pin(prepare::run(args, konsul)).await,
-        Migrate::Status => Box::pin(status::run(konsul)).await,
-        Migrate::Switch(args) => Box::pin(request::switch_to_konsul(args, konsul)).await,
-        Migrate::Back(args) => Box::pin(request::switch_back_to_consul(args, konsul)).await,
-        Migrate::Finish(args) => Box::pin(finish::run(args, konsul)).await,
-        Migrate::Cancel(args) => Box::pin(cancel::run(args, konsul)).await,
-        Migrate::Reload => Box::pin(follow::reload_service_files(konsul)).await,
-        Migrate::Follow(args) => Box::pin(follow::run(args, konsul)).await,
+        MigrateCommand::Plan(args) => Box::pin(plan::run(args, context)).await,
+        MigrateCommand::Prepare(args) => Box::pin(prepare::run(args, konsul)).await,
+        MigrateCommand::Status => Box::pin(status::run(konsul)).await,
+        MigrateCommand::Switch(args) => Box::pin(switch_and_back::switch_to_konsul(args, konsul)).await,
+        MigrateCommand::Back(args) => Box::pin(switch_and_back::switch_back_to_consul(args, konsul)).await,
+        MigrateCommand::Finish(args) => Box::pin(finish::run(args, konsul)).await,
+        MigrateCommand::Cancel(args) => Box::pin(cancel::run(args, konsul)).await,
+        MigrateCommand::Reload => Box::pin(follow::reload_service_files(konsul)).await,
+        MigrateCommand::Follow(args) => Box::pin(follow::run(args, konsul)).await,
     }
 }

@@ -10,13 +10,13 @@ use crate::{
             configuration::{self, ConfigSource},
             finding::{self, Finding, MigrationImpact},
             objects,
-            process::{self, Process},
+            process::{self, ConsulProcess},
         },
-        host::{self, Setup, config::validation},
+        host::{self, HostSetupPlan, config::validation},
         loss::LossKind,
     },
     output::count_with_noun,
-    server::{self, Server},
+    server::{self, ServerAddress},
 };
 use konsul_api::number::to_u64;
 use rustix::process::geteuid;
@@ -43,10 +43,10 @@ const HOST_FINDING_SUBJECT: &str = "the unit, ports and certificates of Consul";
                   Examples:\n  sudo konsulctl migrate plan --token-file consul.token\n  \
                   konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
 )]
-pub(crate) struct Plan {
+pub(crate) struct PlanArgs {
     /// A server or an agent of Consul [default: the agent on this host, else http://127.0.0.1:8500]
     #[arg(value_name = "URL")]
-    from: Option<Server>,
+    from: Option<ServerAddress>,
     /// File with a management token of Consul; `-` reads stdin [default: the token in the environment]
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
@@ -76,7 +76,7 @@ struct FindingRow<'f> {
     kind: Option<LossKind>,
 }
 
-pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &PlanArgs, context: &Context) -> anyhow::Result<Exit> {
     let documents = if args.config.is_empty() {
         configuration::read_all_agent_configs()?
     } else {
@@ -92,7 +92,7 @@ pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> 
             findings.extend(validation::config_file_findings(&documents).await?.into_iter().chain([obstacle]))
         }
     }
-    let findings = objects::resolve_feature_losses(findings);
+    let findings = objects::resolve_conditional_losses(findings);
     let verdicts = GroupedFindings::from_findings(&findings);
     context.output.print_result(&verdicts, || describe(&findings))?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::PartlyDone })
@@ -100,11 +100,11 @@ pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> 
 
 /// Returns the address of Consul, and a client for it. Any user can open a free port, so an address that the caller has not named is guarded.
 fn source(
-    args: &Plan,
-    agents: &[Process],
+    args: &PlanArgs,
+    agents: &[ConsulProcess],
     documents: &[ConfigSource],
     context: &Context,
-) -> anyhow::Result<(Server, Client)> {
+) -> anyhow::Result<(ServerAddress, Client)> {
     let client = |server| transfer::source(server, args.token_file.as_deref(), context);
     if let Some(named) = &args.from {
         return Ok((named.clone(), client(named)?));
@@ -113,10 +113,11 @@ fn source(
     let found = agent.and_then(|agent| host::find_api_address(agent, documents));
     let agent = agent.filter(|_| found.is_some()).cloned();
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, server::DEFAULT_HTTP_PORT));
-    let (server, address) =
-        found.unwrap_or_else(|| (Server::Tcp { host: usual.ip().to_string(), port: usual.port(), tls: false }, usual));
+    let (server, address) = found.unwrap_or_else(|| {
+        (ServerAddress::Tcp { host: usual.ip().to_string(), port: usual.port(), tls: false }, usual)
+    });
     // Root and the caller can read the token anyway. They may publish the port of a container, or run a tunnel.
-    let owners = agents.iter().flat_map(Process::uid_and_gid).map(|(user, _)| user);
+    let owners = agents.iter().flat_map(ConsulProcess::uid_and_gid).map(|(user, _)| user);
     let trusted: Vec<u32> = owners.chain([0, geteuid().as_raw()]).collect();
     let guarded =
         client(&server)?.with_port_owner_check(Arc::new(move || check_port_owner(address, agent.as_ref(), &trusted)));
@@ -124,8 +125,8 @@ fn source(
 }
 
 /// Fails unless the port belongs to one of these users, and to the agent if its sockets are visible.
-fn check_port_owner(address: SocketAddr, agent: Option<&Process>, users: &[u32]) -> Result<(), String> {
-    let is_trusted = process::listening_users(address).iter().all(|user| users.contains(user));
+fn check_port_owner(address: SocketAddr, agent: Option<&ConsulProcess>, users: &[u32]) -> Result<(), String> {
+    let is_trusted = process::uids_listening_on(address).iter().all(|user| users.contains(user));
     if is_trusted && agent.is_none_or(|agent| agent.listens_on(address)) {
         return Ok(());
     }
@@ -133,7 +134,7 @@ fn check_port_owner(address: SocketAddr, agent: Option<&Process>, users: &[u32])
 }
 
 /// Derives the setup as `prepare` does, or returns the reason why only Consul's files can be judged.
-async fn derive_setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
+async fn derive_setup(args: &PlanArgs, agents: &[ConsulProcess]) -> Result<HostSetupPlan, Finding> {
     let why = if !args.config.is_empty() || agents.is_empty() {
         "run the command on the host of the agent, without --config"
     } else if !geteuid().is_root() {
@@ -141,7 +142,7 @@ async fn derive_setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding>
     } else if agents.iter().all(|agent| agent.unit().is_none()) {
         "it is no service of systemd, which `prepare` needs; from-consul.md describes the move without systemd"
     } else {
-        return Box::pin(Setup::derive_despite_blockers()).await.map_err(|error| {
+        return Box::pin(HostSetupPlan::derive_despite_blockers()).await.map_err(|error| {
             // The settings for TLS to a named URL may not suit the local agent.
             let verdict = if is_precondition_error(&error) || args.from.is_none() {
                 MigrationImpact::BlocksPrepare
@@ -203,7 +204,7 @@ fn describe(findings: &[Finding]) -> String {
         format!("Nothing stays behind{scope}. Check whether a client depends on what works differently.")
     } else {
         let count = count_with_noun(to_u64(losses.lines().len()), "item");
-        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_flag())
+        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_losses_argument())
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
     groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).chain([summary]).collect()
@@ -218,15 +219,16 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let user = geteuid().as_raw();
-        let [own, ended] = ["/proc/self", "/proc/0"].map(|dir| Process { proc_dir: dir.into(), arguments: Vec::new() });
+        let [own, ended] =
+            ["/proc/self", "/proc/0"].map(|dir| ConsulProcess { proc_dir: dir.into(), arguments: Vec::new() });
         assert_eq!(check_port_owner(address, Some(&own), &[user]), Ok(()));
         check_port_owner(address, Some(&ended), &[user]).unwrap_err();
         check_port_owner(address, None, &[user + 1]).unwrap_err();
     }
 
     #[test]
-    fn the_settings_of_a_feature_stay_behind_only_if_the_cluster_uses_it() {
-        let findings = objects::resolve_feature_losses(vec![
+    fn the_settings_of_an_unsupported_feature_are_a_loss_only_if_the_cluster_uses_the_feature() {
+        let findings = objects::resolve_conditional_losses(vec![
             MigrationImpact::LostIfFeatureUsed(LossKind::Mesh).into_finding("connect", "a"),
             MigrationImpact::LostIfFeatureUsed(LossKind::Datacenters).into_finding("retry_join_wan", "b"),
             MigrationImpact::Lost(LossKind::Datacenters).into_finding("dc2", "c"),

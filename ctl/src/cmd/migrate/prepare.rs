@@ -6,18 +6,18 @@ use crate::{
     exit::{Exit, precondition_error, usage_error},
     migration::{
         cluster::LiveCluster,
+        effect_traits::PortTarget,
         host::{
-            self, Installation, LiveHost, Setup,
+            self, ConsulInstallation, HostSetupPlan, LiveHostEffects,
             system::{self, ReadableBy, write_file_durably},
         },
         loss::{LossKind, Losses},
         prepare::{
-            LiveSetup, START_TIMEOUT, TOKEN_SEPARATOR, check_first_server, check_same_cluster, create_join_tokens,
-            create_token, is_member, join_token_for_host, wait_until_consul_replaced,
+            LiveSetupEffects, START_TIMEOUT, TOKEN_SEPARATOR, check_may_begin_migration, check_same_cluster,
+            create_join_tokens, create_token, is_member, join_token_for_host, wait_until_consul_replaced,
         },
         protocol,
-        record::{self, Step, StoredState},
-        seam::PortTarget,
+        record::{self, Step, StoredMigrationState},
     },
     prompt::read_token,
 };
@@ -43,7 +43,7 @@ const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KO
                   Examples:\n  sudo konsulctl migrate prepare --token-file consul.token\n  \
                   sudo konsulctl migrate prepare -     # asks for the token of the first server"
 )]
-pub(crate) struct Prepare {
+pub(crate) struct PrepareArgs {
     /// Token that this command printed on the first server; `-` reads it from standard input
     #[arg(value_name = "TOKEN")]
     join: Option<String>,
@@ -63,24 +63,24 @@ struct PrepareResult {
     token: Option<String>,
 }
 
-pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
     system::require_root()?;
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let is_blocked = host::attempt_blocking_consul()?.is_some();
-    if step == Step::Switched && args.join.is_none() && Installation::load()?.is_server {
+    let is_blocked = host::attempt_that_blocked_consul()?.is_some();
+    if step == Step::Switched && args.join.is_none() && ConsulInstallation::load()?.is_server {
         return print_late_join_token(context).await;
     } else if is_blocked || step.is_transient() {
         return Err(precondition_error("the switch has begun or is over; see `sudo konsulctl migrate status`"));
     }
-    let setup = Box::pin(Setup::derive()).await?;
+    let setup = Box::pin(HostSetupPlan::derive()).await?;
     let installation = &setup.installation;
     // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
     if !setup.can_reach_consul_servers && installation.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
         return Err(precondition_error(format!(
             "this would stay behind; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
             installation.losses,
-            installation.losses.accept_flag()
+            installation.losses.accept_losses_argument()
         )));
     }
     let join = args
@@ -97,26 +97,27 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
         args.token_file.as_deref().map(bearer::read_token_file).transpose()?.or(bearer::token().map_err(usage_error)?);
     let consul =
         installation.consul_client(PortTarget::PortOwner, token.unwrap_or_else(|| HeaderValue::from_static("")));
-    let has_state = is_member && StoredState::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
+    let has_state = is_member && StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
     let begins = join.is_none() && (!has_state || args.token_file.is_some());
     if begins {
-        check_first_server(installation, &consul, is_first).await?;
+        check_may_begin_migration(installation, &consul, is_first).await?;
     }
     let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
     write_file_durably(&system::state_path("environment"), variables.collect::<String>(), ReadableBy::Root)?;
     let invites = installation.is_server && join.is_none();
-    let mut live = LiveSetup { setup: &setup, context, join_token: join, is_member, consul: begins.then_some(consul) };
+    let mut live =
+        LiveSetupEffects { setup: &setup, context, join_token: join, is_member, consul: begins.then_some(consul) };
     let cluster = LiveCluster { installation, konsul: context };
     Box::pin(protocol::prepare(
         &mut live,
-        &mut LiveHost::new(installation, konsul)?,
+        &mut LiveHostEffects::new(installation, konsul)?,
         &cluster,
         &installation.base_report(),
     ))
     .await?;
     let token = if invites { create_join_tokens(installation, konsul).await? } else { None };
     let prepared = PrepareResult { host: installation.name.clone(), stays_behind: installation.losses.lines(), token };
-    let is_late = StoredState::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
+    let is_late = StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
     if is_late {
         wait_until_consul_replaced(konsul).await?;
     }
@@ -127,7 +128,7 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
 async fn print_late_join_token(context: &Context) -> anyhow::Result<Exit> {
     let token = format!("{TOKEN_SEPARATOR}{}", create_token(JoinRole::Agent, None, &context.client).await?);
     let prepared =
-        PrepareResult { host: Installation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
+        PrepareResult { host: ConsulInstallation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
     context.output.print_result(&prepared, || {
         format!(
             "The switch is over. On a client of Consul that was left out, run `sudo konsulctl migrate prepare -` and paste \

@@ -5,10 +5,10 @@ use crate::{
     exit::{Exit, precondition_error},
     import::discovery::mirror,
     migration::{
-        host::Installation,
+        effect_traits::PortTarget,
+        host::ConsulInstallation,
         loss::Losses,
-        record::{self, HostReport, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredState},
-        seam::PortTarget,
+        record::{self, HostReport, MigrationState, PROTOCOL_VERSION, Step, StepProgress, StoredMigrationState},
     },
     output,
 };
@@ -20,7 +20,7 @@ use std::{
 };
 
 #[derive(Debug, Serialize)]
-struct Status {
+struct MigrationStatus {
     step: Step,
     /// The reason why the last attempt has failed.
     failure: Option<String>,
@@ -34,21 +34,21 @@ struct Status {
 }
 
 /// Returns this host, which must be a server.
-pub(super) fn server_installation() -> anyhow::Result<Installation> {
-    Some(Installation::load()?)
+pub(super) fn server_installation() -> anyhow::Result<ConsulInstallation> {
+    Some(ConsulInstallation::load()?)
         .filter(|host| host.is_server)
         .ok_or_else(|| precondition_error("this host is an agent; run this on a server"))
 }
 
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
-    let StoredState { state, .. } = StoredState::read(konsul).await?;
+    let StoredMigrationState { state, .. } = StoredMigrationState::read(konsul).await?;
     let reports = record::reports_of_current_hosts(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
     let mut names = record::joined_hosts(konsul).await?;
     names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
     let (step, failure) = (state.step, state.failure.clone());
-    let mut status = Status {
+    let mut status = MigrationStatus {
         step,
         failure,
         hosts: BTreeMap::new(),
@@ -142,7 +142,7 @@ impl Serialize for HostState {
     }
 }
 
-fn describe(status: &Status, losses: &Losses) -> String {
+fn describe(status: &MigrationStatus, losses: &Losses) -> String {
     let rows = status.hosts.iter().map(|(name, state)| output::row(&[name, &state.to_string()]));
     let mut parts = vec![format!("Now: {}", status.step.describe()), output::table(&["HOST", "STATE"], rows)];
     parts.extend(status.failure.iter().map(|why| format!("The last attempt has failed: {why}")));
@@ -152,7 +152,7 @@ fn describe(status: &Status, losses: &Losses) -> String {
     let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
     if is_ready && status.unknown.is_none() {
         let next = if losses.is_empty() { "Next" } else { "If no client needs what stays behind" };
-        let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accept_flag()) };
+        let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accept_losses_argument()) };
         parts.push(format!(
             "Both systems have the same services and checks. {next}: sudo konsulctl migrate switch{option}"
         ));

@@ -1,7 +1,7 @@
 //! `konsulctl recover apply`: runs a plan on the host of its survivor.
 
 use super::{
-    node::{Node, read_report},
+    node::{LocalNodeArgs, read_report},
     plan::describe,
 };
 use crate::{
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 /// `konsulctl recover apply`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     /// The output of `recover plan --json`
     #[arg(long, value_name = "FILE")]
     plan: PathBuf,
@@ -25,10 +25,10 @@ pub(crate) struct Apply {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: LocalNodeArgs,
 }
 
-pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
+pub(super) fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<Exit> {
     let plan: RecoverPlan = read_report(&apply.plan, "plan")?;
     if apply.dry_run {
         let here = apply.node.inspect(None)?;

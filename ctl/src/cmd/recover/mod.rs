@@ -8,17 +8,17 @@ mod plan;
 mod rejoin;
 mod risks;
 mod run;
-mod running;
+mod running_node;
 mod service;
 
 use crate::{context::Context, exit::Exit, output};
 use konsul_api::recover::StoppedNode;
-use node::Node;
+use node::LocalNodeArgs;
 use std::path::PathBuf;
 
 /// `konsulctl recover …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Recover {
+pub(crate) enum RecoverCommand {
     /// Continue with the node of this host: ask the other members, copy its data, make it the only voter, start it
     #[command(
         after_help = "Use this only if a majority is permanently lost. Run it on the host of the node that the plan \
@@ -33,7 +33,7 @@ pub(crate) enum Recover {
                       needed: nothing was changed, 4 what is left is damaged, 7 the cluster was recovered, \
                       but the node does not serve yet: see its log"
     )]
-    Run(run::Run),
+    Run(run::RecoverRunArgs),
     /// Join again with this host, after its cluster continued without it
     #[command(
         after_help = "For a member that a recovered cluster refuses, or that lost its majority for good. It stops the \
@@ -45,7 +45,7 @@ pub(crate) enum Recover {
                       Exit codes: 0 the node is a member again, 1 failed, 2 wrong usage, 3 refused, or not \
                       needed: nothing was changed, 7 the node was started, but is not ready yet: see its log"
     )]
-    Rejoin(rejoin::Rejoin),
+    Rejoin(rejoin::RejoinArgs),
     /// Describe the data of a stopped node
     #[command(after_help = "Run it on each host that still has data, and copy the reports to one host.\n\n\
         Examples:\n  konsulctl recover inspect --json >n1.json\n  konsulctl recover inspect /mnt/old-disk/konsul\n\n\
@@ -54,7 +54,7 @@ pub(crate) enum Recover {
         /// Its data directory [default: that of the configuration]
         dir: Option<PathBuf>,
         #[command(flatten)]
-        node: Node,
+        node: LocalNodeArgs,
     },
     /// Show which node should continue, and what may be lost
     #[command(
@@ -67,7 +67,7 @@ pub(crate) enum Recover {
         #[arg(required = true)]
         sources: Vec<PathBuf>,
         #[command(flatten)]
-        node: Node,
+        node: LocalNodeArgs,
     },
     /// Make the stopped node on this host, which a plan has chosen, the only voter of the cluster
     #[command(
@@ -80,22 +80,22 @@ pub(crate) enum Recover {
                       konsulctl recover apply --plan plan.json --yes && systemctl start konsul\n\n\
                       Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not possible now, 4 the data is damaged"
     )]
-    Apply(apply::Apply),
+    Apply(apply::ApplyArgs),
 }
 
-pub(crate) async fn run(recover: Recover, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(recover: RecoverCommand, context: &Context) -> anyhow::Result<Exit> {
     match recover {
-        Recover::Run(run) => run::run(&run, context).await,
-        Recover::Rejoin(rejoin) => rejoin::run(rejoin, context).await,
-        Recover::Inspect { dir, node } => {
+        RecoverCommand::Run(run) => run::run(&run, context).await,
+        RecoverCommand::Rejoin(rejoin) => rejoin::run(rejoin, context).await,
+        RecoverCommand::Inspect { dir, node } => {
             let left = node.inspect(dir.as_deref())?;
             context.output.print_result(&left, || describe(&left))
         }
-        Recover::Plan { sources, node } => {
+        RecoverCommand::Plan { sources, node } => {
             let plan = plan::plan(node.inspect_sources(&sources)?)?;
             context.output.print_result(&plan, || plan::describe(&plan))
         }
-        Recover::Apply(apply) => apply::run(&apply, context),
+        RecoverCommand::Apply(apply) => apply::run(&apply, context),
     }
 }
 

@@ -19,7 +19,7 @@ const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 
 /// The node on this host.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Node {
+pub(crate) struct LocalNodeArgs {
     /// The node's configuration file [default: that of konsuld]
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
@@ -27,7 +27,7 @@ pub(crate) struct Node {
     konsuld: KonsuldArgs,
 }
 
-impl Node {
+impl LocalNodeArgs {
     /// Checks the permissions of this user before the node is stopped.
     pub(super) fn check_readable(&self) -> anyhow::Result<()> {
         let config = self.config.as_deref().unwrap_or_else(|| Path::new(DEFAULT_CONFIG_PATH));
@@ -36,7 +36,7 @@ impl Node {
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
     pub(super) fn inspect(&self, dir: Option<&Path>) -> anyhow::Result<StoppedNode> {
-        run_json(self.konsuld.options().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
+        run_json(self.konsuld.runner().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
     }
 
     /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
@@ -50,7 +50,7 @@ impl Node {
 
     /// Asks these members in the name of this node, which may be running.
     pub(super) fn survey_members(&self, members: &[ArchivedMember]) -> anyhow::Result<PreRecoverySurvey> {
-        self.run_data_command(&["survey"], &serde_json::to_vec(members)?)
+        self.run_konsuld_data(&["survey"], &serde_json::to_vec(members)?)
     }
 
     /// Reads data directories, and saved responses of `recover inspect`.
@@ -66,22 +66,22 @@ impl Node {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
         let args = ["data", "recover", "--node-id", &id, "--term", &term, "--index", &index];
-        run_json(self.konsuld.options().command(self.config.as_deref()).args(args))
+        run_json(self.konsuld.runner().command(self.config.as_deref()).args(args))
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
     pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinResponse> {
         let work: &[&str] = if allow_lost_writes { &["rejoin", "--allow-lost-writes"] } else { &["rejoin"] };
-        self.run_data_command(work, token.as_bytes())
+        self.run_konsuld_data(work, token.as_bytes())
     }
 
     /// Runs `konsuld data WORK` with this standard input.
-    fn run_data_command<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
+    fn run_konsuld_data<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
         let (reader, mut writer) = io::pipe()?;
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        run_json(self.konsuld.options().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
+        run_json(self.konsuld.runner().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
     }
 }
 

@@ -74,7 +74,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
 }
 
 /// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
-pub(super) fn with_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) -> RecoverPlan {
+pub(super) fn with_member_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) -> RecoverPlan {
     let runs = |name: &String| requested.iter().any(|it| it.name == *name && matches!(it.reply, SurveyReply::Runs(_)));
     plan.missing.retain(|name| !runs(name));
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_with_the_highest_term_and_then_index_continues() {
+    fn the_survivor_is_the_node_with_the_highest_term_and_then_the_highest_index() {
         let found = plan(vec![stopped_node(1, 3, 900), stopped_node(2, 4, 100)]).expect("a plan");
         assert_eq!((found.survivor.name.as_str(), found.majority), ("n2", 3));
         assert_eq!(found.missing, ["n3", "n4", "n5"]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_recovered_while_a_majority_has_its_data() {
+    fn recovery_is_refused_while_a_majority_still_has_its_data() {
         assert_eq!(
             plan_exit_code(vec![stopped_node(1, 3, 9), stopped_node(2, 3, 9), stopped_node(4, 3, 7)]),
             Exit::UnmetPrecondition
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_left_behind_has_to_rejoin() {
+    fn recovery_from_a_node_that_the_cluster_continued_without_is_refused_with_advice_to_rejoin() {
         let behind = StoppedNode { left_behind: Some("n2 continued".to_owned()), ..stopped_node(1, 3, 9) };
         let error = plan(vec![behind]).expect_err("refused").to_string();
         assert!(error.contains("recover rejoin"), "{error}");

@@ -1,8 +1,8 @@
 //! `konsulctl recover rejoin`: lets a member that its cluster has left behind join it again.
 
 use super::{
-    node::Node,
-    service::{Service, check_recovery_needed},
+    node::LocalNodeArgs,
+    service::{ServiceControlArgs, check_recovery_needed},
 };
 use crate::{context::Context, exit::Exit, output::count_with_noun, prompt::read_token};
 use konsul_api::{recover::DiscardedWrites, token::Token};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// `konsulctl recover rejoin`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Rejoin {
+pub(crate) struct RejoinArgs {
     /// Token that `konsulctl cluster generate-token` printed on a member; `-` reads it from standard input
     #[arg(value_name = "TOKEN", required_unless_present = "token_file", conflicts_with = "token_file")]
     token: Option<String>,
@@ -21,13 +21,13 @@ pub(crate) struct Rejoin {
     #[arg(long)]
     allow_lost_writes: bool,
     #[command(flatten)]
-    service: Service,
+    service: ServiceControlArgs,
     #[command(flatten)]
-    node: Node,
+    node: LocalNodeArgs,
 }
 
-pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exit> {
-    let Rejoin { token, token_file, allow_lost_writes, service, node } = rejoin;
+pub(super) async fn run(rejoin: RejoinArgs, context: &Context) -> anyhow::Result<Exit> {
+    let RejoinArgs { token, token_file, allow_lost_writes, service, node } = rejoin;
     node.check_readable()?;
     let token = Token::parse(&read_token(token, token_file, context)?)?.render();
     let is_running = node.inspect_if_stopped()?.is_none();
@@ -41,9 +41,9 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     };
     let discarded = describe(&done.discarded);
     let text = format!("{} joins with the token; its former data stays in {}\n{discarded}", done.name, done.data_dir);
-    context.output.print_step("rejoin", &done, || text)?;
+    context.output.print_step_result("rejoin", &done, || text)?;
     halted.start("the node joins again", context).await?;
-    context.output.print_step("ready", &done.name, || format!("{} is a member again", done.name))?;
+    context.output.print_step_result("ready", &done.name, || format!("{} is a member again", done.name))?;
     Ok(Exit::Done)
 }
 

@@ -12,7 +12,7 @@ use konsul_api::{
 /// The risks that the user accepts.
 #[derive(Debug, Default, clap::Args)]
 #[command(next_help_heading = "Overrides")]
-pub(super) struct Risks {
+pub(super) struct AcceptedRisks {
     /// Continue although a majority of the voters answers. They stop for good
     #[arg(long)]
     pub(super) allow_ending_majority: bool,
@@ -104,7 +104,7 @@ fn refuse_if_any(reasons: impl IntoIterator<Item = (Option<String>, &'static str
     if lines.is_empty() { Ok(()) } else { Err(precondition_error(format!("no take-over; nothing was changed{lines}"))) }
 }
 
-impl Risks {
+impl AcceptedRisks {
     /// Checks the replies. `here`: the node of this host.
     pub(super) fn check(&self, here: &StoppedNode, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
         let majority = working_majority_risk(here, survey).filter(|_| !self.allow_ending_majority);
@@ -148,7 +148,7 @@ impl Risks {
 
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
     /// accounted for the member with this name.
-    pub(super) fn check_none_stopped(
+    pub(super) fn check_no_member_stopped(
         &self,
         survey: &PreRecoverySurvey,
         is_known: impl Fn(&str) -> bool,
@@ -183,7 +183,12 @@ mod tests {
 
     /// Returns the refusal for the member with this id, whose log ends at index 100 of term 3. n1 to n3 vote, n4 and n5 do not. Members
     /// without a reply are off.
-    fn refusal(id: u64, replies: &[(u64, SurveyReply)], lacks_sealing_key: bool, risks: &Risks) -> Option<String> {
+    fn refusal(
+        id: u64,
+        replies: &[(u64, SurveyReply)],
+        lacks_sealing_key: bool,
+        risks: &AcceptedRisks,
+    ) -> Option<String> {
         let member = |id: u64| ArchivedMember { id, name: format!("n{id}"), rpc: String::new(), voter: id <= 3 };
         let here = StoppedNode {
             data_dir: String::new(),
@@ -213,17 +218,20 @@ mod tests {
             missing_bytes: 0,
             members,
         };
-        let checked = risks.check(&here, &survey).and_then(|()| risks.check_none_stopped(&survey, |_| false));
+        let checked = risks.check(&here, &survey).and_then(|()| risks.check_no_member_stopped(&survey, |_| false));
         checked.err().map(|error| error.to_string())
     }
 
     #[test]
     fn each_refusal_names_the_host_and_only_its_own_option_overrides_it() {
         let options = [
-            ("--allow-ending-majority", Risks { allow_ending_majority: true, ..Risks::default() }),
-            ("--allow-lost-writes", Risks { allow_lost_writes: true, ..Risks::default() }),
-            ("--allow-two-clusters", Risks { allow_two_clusters: true, ..Risks::default() }),
-            ("--allow-missing-sealing-key", Risks { allow_missing_sealing_key: true, ..Risks::default() }),
+            ("--allow-ending-majority", AcceptedRisks { allow_ending_majority: true, ..AcceptedRisks::default() }),
+            ("--allow-lost-writes", AcceptedRisks { allow_lost_writes: true, ..AcceptedRisks::default() }),
+            ("--allow-two-clusters", AcceptedRisks { allow_two_clusters: true, ..AcceptedRisks::default() }),
+            (
+                "--allow-missing-sealing-key",
+                AcceptedRisks { allow_missing_sealing_key: true, ..AcceptedRisks::default() },
+            ),
         ];
         let table = [
             (
@@ -243,7 +251,7 @@ mod tests {
             (4, vec![], true, "n4 lacks the sealing key", "--allow-missing-sealing-key"),
         ];
         for (id, replies, lacks_key, words, option) in table {
-            let why = refusal(id, &replies, lacks_key, &Risks::default()).expect(words);
+            let why = refusal(id, &replies, lacks_key, &AcceptedRisks::default()).expect(words);
             assert!(why.contains(words) && why.contains(option), "{why}");
             for (given, risks) in &options {
                 assert_eq!(refusal(id, &replies, lacks_key, risks).is_none(), *given == option, "{given} after: {why}");
@@ -252,13 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn voters_that_refuse_an_expired_certificate_are_a_working_majority() {
-        let why = refusal(4, &[(1, Expired), (2, Expired)], false, &Risks::default()).expect("a refusal");
+    fn a_take_over_is_refused_if_a_majority_of_voters_runs_but_rejects_an_expired_certificate() {
+        let why = refusal(4, &[(1, Expired), (2, Expired)], false, &AcceptedRisks::default()).expect("a refusal");
         assert!(why.contains("stop n1, n2 for good: let the node of this host run"), "{why}");
     }
 
     #[test]
-    fn members_that_are_off_behind_or_too_few_do_not_prevent_a_take_over() {
+    fn members_that_are_stopped_lagging_or_a_minority_do_not_prevent_a_take_over() {
         let table = [
             (4, vec![]),
             (4, vec![(5, reply_at(3, 100))]),
@@ -268,7 +276,7 @@ mod tests {
             (4, vec![(1, OlderEpoch), (2, OlderEpoch)]),
         ];
         for (id, replies) in table {
-            assert_eq!(refusal(id, &replies, false, &Risks::default()), None, "n{id} with {replies:?}");
+            assert_eq!(refusal(id, &replies, false, &AcceptedRisks::default()), None, "n{id} with {replies:?}");
         }
     }
 }

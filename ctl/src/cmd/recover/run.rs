@@ -2,11 +2,11 @@
 
 use super::{
     apply::describe_recovery,
-    node::Node,
+    node::LocalNodeArgs,
     plan,
-    risks::{Risks, last_position},
-    running,
-    service::{Service, StoppedService, check_recovery_needed},
+    risks::{AcceptedRisks, last_position},
+    running_node,
+    service::{ServiceControlArgs, StoppedService, check_recovery_needed},
 };
 use crate::{
     context::Context,
@@ -22,7 +22,7 @@ use std::path::PathBuf;
 /// `konsulctl recover run`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct Run {
+pub(crate) struct RecoverRunArgs {
     /// Data of the nodes on other hosts: reports of `recover inspect --json`, or data directories
     #[arg(value_name = "SOURCE")]
     sources: Vec<PathBuf>,
@@ -34,14 +34,14 @@ pub(crate) struct Run {
     #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
     cluster: Option<String>,
     #[command(flatten)]
-    service: Service,
+    service: ServiceControlArgs,
     /// Print which node would continue and what would be lost, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: LocalNodeArgs,
     #[command(flatten)]
-    risks: Risks,
+    risks: AcceptedRisks,
 }
 
 /// The work that is left.
@@ -51,7 +51,7 @@ enum RemainingWork {
     StartRecoveredNode(String),
 }
 
-pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
     // The plan names the members that do not answer.
     context.has_printed_reachability.set(true);
@@ -63,7 +63,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
             // The override is not named, because here it would end a cluster that works.
             check_recovery_needed(context, "").await?;
         }
-        match running::inspect(&run.node, context).await? {
+        match running_node::inspect(&run.node, context).await? {
             Some((here, survey)) => {
                 let work = run.plan_remaining_work(&here, || Ok(survey.clone()))?;
                 if matches!(work, RemainingWork::BecomeOnlyVoter(_)) {
@@ -113,7 +113,7 @@ fn check_space(survey: &PreRecoverySurvey) -> anyhow::Result<()> {
 
 async fn complete_recovery(
     work: RemainingWork,
-    node: &Node,
+    node: &LocalNodeArgs,
     mut halted: StoppedService<'_>,
     context: &Context,
 ) -> anyhow::Result<Exit> {
@@ -121,7 +121,7 @@ async fn complete_recovery(
         RemainingWork::StartRecoveredNode(name) => name,
         RemainingWork::BecomeOnlyVoter(plan) => match halted.run_step(|| node.recover(&plan)).await {
             Ok(done) => {
-                context.output.print_step("recover", &done, || describe_recovery(&done))?;
+                context.output.print_step_result("recover", &done, || describe_recovery(&done))?;
                 done.name
             }
             Err(error) if is_precondition_error(&error) => return Err(halted.restart_after_error(error)),
@@ -133,17 +133,17 @@ async fn complete_recovery(
     };
     halted.start("the cluster was recovered", context).await?;
     let text = "the node leads. On each other host: sudo konsulctl recover rejoin -    # with a token from here";
-    context.output.print_step("ready", &name, || text.to_owned())?;
+    context.output.print_step_result("ready", &name, || text.to_owned())?;
     Ok(Exit::Done)
 }
 
-impl Run {
+impl RecoverRunArgs {
     /// Prints the plan, and in a dry run the steps that would follow.
     fn show_plan(&self, work: &RemainingWork, output: Output) -> anyhow::Result<Exit> {
         let start = &self.service.start_with;
         let text = match work {
             RemainingWork::BecomeOnlyVoter(plan) => {
-                output.print_step("plan", plan, || plan::describe(plan))?;
+                output.print_step_result("plan", plan, || plan::describe(plan))?;
                 format!("would make this node the only voter, after a copy of its data, and run: {start}")
             }
             RemainingWork::StartRecoveredNode(name) => {
@@ -152,7 +152,7 @@ impl Run {
             }
         };
         if self.dry_run {
-            output.print_step("start", start, || text)?;
+            output.print_step_result("start", start, || text)?;
         }
         Ok(Exit::Done)
     }
@@ -201,14 +201,14 @@ impl Run {
         self.check_cluster_id(&plan.cluster_id)?;
         let survey = ask()?;
         self.risks.check(here, &survey)?;
-        let plan = plan::with_replies(plan, &survey.members);
+        let plan = plan::with_member_replies(plan, &survey.members);
         if self.dry_run {
             check_space(&survey)?;
         } else {
             self.check_dead_are_confirmed(&plan, &survey)?;
             let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
             self.risks
-                .check_none_stopped(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
+                .check_no_member_stopped(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
         }
         Ok(RemainingWork::BecomeOnlyVoter(Box::new(plan)))
     }

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SIGNAL_DELIVERY_DELAY: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Service {
+pub(super) struct ServiceControlArgs {
     /// The command that stops the node, if it runs
     #[arg(long = "stop", value_name = "COMMAND", default_value = "systemctl stop konsul.service 'konsul-*.socket'")]
     stop_with: String,
@@ -47,7 +47,7 @@ pub(super) async fn check_recovery_needed(context: &Context, advice: &str) -> an
     }
 }
 
-impl Service {
+impl ServiceControlArgs {
     /// Stops the node if it runs.
     pub(super) fn halt(&self, is_running: bool, output: Output) -> anyhow::Result<StoppedService<'_>> {
         let halted = StoppedService {

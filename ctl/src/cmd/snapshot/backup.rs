@@ -1,13 +1,13 @@
 //! `konsulctl snapshot backup`: saves an archive, verifies it by a trial restore, and removes old archives.
 
 use super::{
-    options::{IdentityArgs, RecipientsArgs, RetentionArgs},
+    options::{DecryptionKeyArgs, RecipientsArgs, RetentionArgs},
     settings,
 };
 use crate::{
     backup::{
         destination::{
-            location::{DEFAULT_DIRECTORY, Location},
+            location::{BackupLocation, DEFAULT_DIRECTORY},
             prune::{self, PruneDecision},
             retention::RetentionPolicy,
         },
@@ -27,14 +27,14 @@ use std::path::Path;
 /// `konsulctl snapshot backup`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// Backup destination: a directory or `s3://bucket/prefix` [default: as in /etc/konsul/backup.conf, or /var/lib/konsul-backup]
     #[arg(long, value_name = "WHERE")]
-    to: Option<Location>,
+    to: Option<BackupLocation>,
     #[command(flatten)]
     recipients: RecipientsArgs,
     #[command(flatten)]
-    identity: IdentityArgs,
+    decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     keep: RetentionArgs,
     /// Keep all archives
@@ -50,14 +50,14 @@ pub(crate) struct Backup {
     konsuld: KonsuldArgs,
 }
 
-pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = backup.check_preconditions(context).await?;
     if backup.dry_run {
         backup.show_plan(&cluster_id, context).await?;
         return Ok(Exit::Done);
     }
     let saved = backup.save(context).await?;
-    if saved.encrypted && backup.identity.options().is_given() {
+    if saved.encrypted && backup.decryption_key.options().is_given() {
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.retention() {
@@ -69,9 +69,9 @@ pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exi
     Ok(Exit::Done)
 }
 
-impl Backup {
-    fn destination(&self) -> Location {
-        self.to.clone().unwrap_or_else(Location::default_destination)
+impl BackupArgs {
+    fn destination(&self) -> BackupLocation {
+        self.to.clone().unwrap_or_else(BackupLocation::default_destination)
     }
 
     /// Returns the retention rules, or `None` to keep everything.
@@ -81,7 +81,7 @@ impl Backup {
             // The service removes old archives there, by rules that may keep more than these.
             (false, true) if self.destination().path() == Some(Path::new(DEFAULT_DIRECTORY)) => None,
             (false, true)
-                if Location::from_conf(&BackupConf::read_file_only()).as_ref() == Some(&self.destination()) =>
+                if BackupLocation::from_conf(&BackupConf::read_file_only()).as_ref() == Some(&self.destination()) =>
             {
                 None
             }
@@ -92,8 +92,8 @@ impl Backup {
 
     /// Returns the id of the cluster, if a backup can be made now.
     async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
-        let encrypted = !self.recipients.options().or_configured()?.is_empty();
-        if self.identity.options().is_given() && !encrypted {
+        let encrypted = !self.recipients.options().or_from_backup_conf()?.is_empty();
+        if self.decryption_key.options().is_given() && !encrypted {
             return Err(usage_error("--identity is only for encrypted archives: add --recipient"));
         }
         if !encrypted && self.to.is_none() && BackupConf::read().is_unreadable() {
@@ -104,11 +104,11 @@ impl Backup {
             )));
         }
         // The settings may have an invalid address.
-        self.destination().to_string().parse::<Location>().map_err(usage_error)?;
+        self.destination().to_string().parse::<BackupLocation>().map_err(usage_error)?;
         if let Some(dir) = self.destination().path() {
             precondition::require_free_space(dir, self.room, "--to")?;
         }
-        self.identity.options().check_readable("omit --identity")?;
+        self.decryption_key.options().check_readable("omit --identity")?;
         if encrypted {
             precondition::require_program("age", "age", "encrypts archives")?;
         }
@@ -116,9 +116,9 @@ impl Backup {
     }
 
     async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
-        let encrypted = !self.recipients.options().or_configured()?.is_empty();
+        let encrypted = !self.recipients.options().or_from_backup_conf()?.is_empty();
         let plan = json!({ "cluster_id": cluster_id, "to": self.destination().to_string(), "verify": true, "encrypted": encrypted });
-        context.output.print_step("plan", &plan, || {
+        context.output.print_step_result("plan", &plan, || {
             let encrypt = if encrypted { ", encrypt it" } else { "" };
             format!(
                 "would save cluster {cluster_id} to {}, restore it as a test{encrypt}, and report it to the cluster",
@@ -137,24 +137,29 @@ impl Backup {
 
     async fn save(&self, context: &Context) -> anyhow::Result<SavedArchive> {
         let save =
-            SaveOptions::for_destination(self.destination(), self.recipients.options(), true, self.konsuld.options());
+            SaveOptions::for_destination(self.destination(), self.recipients.options(), true, self.konsuld.runner());
         let saved = save::save_archive(&save, settings::check, context).await?.require_done()?;
-        context.output.print_step("save", &saved, || saved.describe())?;
+        context.output.print_step_result("save", &saved, || saved.describe())?;
         Ok(saved)
     }
 
     /// Verifies an encrypted archive by reading it back from its destination.
     async fn verify(&self, saved: &SavedArchive, context: &Context) -> anyhow::Result<()> {
-        let file: Location = saved.file.parse().map_err(anyhow::Error::msg)?;
-        let (identity, konsuld) = (self.identity.options(), self.konsuld.options());
-        let verify =
-            VerifyOptions { file: Some(file), reports_to_cluster: true, identity, konsuld, ..VerifyOptions::default() };
+        let file: BackupLocation = saved.file.parse().map_err(anyhow::Error::msg)?;
+        let (decryption_key, konsuld) = (self.decryption_key.options(), self.konsuld.runner());
+        let verify = VerifyOptions {
+            file: Some(file),
+            reports_to_cluster: true,
+            decryption_key,
+            konsuld,
+            ..VerifyOptions::default()
+        };
         let bad = || format!("{} was saved, but it cannot be restored: do not rely on it", saved.file);
         let verified = verify::verify_archive(&verify, context).await.with_context(bad)?;
-        context.output.print_step("verify", &verified, || super::verify::describe(&verified))
+        context.output.print_step_result("verify", &verified, || super::verify::describe(&verified))
     }
 }
 
 fn show_pruned(fates: &[PruneDecision], dry_run: bool, context: &Context) -> anyhow::Result<()> {
-    context.output.print_step("prune", &fates, || super::prune::describe(fates, dry_run))
+    context.output.print_step_result("prune", &fates, || super::prune::describe(fates, dry_run))
 }

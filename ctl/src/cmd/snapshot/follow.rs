@@ -6,8 +6,8 @@ use super::{
 };
 use crate::{
     backup::{
-        destination::location::Location,
-        follow::{self, FollowOptions},
+        destination::location::BackupLocation,
+        follow::{self, LogArchiverOptions},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -22,7 +22,7 @@ use std::time::Duration;
 pub(crate) struct FollowArgs {
     /// Destination of the log and the backups: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
-    to: Location,
+    to: BackupLocation,
     /// For a service on every node: act only while the answering node leads or acts for the leader, and report failures to the cluster
     #[arg(long)]
     scheduled: bool,
@@ -33,7 +33,7 @@ pub(crate) struct FollowArgs {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    bounds: LogRetentionArgs,
+    log_retention: LogRetentionArgs,
     #[command(flatten)]
     recipients: RecipientsArgs,
     #[command(flatten)]
@@ -41,15 +41,15 @@ pub(crate) struct FollowArgs {
 }
 
 impl FollowArgs {
-    fn options(&self) -> FollowOptions {
-        FollowOptions {
+    fn options(&self) -> LogArchiverOptions {
+        LogArchiverOptions {
             destination: self.to.clone(),
             scheduled: self.scheduled,
             segment_interval: self.every,
             once: self.once,
-            log_limits: self.bounds.options(),
+            log_limits: self.log_retention.options(),
             recipients: self.recipients.options(),
-            konsuld: self.konsuld.options(),
+            konsuld: self.konsuld.runner(),
             check_settings: settings::check,
         }
     }

@@ -1,17 +1,17 @@
 //! `konsulctl snapshot get` and `diff`: print keys of an earlier time, and what has changed since. Only `--restore` writes to the cluster,
 //! and it uses normal writes.
 
-use super::{options::IdentityArgs, restore::omitted_keys_note};
+use super::{options::DecryptionKeyArgs, restore::omitted_keys_note};
 use crate::{
     backup::{
-        destination::location::Location,
+        destination::location::BackupLocation,
         point_in_time::{PointInTime, RestoreSource},
         time_parser,
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, precondition_error, usage_error},
-    keys::{display, entries::Entry, writes},
+    keys::{display, entries::ExportedEntry, writes},
     output, precondition,
 };
 use anyhow::bail;
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The point in time to look at.
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "moment", required = true, multiple = false)]
-struct PointArgs {
+struct TimeOrIndexArgs {
     /// Time of the state: "2026-12-20 14:02", "14:02", "10m ago"
     #[arg(long, value_name = "TIME", value_parser = time_parser::parse)]
     at: Option<u64>,
@@ -38,9 +38,9 @@ struct PointArgs {
 struct PastStateArgs {
     /// Backup destination: the directory or bucket of `snapshot save --to` and `snapshot follow`
     #[arg(value_name = "WHERE")]
-    destination: Location,
+    destination: BackupLocation,
     #[command(flatten)]
-    at: PointArgs,
+    at: TimeOrIndexArgs,
     /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     of_cluster: Option<String>,
@@ -48,16 +48,16 @@ struct PastStateArgs {
     #[arg(long, value_name = "EPOCH")]
     of_epoch: Option<u32>,
     #[command(flatten)]
-    identity: IdentityArgs,
+    decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     konsuld: KonsuldArgs,
 }
 
 /// `konsulctl snapshot get`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     #[command(flatten)]
-    past: PastStateArgs,
+    past_state: PastStateArgs,
     /// The key; if it ends with a slash, all keys below it
     key: String,
     /// Print the value's bytes and nothing else, no final newline
@@ -73,9 +73,9 @@ pub(crate) struct Get {
 
 /// `konsulctl snapshot diff`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     #[command(flatten)]
-    past: PastStateArgs,
+    past_state: PastStateArgs,
     /// Only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
@@ -100,7 +100,7 @@ impl PastKeys {
         let mut then = Self { keys: ValuesByKey::new(), session_bound_keys: BTreeSet::new(), cluster_id };
         for entry in entries {
             let is_ephemeral = entry["ephemeral"] == true;
-            let entry = Entry::deserialize(&entry)?;
+            let entry = ExportedEntry::deserialize(&entry)?;
             let key = entry.name()?.into_owned();
             if is_ephemeral {
                 then.session_bound_keys.insert(key.clone());
@@ -118,27 +118,31 @@ fn display_key(key: &[u8]) -> String {
 
 impl PastStateArgs {
     /// Returns the keys with this prefix at a point in time.
-    async fn keys_at(&self, at: &PointArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
+    async fn keys_at(&self, at: &TimeOrIndexArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
         let point = PointInTime {
             to_time: at.at,
             to_index: at.at_index,
-            of_cluster: self.of_cluster.clone(),
-            of_epoch: self.of_epoch,
+            cluster_id: self.of_cluster.clone(),
+            epoch: self.of_epoch,
         };
         let then = point
             .build_state(
-                RestoreSource::for_own_cluster(&self.destination, &self.identity.options(), &self.konsuld.options()),
+                RestoreSource::for_own_cluster(
+                    &self.destination,
+                    &self.decryption_key.options(),
+                    &self.konsuld.runner(),
+                ),
                 context,
             )
             .await?;
         context.output.note(&then.describe());
-        PastKeys::from_entries(then.keys(prefix, &self.konsuld.options())?, then.replay.archive.cluster_id)
+        PastKeys::from_entries(then.keys(prefix, &self.konsuld.runner())?, then.replay.archive.cluster_id)
     }
 }
 
-pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
     let PastKeys { keys: mut found, session_bound_keys, cluster_id } =
-        args.past.keys_at(&args.past.at, &args.key, context).await?;
+        args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
     if !args.key.ends_with('/') && !args.key.is_empty() {
         found.retain(|key, _| *key == args.key.as_bytes());
     }
@@ -152,7 +156,7 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
         let all = found.len();
         // Nothing would delete such a key again, and it may have another holder now.
         found.retain(|key, _| !session_bound_keys.contains(key));
-        return write_back(&found, to_u64(all - found.len()), context).await;
+        return restore_keys(&found, to_u64(all - found.len()), context).await;
     }
     if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
         let value = STANDARD.decode(value)?;
@@ -187,13 +191,13 @@ async fn check_same_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
 }
 
 /// Writes these keys into the cluster. `omitted` is the number of keys that existed only while a session held them.
-async fn write_back(found: &ValuesByKey, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
+async fn restore_keys(found: &ValuesByKey, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
     let left_out = omitted_keys_note(omitted);
     if found.is_empty() {
         bail!("nothing was restored{left_out}");
     }
     let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
-        Ok(writes::Write { key: key.clone(), value_and_flags: Some((STANDARD.decode(value)?, *flags)), index: None })
+        Ok(writes::KeyWrite { key: key.clone(), value_and_flags: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
     for batch in writes::split_into_batches(found.iter().map(write), writes::BATCH_WRITES_MAX) {
         writes::send(batch?, false, context).await?;
@@ -204,15 +208,15 @@ async fn write_back(found: &ValuesByKey, omitted: u64, context: &Context) -> any
 
 /// The change of a key.
 #[derive(Debug, Serialize)]
-struct Change {
+struct ChangedKey {
     key: String,
     change: &'static str,
 }
 
-pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit> {
-    let before = args.past.keys_at(&args.past.at, &args.prefix, context).await?.keys;
-    let later = PointArgs { at: Some(args.and), at_index: None };
-    let after = args.past.keys_at(&later, &args.prefix, context).await?.keys;
+pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
+    let before = args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?.keys;
+    let later = TimeOrIndexArgs { at: Some(args.and), at_index: None };
+    let after = args.past_state.keys_at(&later, &args.prefix, context).await?.keys;
     let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
     let rest = after.iter().filter_map(|(key, now)| match before.get(key) {
         None => Some((key, "created")),
@@ -221,8 +225,8 @@ pub(super) async fn diff(args: &Diff, context: &Context) -> anyhow::Result<Exit>
     });
     let mut changes: Vec<(&Vec<u8>, &str)> = gone.chain(rest).collect();
     changes.sort_unstable();
-    let changes: Vec<Change> =
-        changes.into_iter().map(|(key, change)| Change { key: display_key(key), change }).collect();
-    let row = |change: &Change| output::row(&[&change.change, &change.key]);
+    let changes: Vec<ChangedKey> =
+        changes.into_iter().map(|(key, change)| ChangedKey { key: display_key(key), change }).collect();
+    let row = |change: &ChangedKey| output::row(&[&change.change, &change.key]);
     context.output.print_result(&changes, || output::table(&["CHANGE", "KEY"], changes.iter().map(row)))
 }

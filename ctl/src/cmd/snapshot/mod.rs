@@ -14,28 +14,28 @@ mod settings;
 mod show;
 mod verify;
 
-pub(crate) use options::SafetyArgs;
-pub(crate) use restore::Restore;
+pub(crate) use options::RestoreSafetyArgs;
+pub(crate) use restore::RestoreArgs;
 pub(crate) use save::SaveArgs;
 pub(crate) use settings::find_mistakes;
 
 use super::konsuld::KonsuldArgs;
 use crate::{
     backup::{
-        archive::{age::ArchiveFile, consul, daemon::Konsuld, format::Format},
-        destination::location::Location,
+        archive::{age::ArchiveFile, consul, daemon::KonsuldRunner, format::ArchiveFormat},
+        destination::location::BackupLocation,
     },
     context::Context,
     exit::Exit,
     journal,
 };
 use konsul_api::archive::BackupOperation;
-use options::IdentityArgs;
+use options::DecryptionKeyArgs;
 use show::describe_archive;
 
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Snapshot {
+pub(crate) enum SnapshotCommand {
     /// Write one archive of the state to a file of your choice
     #[command(
         after_help = "The file appears when it is complete, verified by its checksum and on disk; with --verify, after \
@@ -63,7 +63,7 @@ pub(crate) enum Snapshot {
                             1 failed: earlier backups are unchanged, 2 wrong usage, 3 a precondition is not \
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 10 no leader")]
-    Backup(backup::Backup),
+    Backup(backup::BackupArgs),
     /// Return to the newest backup or a named one, after saving the current state
     #[command(
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
@@ -76,7 +76,7 @@ pub(crate) enum Snapshot {
                       nothing was changed, 4 the archive is damaged: nothing was changed, 7 the archive was restored, \
                       but a node does not answer or has another state, 10 no leader"
     )]
-    Rollback(rollback::Rollback),
+    Rollback(rollback::RollbackArgs),
     /// Restore an archive or a point in time, without saving the current state
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
@@ -97,7 +97,7 @@ pub(crate) enum Snapshot {
                       already has data, or the state of that time is not known for certain: nothing was changed, 4 \
                       damaged, 5 made by a newer version, 10 no leader"
     )]
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Copy the log to the backups continuously, so that the loss of all hosts costs only the last seconds
     #[command(
         after_help = "konsul-archive.service runs this command on every node, and only one copies the log, usually the leader. \
@@ -114,21 +114,21 @@ pub(crate) enum Snapshot {
                             Exit codes: 0 done, 1 failed, or the key did not exist, 2 wrong usage, 3 the state of that \
                             time is not known for certain, or the archive belongs to another cluster: nothing was \
                             changed, 4 damaged")]
-    Get(history::Get),
+    Get(history::GetArgs),
     /// List the keys that changed between two times
     #[command(
         after_help = "Examples:\n  konsulctl snapshot diff /var/lib/konsul-backup app/ --at \"2026-12-20 14:02\"\n  \
                       konsulctl snapshot diff /var/lib/konsul-backup --at 14:02 --and 14:05"
     )]
-    Diff(history::Diff),
+    Diff(history::DiffArgs),
     /// Check every byte of a saved file and describe it
     #[command(after_help = "Examples:\n  konsulctl snapshot inspect backup.kbs\n\n\
         Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
     Inspect {
         /// A file written by `snapshot save`, or its address in a bucket
-        file: Location,
+        file: BackupLocation,
         #[command(flatten)]
-        identity: IdentityArgs,
+        decryption_key: DecryptionKeyArgs,
         #[command(flatten)]
         konsuld: KonsuldArgs,
     },
@@ -148,13 +148,13 @@ pub(crate) enum Snapshot {
     /// Report that a job for backups has failed on this host, or end that problem
     #[command(after_help = "A job that has failed is a problem until it succeeds.\n\n\
                             Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off")]
-    Report(report::Report),
+    Report(report::ReportArgs),
     /// List the files that `snapshot save --to` wrote
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
         /// Backup destination
-        #[arg(value_name = "WHERE", default_value_t = Location::default_destination())]
-        destination: Location,
+        #[arg(value_name = "WHERE", default_value_t = BackupLocation::default_destination())]
+        destination: BackupLocation,
     },
     /// Remove old files that `snapshot save --to` wrote
     #[command(
@@ -163,10 +163,10 @@ pub(crate) enum Snapshot {
                       konsulctl snapshot prune /var/lib/konsul-backup --keep-last 24 --keep-daily 7 --dry-run\n  \
                       konsulctl snapshot prune /var/lib/konsul-backup --keep-daily 7 --keep-weekly 5 --keep-monthly 12"
     )]
-    Prune(prune::Prune),
+    Prune(prune::PruneArgs),
 }
 
-impl Snapshot {
+impl SnapshotCommand {
     /// Returns the job, if a service runs this command.
     fn scheduled_job(&self) -> Option<BackupOperation> {
         match self {
@@ -179,33 +179,33 @@ impl Snapshot {
     }
 }
 
-pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(snapshot: SnapshotCommand, context: &Context) -> anyhow::Result<Exit> {
     if let Some(job) = snapshot.scheduled_job() {
         journal::connect(job.as_str());
     }
     match snapshot {
-        Snapshot::Save(save) => Box::pin(save::run(save, context)).await,
-        Snapshot::Backup(backup) => Box::pin(backup::run(backup, context)).await,
-        Snapshot::Rollback(rollback) => Box::pin(rollback::run(rollback, context)).await,
-        Snapshot::Follow(args) => Box::pin(follow::run(&args, context)).await,
-        Snapshot::Get(args) => Box::pin(history::get(&args, context)).await,
-        Snapshot::Diff(args) => Box::pin(history::diff(&args, context)).await,
-        Snapshot::Restore(restore) => Box::pin(restore::run(restore, context)).await,
-        Snapshot::Inspect { file, identity, konsuld } => {
-            inspect(&file.fetch(context).await?.decrypted(&identity.options())?, &konsuld.options(), context)
+        SnapshotCommand::Save(save) => Box::pin(save::run(save, context)).await,
+        SnapshotCommand::Backup(backup) => Box::pin(backup::run(backup, context)).await,
+        SnapshotCommand::Rollback(rollback) => Box::pin(rollback::run(rollback, context)).await,
+        SnapshotCommand::Follow(args) => Box::pin(follow::run(&args, context)).await,
+        SnapshotCommand::Get(args) => Box::pin(history::get(&args, context)).await,
+        SnapshotCommand::Diff(args) => Box::pin(history::diff(&args, context)).await,
+        SnapshotCommand::Restore(restore) => Box::pin(restore::run(restore, context)).await,
+        SnapshotCommand::Inspect { file, decryption_key, konsuld } => {
+            inspect(&file.fetch(context).await?.decrypted(&decryption_key.options())?, &konsuld.runner(), context)
         }
-        Snapshot::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
-        Snapshot::Report(args) => report::run(&args, context).await,
-        Snapshot::Status => report::show_status(context).await,
-        Snapshot::List { destination } => show::list(&destination, context).await,
-        Snapshot::Prune(prune) => prune::run(&prune, context).await,
+        SnapshotCommand::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
+        SnapshotCommand::Report(args) => report::run(&args, context).await,
+        SnapshotCommand::Status => report::show_status(context).await,
+        SnapshotCommand::List { destination } => show::list(&destination, context).await,
+        SnapshotCommand::Prune(prune) => prune::run(&prune, context).await,
     }
 }
 
-fn inspect(archive: &ArchiveFile, konsuld: &Konsuld, context: &Context) -> anyhow::Result<Exit> {
+fn inspect(archive: &ArchiveFile, konsuld: &KonsuldRunner, context: &Context) -> anyhow::Result<Exit> {
     match archive.format()? {
-        Format::Consul => show::print_consul_archive(&consul::verify(archive)?, context),
-        Format::Konsul => {
+        ArchiveFormat::Consul => show::print_consul_archive(&consul::verify(archive)?, context),
+        ArchiveFormat::Konsul => {
             let facts = konsuld.inspect(archive)?;
             context.output.print_result(&facts, || describe_archive(&facts))
         }

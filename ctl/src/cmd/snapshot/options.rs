@@ -1,8 +1,8 @@
 //! Options that several subcommands of `konsulctl snapshot` share.
 
 use crate::backup::{
-    archive::age::{Identity, Recipients},
-    destination::{log_retention::LogLimits, retention::RetentionPolicy},
+    archive::age::{DecryptionKey, Recipients},
+    destination::{log_retention::LogRetention, retention::RetentionPolicy},
     point_in_time::PointInTime,
     restore::RestoreOptions,
     time_parser,
@@ -31,15 +31,15 @@ impl RecipientsArgs {
 
 /// The key that decrypts an archive.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct IdentityArgs {
+pub(crate) struct DecryptionKeyArgs {
     /// The identity file of `age` that decrypts the archive
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
 }
 
-impl IdentityArgs {
-    pub(super) fn options(&self) -> Identity {
-        Identity { identity: self.identity.clone() }
+impl DecryptionKeyArgs {
+    pub(super) fn options(&self) -> DecryptionKey {
+        DecryptionKey { key_file: self.identity.clone() }
     }
 }
 
@@ -83,8 +83,8 @@ pub(crate) struct LogRetentionArgs {
 }
 
 impl LogRetentionArgs {
-    pub(super) fn options(&self) -> LogLimits {
-        LogLimits { keep_days: self.keep_days, keep_mib: self.keep_mib }
+    pub(super) fn options(&self) -> LogRetention {
+        LogRetention { keep_days: self.keep_days, keep_mib: self.keep_mib }
     }
 }
 
@@ -110,15 +110,15 @@ impl PointInTimeArgs {
         PointInTime {
             to_time: self.to_time,
             to_index: self.to_index,
-            of_cluster: self.of_cluster.clone(),
-            of_epoch: self.of_epoch,
+            cluster_id: self.of_cluster.clone(),
+            epoch: self.of_epoch,
         }
     }
 }
 
 /// How careful to be.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct SafetyArgs {
+pub(crate) struct RestoreSafetyArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -133,7 +133,7 @@ pub(crate) struct SafetyArgs {
     allow_datacenter_change: bool,
 }
 
-impl SafetyArgs {
+impl RestoreSafetyArgs {
     pub(super) fn options(&self) -> RestoreOptions {
         RestoreOptions {
             yes: self.yes,

@@ -4,10 +4,10 @@ use super::{options::RetentionArgs, show};
 use crate::{
     backup::{
         destination::{
-            location::Location,
+            location::BackupLocation,
             prune::{PruneDecision, apply_retention},
         },
-        scheduled_node,
+        job_assignment,
     },
     context::Context,
     exit::{Exit, usage_error},
@@ -17,10 +17,10 @@ use konsul_api::archive::BackupOperation;
 
 /// `konsulctl snapshot prune`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Prune {
+pub(crate) struct PruneArgs {
     /// Backup destination
     #[arg(value_name = "WHERE")]
-    destination: Location,
+    destination: BackupLocation,
     #[command(flatten)]
     keep: RetentionArgs,
     /// For a timer on every node: in a bucket, which all nodes share, only the node that saves archives removes them
@@ -31,7 +31,7 @@ pub(crate) struct Prune {
     dry_run: bool,
 }
 
-pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(prune: &PruneArgs, context: &Context) -> anyhow::Result<Exit> {
     if prune.keep.options().keeps_nothing() {
         return Err(usage_error(
             "specify what to keep with --keep-last, --keep-daily, --keep-weekly or --keep-monthly",
@@ -39,7 +39,7 @@ pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit
     }
     if prune.scheduled
         && prune.destination.is_shared_by_nodes()
-        && let Some(why) = scheduled_node::skip_reason(BackupOperation::Saved, &prune.destination, context).await?
+        && let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, &prune.destination, context).await?
     {
         return show::print_skip_reason(&why, context);
     }

@@ -22,7 +22,7 @@ use konsul_api::{
 
 /// `konsulctl snapshot report`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Report {
+pub(crate) struct ReportArgs {
     /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
     #[arg(value_parser = PossibleValuesParser::new(BackupOperation::ALL.map(BackupOperation::as_str)).try_map(parse_kind))]
     pub(crate) job: BackupOperation,
@@ -38,7 +38,7 @@ fn parse_kind(word: String) -> Result<BackupOperation, String> {
     BackupOperation::ALL.into_iter().find(|kind| kind.as_str() == word).ok_or(word)
 }
 
-pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(report: &ReportArgs, context: &Context) -> anyhow::Result<Exit> {
     match report.service_result.as_deref() {
         None => {
             clear_failure(report.job, context).await?;

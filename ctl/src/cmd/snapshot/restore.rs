@@ -1,7 +1,7 @@
 //! `konsulctl snapshot restore`: asks for confirmation before it replaces anything.
 
 use super::{
-    options::{IdentityArgs, PointInTimeArgs, SafetyArgs},
+    options::{DecryptionKeyArgs, PointInTimeArgs, RestoreSafetyArgs},
     restore_summary::{self as summary, revoked_tokens_warning},
     show::describe_archive,
 };
@@ -10,10 +10,10 @@ use crate::{
         archive::{
             age::ArchiveFile,
             consul,
-            daemon::{self, Konsuld},
-            format::Format,
+            daemon::{self, KonsuldRunner},
+            format::ArchiveFormat,
         },
-        destination::location::Location,
+        destination::location::BackupLocation,
         point_in_time::RestoreSource,
         restore::{RestoreOptions, RestoredArchive, replace_state, send, send_full_archive},
     },
@@ -27,16 +27,16 @@ use std::path::{Path, PathBuf};
 
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// A file written by `snapshot save`, or a backup destination, whose newest state is restored, or that of --to-time or --to-index
     #[arg(value_name = "FILE|WHERE")]
-    file: Location,
+    file: BackupLocation,
     #[command(flatten)]
     point_in_time: PointInTimeArgs,
     #[command(flatten)]
-    identity: IdentityArgs,
+    decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
-    how: SafetyArgs,
+    safety: RestoreSafetyArgs,
     /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
     #[arg(long, value_name = "OBJECT")]
     only: Vec<String>,
@@ -50,24 +50,24 @@ pub(crate) struct Restore {
     konsuld: KonsuldArgs,
 }
 
-impl Restore {
+impl RestoreArgs {
     /// Returns the options without which a suggested command would change more than this one, or something else.
     fn options_for_hints(&self) -> String {
         let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
         let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
-        options.extend(self.point_in_time.options().of_cluster.as_ref().map(|id| option("of-cluster", id)));
+        options.extend(self.point_in_time.options().cluster_id.as_ref().map(|id| option("of-cluster", id)));
         options.extend(self.empty_host.then_some(" --empty-host"));
         options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
-        options + &self.how.options().options_for_hints()
+        options + &self.safety.options().options_for_hints()
     }
 
     /// Returns the options of `konsulctl cluster snapshot restore`.
-    pub(crate) fn from_file(file: PathBuf, how: SafetyArgs) -> Self {
+    pub(crate) fn from_file(file: PathBuf, safety: RestoreSafetyArgs) -> Self {
         Self {
-            file: Location::Path(file),
+            file: BackupLocation::Path(file),
             point_in_time: PointInTimeArgs::default(),
-            identity: IdentityArgs::default(),
-            how,
+            decryption_key: DecryptionKeyArgs::default(),
+            safety,
             only: Vec::new(),
             empty_host: false,
             config: None,
@@ -76,49 +76,49 @@ impl Restore {
     }
 }
 
-pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Result<Exit> {
     let options_for_hints = &restore.options_for_hints();
-    let Restore { file, point_in_time, identity, how, only, empty_host, config, konsuld } = restore;
+    let RestoreArgs { file, point_in_time, decryption_key, safety, only, empty_host, config, konsuld } = restore;
     let point_in_time = point_in_time.options();
-    let identity = identity.options();
-    let how = how.options();
-    let konsuld = konsuld.options();
+    let decryption_key = decryption_key.options();
+    let safety = safety.options();
+    let konsuld = konsuld.runner();
     let mut then = None;
     let fetched;
     let readable = if point_in_time.is_given() || file.is_directory(context).await? {
-        let (identity, konsuld) = (&identity, &konsuld);
+        let (decryption_key, konsuld) = (&decryption_key, &konsuld);
         // If all nodes are lost, there is no node to ask.
         let may_query_node = !empty_host;
         let source = RestoreSource {
             destination: &file,
-            identity,
+            decryption_key,
             konsuld,
             may_query_node,
-            is_cross_cluster: how.allow_cluster_change,
+            is_cross_cluster: safety.allow_cluster_change,
             options_for_hints,
         };
         let made = then.insert(point_in_time.build_state(source, context).await?);
         context.output.note(&made.describe());
         if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
-            earlier.check_chosen_archive(&made.archive, options_for_hints, konsuld, context)?;
+            earlier.require_user_keys(&made.archive, options_for_hints, konsuld, context)?;
         }
         &made.archive
     } else {
-        fetched = file.fetch(context).await?.decrypted(&identity)?;
+        fetched = file.fetch(context).await?.decrypted(&decryption_key)?;
         &fetched
     };
     if empty_host {
         return restore_empty_host(readable, config.as_deref(), &konsuld, context);
     }
     if !only.is_empty() {
-        return Box::pin(restore_acl(readable, &only, how, context)).await;
+        return Box::pin(restore_acl(readable, &only, safety, context)).await;
     }
-    if how.dry_run || !how.yes {
-        let Some(what) = verify_and_preview(readable, how, &konsuld, context).await? else { return Ok(Exit::Done) };
+    if safety.dry_run || !safety.yes {
+        let Some(what) = verify_and_preview(readable, safety, &konsuld, context).await? else { return Ok(Exit::Done) };
         let prompt = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
         confirm(&prompt, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
-    let restored = replace_state(readable, how, &konsuld, context).await?;
+    let restored = replace_state(readable, safety, &konsuld, context).await?;
     context.output.print_result(&restored, || restored.describe(readable.name()))
 }
 
@@ -162,7 +162,7 @@ pub(super) fn omitted_keys_note(keys: u64) -> String {
 fn restore_empty_host(
     archive: &ArchiveFile,
     config: Option<&Path>,
-    konsuld: &Konsuld,
+    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<Exit> {
     let mut command = konsuld.command(config);
@@ -190,10 +190,10 @@ fn restore_empty_host(
 pub(super) async fn verify_and_preview(
     readable: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &Konsuld,
+    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
-    if readable.format()? == Format::Consul {
+    if readable.format()? == ArchiveFormat::Consul {
         if how.dry_run {
             let name = readable.name();
             return Err(usage_error(format!(
@@ -233,7 +233,7 @@ async fn restore_acl(
     how: RestoreOptions,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    if archive.format()? == Format::Consul {
+    if archive.format()? == ArchiveFormat::Consul {
         return Err(usage_error(format!(
             "{} is in Consul's format, and --only supports only Konsul's archives",
             archive.name()

@@ -1,23 +1,23 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
-    options::{IdentityArgs, RecipientsArgs},
+    options::{DecryptionKeyArgs, RecipientsArgs},
     restore, settings,
 };
 use crate::{
     backup::{
         archive::age::ArchiveFile,
         destination::{
-            backup_index::{BackupIndex, RestoreTarget},
+            cluster_backups::{ClusterBackups, RestoreTarget},
             listing,
-            location::Location,
+            location::BackupLocation,
         },
+        job_assignment::JobOutcome,
         point_in_time::{RestoreSource, suggest_older_archive},
         predecessor::PredecessorCluster,
         report,
         restore::{RestoreOptions, replace_state},
         save::{self, SaveOptions},
-        scheduled_node::JobOutcome,
     },
     cluster::silent_agents,
     cmd::{compare, konsuld::KonsuldArgs},
@@ -31,17 +31,17 @@ use anyhow::anyhow;
 /// `konsulctl snapshot rollback`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct Rollback {
+pub(crate) struct RollbackArgs {
     /// A file written by `snapshot save`, or its address in a bucket [default: the newest archive of the cluster in --from]
-    archive: Option<Location>,
+    archive: Option<BackupLocation>,
     /// Id of the cluster to replace, as `konsulctl cluster status` prints it, to confirm that it is the right one
     #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
     cluster: Option<String>,
     /// Backup destination: a directory or `s3://bucket/prefix`
-    #[arg(long, value_name = "WHERE", default_value_t = Location::default_destination())]
-    from: Location,
+    #[arg(long, value_name = "WHERE", default_value_t = BackupLocation::default_destination())]
+    from: BackupLocation,
     #[command(flatten)]
-    identity: IdentityArgs,
+    decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     recipients: RecipientsArgs,
     /// Restore it even if the archive belongs to another cluster
@@ -63,10 +63,10 @@ pub(crate) struct Rollback {
     konsuld: KonsuldArgs,
 }
 
-pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = rollback.check_preconditions(context).await?;
     let archive = rollback.choose_archive(&cluster_id, context).await?;
-    let Rollback { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
+    let RollbackArgs { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
     let how = RestoreOptions { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
     // Before the backup, which would become the newest archive and make the corrected command ambiguous.
     let readable = Box::pin(rollback.verified_archive(&archive, &cluster_id, how, context)).await?;
@@ -78,7 +78,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     if !rollback.no_backup {
         rollback.save_current_state(context).await?;
     }
-    let restored = replace_state(&readable, how, &rollback.konsuld.options(), context).await;
+    let restored = replace_state(&readable, how, &rollback.konsuld.runner(), context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -86,20 +86,20 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
         context.output.error(&text);
     }
     let restored = restored?;
-    context.output.print_step("restore", &restored, || restored.describe(readable.name()))?;
+    context.output.print_step_result("restore", &restored, || restored.describe(readable.name()))?;
     report_silent_agents(context).await?;
     compare_nodes(context).await
 }
 
-impl Rollback {
+impl RollbackArgs {
     /// Checks all preconditions, and returns the id of the cluster if it is the named one.
     async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
         match (&self.archive, &self.from) {
-            (Some(Location::Path(file)), _) => precondition::require_readable(file, "use another archive")?,
-            (None, Location::Path(dir)) => precondition::require_free_space(dir, 0, "--from")?,
-            (Some(Location::Bucket(_)), _) | (None, Location::Bucket(_)) => {}
+            (Some(BackupLocation::Path(file)), _) => precondition::require_readable(file, "use another archive")?,
+            (None, BackupLocation::Path(dir)) => precondition::require_free_space(dir, 0, "--from")?,
+            (Some(BackupLocation::Bucket(_)), _) | (None, BackupLocation::Bucket(_)) => {}
         }
-        self.identity.options().check_readable("use another file with --identity")?;
+        self.decryption_key.options().check_readable("use another file with --identity")?;
         let cluster_id = precondition::require_working_cluster(context).await?.cluster_id;
         match &self.cluster {
             Some(named) if *named != cluster_id => Err(precondition_error(format!(
@@ -113,14 +113,14 @@ impl Rollback {
     /// Returns the archive after the cluster has accepted it in a dry run.
     async fn verified_archive(
         &self,
-        archive: &Location,
+        archive: &BackupLocation,
         cluster_id: &str,
         how: RestoreOptions,
         context: &Context,
     ) -> anyhow::Result<ArchiveFile> {
         let verified = async {
-            let readable = archive.fetch(context).await?.decrypted(&self.identity.options())?;
-            restore::verify_and_preview(&readable, how, &self.konsuld.options(), context).await?;
+            let readable = archive.fetch(context).await?.decrypted(&self.decryption_key.options())?;
+            restore::verify_and_preview(&readable, how, &self.konsuld.runner(), context).await?;
             anyhow::Ok(readable)
         };
         let verified = verified.await;
@@ -132,34 +132,42 @@ impl Rollback {
         match verified {
             Ok(readable) => {
                 if let Some(earlier) = PredecessorCluster::find(cluster_id, &all.0, &self.from) {
-                    earlier.check_chosen_archive(&readable, options_for_hints, &self.konsuld.options(), context)?;
+                    earlier.require_user_keys(&readable, options_for_hints, &self.konsuld.runner(), context)?;
                 }
                 Ok(readable)
             }
             Err(error) => {
-                let identity = self.identity.options();
-                let konsuld = self.konsuld.options();
+                let identity = self.decryption_key.options();
+                let konsuld = self.konsuld.runner();
                 let source = RestoreSource {
                     options_for_hints,
                     ..RestoreSource::for_own_cluster(&self.from, &identity, &konsuld)
                 };
-                Err(suggest_older_archive(error, &BackupIndex::for_cluster(all, cluster_id, now_ms()), source, context)
-                    .await)
+                Err(suggest_older_archive(
+                    error,
+                    &ClusterBackups::for_cluster(all, cluster_id, now_ms()),
+                    source,
+                    context,
+                )
+                .await)
             }
         }
     }
 
     /// Returns the named archive, or else the newest one. If that may not be the intended one, the user has to name it.
-    async fn choose_archive(&self, cluster_id: &str, context: &Context) -> anyhow::Result<Location> {
+    async fn choose_archive(&self, cluster_id: &str, context: &Context) -> anyhow::Result<BackupLocation> {
         if let Some(archive) = &self.archive {
             return Ok(archive.clone());
         }
         let from = &self.from;
-        let mut kept =
-            BackupIndex::for_cluster(listing::archives_and_segments(from, context.output).await?, cluster_id, now_ms());
+        let mut kept = ClusterBackups::for_cluster(
+            listing::archives_and_segments(from, context.output).await?,
+            cluster_id,
+            now_ms(),
+        );
         let unclear =
             |why| precondition_error(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
-        kept.keep_one_history(RestoreTarget::Latest).map_err(unclear)?;
+        kept.retain_history_for(RestoreTarget::Latest).map_err(unclear)?;
         let missing = || precondition_error(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
         let newest = kept.base_archives(RestoreTarget::Latest).next().ok_or_else(missing)?;
         if newest.is_before_rollback() {
@@ -175,7 +183,7 @@ impl Rollback {
         if let Some(newer) = report::cluster_status(context)
             .await?
             .on_shelf
-            .filter(|saved| saved.index > newest.index && !from.is_extra_copy())
+            .filter(|saved| saved.index > newest.index && !from.holds_only_extra_copies())
         {
             return Err(precondition_error(format!(
                 "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \
@@ -191,7 +199,7 @@ impl Rollback {
             precondition::require_free_space(dir, self.room, "--from")?;
         }
         let mut save =
-            SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.options());
+            SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.runner());
         save.is_before_rollback = true;
         let saved = save::save_archive(&save, settings::check, context)
             .await
@@ -202,7 +210,7 @@ impl Rollback {
                  --no-backup: {error:#}"
                 )
             })?;
-        context.output.print_step("save", &saved, || saved.describe())
+        context.output.print_step_result("save", &saved, || saved.describe())
     }
 }
 
@@ -218,7 +226,7 @@ async fn report_silent_agents(context: &Context) -> anyhow::Result<()> {
     if silent.is_empty() {
         return Ok(());
     }
-    context.output.print_step("agents", &silent, || {
+    context.output.print_step_result("agents", &silent, || {
         format!("Silent agents, which may serve earlier values until they reach a server: {}", silent.join(", "))
     })
 }
@@ -231,7 +239,7 @@ async fn compare_nodes(context: &Context) -> anyhow::Result<Exit> {
     let response = compare::compare_states(context)
         .await
         .map_err(|error| partial(format!("{STATES_DIFFER_MESSAGE}: {error:#}")))?;
-    context.output.print_step("compare", &response, || compare::describe(&response))?;
+    context.output.print_step_result("compare", &response, || compare::describe(&response))?;
     if compare::all_states_match(&response) {
         return Ok(Exit::Done);
     }

@@ -7,10 +7,10 @@ use super::{
 };
 use crate::{
     backup::{
-        archive::format::Format,
-        destination::location::Location,
+        archive::format::ArchiveFormat,
+        destination::location::BackupLocation,
+        job_assignment::JobOutcome,
         save::{SaveOptions, SavedArchive, SavedConsulArchive, save_archive, save_consul_archive},
-        scheduled_node::JobOutcome,
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -26,7 +26,7 @@ pub(crate) struct SaveArgs {
     file: Option<PathBuf>,
     /// Save it under a generated name, with cluster, epoch, index and time, at this destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
-    to: Option<Location>,
+    to: Option<BackupLocation>,
     /// For a timer on every node: save only if the answering node leads, or acts for a leader with other settings
     #[arg(long)]
     scheduled: bool,
@@ -41,8 +41,8 @@ pub(crate) struct SaveArgs {
     #[arg(long)]
     report: bool,
     /// Format of the archive
-    #[arg(long, value_enum, default_value_t = Format::Konsul)]
-    format: Format,
+    #[arg(long, value_enum, default_value_t = ArchiveFormat::Konsul)]
+    format: ArchiveFormat,
     #[command(flatten)]
     recipients: RecipientsArgs,
     #[command(flatten)]
@@ -62,10 +62,10 @@ impl SaveArgs {
             scheduled: self.scheduled,
             stale: self.stale,
             verify: self.verify,
-            requires_report: self.report,
+            must_report_to_cluster: self.report,
             format: self.format,
             recipients: self.recipients.options(),
-            konsuld: self.konsuld.options(),
+            konsuld: self.konsuld.runner(),
             ..SaveOptions::default()
         }
     }
@@ -74,11 +74,11 @@ impl SaveArgs {
 pub(super) async fn run(args: SaveArgs, context: &Context) -> anyhow::Result<Exit> {
     let save = args.options();
     match save.format {
-        Format::Konsul => match save_archive(&save, settings::check, context).await? {
+        ArchiveFormat::Konsul => match save_archive(&save, settings::check, context).await? {
             JobOutcome::Skipped(why) => show::print_skip_reason(&why, context),
             JobOutcome::Done(saved) => show(&saved, context),
         },
-        Format::Consul => match &save.file {
+        ArchiveFormat::Consul => match &save.file {
             Some(file) if !save.verify && !save.scheduled && save.recipients.is_empty() => {
                 let SavedConsulArchive { archive, is_stdout } = save_consul_archive(&save, file, context).await?;
                 if is_stdout { Ok(Exit::Done) } else { show::print_consul_archive(&archive, context) }

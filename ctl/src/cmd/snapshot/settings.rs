@@ -1,12 +1,12 @@
 //! Validates `backup.conf` as a whole: its lines, and the command lines that the units make of its values.
 
-use super::Snapshot;
+use super::SnapshotCommand;
 use crate::{
     backup_conf::{
         BackupConf, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OPTIONS, ENV_BACKUP_OWN_COPY,
         ENV_BACKUP_TO, ENV_VERIFY_OPTIONS, FileAccess,
     },
-    global_options::Global,
+    global_options::GlobalArgs,
     notification,
 };
 use clap::{Args as _, Subcommand as _, error::ErrorKind};
@@ -45,8 +45,9 @@ pub(crate) fn find_mistakes(conf: &BackupConf) -> Vec<String> {
 
 /// Returns why the parser of the command line refuses these options, if it does.
 fn options_parse_error(command: &str, options: Vec<String>) -> Option<String> {
-    let parser =
-        Snapshot::augment_subcommands(Global::augment_args(clap::Command::new("snapshot").no_binary_name(true)));
+    let parser = SnapshotCommand::augment_subcommands(GlobalArgs::augment_args(
+        clap::Command::new("snapshot").no_binary_name(true),
+    ));
     let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
     let text = error.to_string();
     let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_a_service_would_refuse_is_a_mistake() {
+    fn validation_reports_backup_conf_values_that_a_systemd_service_would_refuse() {
         for (file, expected) in [
             ("KONSUL_BACKUP_TO=~/backups", "KONSUL_BACKUP_TO is neither an absolute path"),
             ("KONSUL_BACKUP_TO=", "KONSUL_BACKUP_TO is neither an absolute path"),
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commands_are_those_of_the_units() {
+    fn the_commands_used_for_validation_match_those_in_the_systemd_units() {
         let units = [
             include_str!("../../../../systemd/konsul-backup.service"),
             include_str!("../../../../systemd/konsul-archive.service"),

@@ -5,7 +5,7 @@ use crate::{
         archive::consul::VerifiedArchive,
         destination::{
             listing::{StoredArchive, archives},
-            location::Location,
+            location::BackupLocation,
         },
     },
     context::Context,
@@ -57,7 +57,7 @@ pub(crate) fn archive_row(archive: &StoredArchive) -> Vec<Cell> {
     output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
 }
 
-pub(super) async fn list(destination: &Location, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn list(destination: &BackupLocation, context: &Context) -> anyhow::Result<Exit> {
     let archives = archives(destination, context.output).await?;
     context.output.print_result(&archives, || {
         output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(archive_row))

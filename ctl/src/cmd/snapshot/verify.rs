@@ -1,16 +1,16 @@
 //! `konsulctl snapshot verify`.
 
 use super::{
-    options::IdentityArgs,
+    options::DecryptionKeyArgs,
     report::describe_period,
     settings,
     show::{self, describe_archive},
 };
 use crate::{
     backup::{
-        destination::location::Location,
+        destination::location::BackupLocation,
+        job_assignment::JobOutcome,
         report,
-        scheduled_node::JobOutcome,
         verify::{VerifyOptions, verify_archive},
         weekly_test::{self, TestedArchive},
     },
@@ -26,10 +26,10 @@ use std::path::PathBuf;
 pub(crate) struct VerifyArgs {
     /// A file written by `snapshot save`, or its address in a bucket
     #[arg(required_unless_present = "newest", conflicts_with = "newest")]
-    file: Option<Location>,
+    file: Option<BackupLocation>,
     /// Read this destination back, and verify its newest archive
     #[arg(long, value_name = "WHERE", requires = "scheduled")]
-    newest: Option<Location>,
+    newest: Option<BackupLocation>,
     /// For a timer on every node: verify only on the node that has saved the last backup, or that saves to the bucket
     #[arg(long, requires = "newest")]
     scheduled: bool,
@@ -40,7 +40,7 @@ pub(crate) struct VerifyArgs {
     #[arg(long)]
     report: bool,
     #[command(flatten)]
-    identity: IdentityArgs,
+    decryption_key: DecryptionKeyArgs,
     #[command(flatten)]
     konsuld: KonsuldArgs,
 }
@@ -52,8 +52,8 @@ impl VerifyArgs {
             newest_in_destination: self.newest.clone(),
             scratch_dir: self.scratch.clone(),
             reports_to_cluster: self.report,
-            identity: self.identity.options(),
-            konsuld: self.konsuld.options(),
+            decryption_key: self.decryption_key.options(),
+            konsuld: self.konsuld.runner(),
         }
     }
 }
@@ -61,7 +61,7 @@ impl VerifyArgs {
 pub(super) async fn run(args: &VerifyArgs, context: &Context) -> anyhow::Result<Exit> {
     let verify = &args.options();
     if let Some(destination) = &verify.newest_in_destination {
-        return Box::pin(run_weekly_test(verify, destination, context)).await;
+        return Box::pin(run_weekly_restore_test(verify, destination, context)).await;
     }
     let verified = verify_archive(verify, context).await?;
     context.output.print_result(&verified, || describe(&verified))
@@ -72,7 +72,11 @@ pub(crate) fn describe(verified: &VerifyResponse) -> String {
     format!("{}\nTest restore succeeded in {took_ms} ms: the digest is correct", describe_archive(&verified.archive))
 }
 
-async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context: &Context) -> anyhow::Result<Exit> {
+async fn run_weekly_restore_test(
+    verify: &VerifyOptions,
+    destination: &BackupLocation,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     match Box::pin(weekly_test::attempt(verify, destination, settings::check, context)).await {
         Ok(JobOutcome::Skipped(why)) => show::print_skip_reason(&why, context),
         Ok(JobOutcome::Done(tested)) => context.output.print_result(&tested, || {
@@ -86,7 +90,7 @@ async fn run_weekly_test(verify: &VerifyOptions, destination: &Location, context
             if verify.reports_to_cluster {
                 report::send_failure(
                     BackupOperation::Verified,
-                    (!destination.is_extra_copy()).then_some(&error),
+                    (!destination.holds_only_extra_copies()).then_some(&error),
                     context,
                 )
                 .await;

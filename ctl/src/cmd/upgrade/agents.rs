@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_are_named_by_version_and_other_hosts_are_not() {
+    fn the_version_summary_groups_agents_by_version_and_omits_other_hosts() {
         let others = vec![host("n1", "server", None), host("db", "external", None)];
         assert_eq!(AgentVersions::from_hosts(others.clone()).describe(), None);
         let mut hosts = [others, vec![host("old", "agent", Some("0.3.0")), host("new", "agent", None)]].concat();

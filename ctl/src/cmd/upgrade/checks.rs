@@ -1,9 +1,9 @@
 //! Preconditions that are checked before the first node is changed.
 
 use super::{
-    change::{self, InstallMethod},
-    hosts::{self, SshRunner},
-    nodes::{Node, QueryRunner},
+    install_method::{self, InstallMethod},
+    nodes::{Node, NodeQueryRunner},
+    ssh_runner::{self, SshRunner},
 };
 use crate::{duration::now_ms, exit::precondition_error, precondition};
 use anyhow::Context as _;
@@ -18,15 +18,15 @@ use std::{collections::BTreeMap, time::Duration};
 const VOTERS_MIN: usize = 3;
 
 /// Returns the status of the cluster, if a server answers and there is a leader.
-pub(super) async fn fetch_status_with_leader(nodes: &QueryRunner) -> anyhow::Result<ClusterStatus> {
+pub(super) async fn fetch_status_with_leader(nodes: &NodeQueryRunner) -> anyhow::Result<ClusterStatus> {
     let response = nodes.query_cluster(&["--json", "cluster", "status"]).await?;
     let status: ClusterStatus =
-        response.json().ok_or_else(|| precondition::no_server_error(&response.one_line_text()))?;
+        response.json().ok_or_else(|| precondition::servers_unreachable_error(&response.one_line_text()))?;
     precondition::require_leader(&status)?;
     Ok(status)
 }
 
-pub(super) async fn fetch_members(nodes: &QueryRunner) -> anyhow::Result<Vec<Member>> {
+pub(super) async fn fetch_members(nodes: &NodeQueryRunner) -> anyhow::Result<Vec<Member>> {
     let response = nodes.query_cluster(&["--json", "cluster", "peers"]).await?;
     response.json().with_context(|| format!("the members are not known: {}", response.one_line_text()))
 }
@@ -35,11 +35,11 @@ pub(super) async fn fetch_members(nodes: &QueryRunner) -> anyhow::Result<Vec<Mem
 pub(super) async fn require_reachable(
     all: &[&Node],
     change: &InstallMethod,
-    nodes: &QueryRunner,
+    nodes: &NodeQueryRunner,
 ) -> anyhow::Result<()> {
     match (change, &nodes.ssh) {
         (InstallMethod::Packages { new, old }, Some(hosts)) => {
-            let (new, old) = (change::package_version(new).await?, change::package_version(old).await?);
+            let (new, old) = (install_method::package_version(new).await?, install_method::package_version(old).await?);
             if new == old {
                 return Err(precondition_error(format!("both packages are of version {new}")));
             }
@@ -57,7 +57,7 @@ async fn require_known_package(node: &Node, new: &str, old: &str, hosts: &SshRun
     let Node { name, host, .. } = node;
     hosts.check_login(host).await?;
     let query = ["dpkg-query", "--show", "--showformat=${Version}", "konsul"];
-    let text = hosts::run_for_output(hosts.root_command(host, &query)).await?;
+    let text = ssh_runner::run_for_output(hosts.root_command(host, &query)).await?;
     if !text.status.success() {
         return Err(precondition_error(format!(
             "{name} ({host}) does not have the package konsul; use --upgrade and --rollback"
@@ -89,7 +89,7 @@ fn require_distinct_addresses(all: &[&Node]) -> anyhow::Result<()> {
 }
 
 /// Checks that the cluster survives the restart of one node, and that all nodes are healthy and have the same state.
-pub(super) async fn require_healthy(members: &[Member], nodes: &QueryRunner) -> anyhow::Result<()> {
+pub(super) async fn require_healthy(members: &[Member], nodes: &NodeQueryRunner) -> anyhow::Result<()> {
     let voters = members.iter().filter(|member| member.voter).count();
     if voters < VOTERS_MIN {
         let text =
@@ -115,7 +115,7 @@ pub(super) async fn require_healthy(members: &[Member], nodes: &QueryRunner) -> 
 }
 
 /// Checks that a backup was verified within this time. With 0, no backup is required.
-pub(super) async fn require_recent_backup(age_max: Duration, nodes: &QueryRunner) -> anyhow::Result<()> {
+pub(super) async fn require_recent_backup(age_max: Duration, nodes: &NodeQueryRunner) -> anyhow::Result<()> {
     if age_max.is_zero() {
         return Ok(());
     }

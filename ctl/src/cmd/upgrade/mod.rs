@@ -1,13 +1,13 @@
 //! `konsulctl upgrade`: upgrades the nodes of a cluster, and finalizes the upgrade.
 
 mod agents;
-mod change;
 mod checks;
-mod hosts;
+mod install_method;
 mod nodes;
 mod plan;
 mod progress_file;
 mod run;
+mod ssh_runner;
 
 use crate::{
     client::ApiRequest,
@@ -22,7 +22,7 @@ use serde::Serialize;
 
 /// `konsulctl upgrade …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Upgrade {
+pub(crate) enum UpgradeCommand {
     /// Show the version of every server and agent, and what finalizing the upgrade would enable
     #[command(after_help = "Examples:\n  konsulctl upgrade status\n  konsulctl upgrade status --json")]
     Status,
@@ -52,20 +52,22 @@ pub(crate) enum Upgrade {
                       version and runs the old one again, 7 that node is not healthy with the old version either: see \
                       runbooks/rolling-upgrade.md, 10 no leader, 130 interrupted"
     )]
-    Run(Box<run::Run>),
+    Run(Box<run::UpgradeRunArgs>),
 }
 
-pub(crate) async fn run(upgrade: Upgrade, context: &Context) -> anyhow::Result<Exit> {
+pub(crate) async fn run(upgrade: UpgradeCommand, context: &Context) -> anyhow::Result<Exit> {
     match upgrade {
-        Upgrade::Status => show_status(context).await,
-        Upgrade::Finalize => context.send_and_print(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await,
-        Upgrade::Run(args) => run::run(*args, context).await,
+        UpgradeCommand::Status => show_status(context).await,
+        UpgradeCommand::Finalize => {
+            context.send_and_print(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await
+        }
+        UpgradeCommand::Run(args) => run::run(*args, context).await,
     }
 }
 
 /// The result of `upgrade status`.
 #[derive(Serialize)]
-struct Versions {
+struct ServerAndAgentVersions {
     #[serde(flatten)]
     servers: UpgradeStatus,
     #[serde(flatten)]
@@ -76,7 +78,7 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.get("/v1/cluster/upgrade").await?;
     let hosts = context.client.get(Path::new("/v1/cluster/nodes").with_flag("stale", true)).await;
     let agents = hosts.map_or_else(|error| AgentVersions::Unknown(format!("{error:#}")), AgentVersions::from_hosts);
-    let versions = Versions { servers, agents };
+    let versions = ServerAndAgentVersions { servers, agents };
     context.output.print_result(&versions, || {
         let parts = [
             Some(status_summary(&versions.servers)),

@@ -3,7 +3,7 @@
 //! Each query runs konsulctl and reads its output and exit code. Over SSH it is the konsulctl of the host, which supports its node in any
 //! version, and the node need not serve HTTP to other hosts. Without SSH it is this program.
 
-use super::hosts::{self, SshRunner};
+use super::ssh_runner::{self, SshRunner};
 use konsul_api::cluster::{ErrorResponse, Member};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::process::{Command, Output, Stdio};
@@ -35,7 +35,7 @@ impl Node {
 
 /// The way in which nodes are queried.
 #[derive(Debug)]
-pub(super) struct QueryRunner {
+pub(super) struct NodeQueryRunner {
     /// The servers that answer queries about the cluster, separated by commas.
     pub(super) servers: String,
     /// `None` if each node is queried over HTTP.
@@ -76,7 +76,7 @@ impl QueryOutput {
     }
 }
 
-impl QueryRunner {
+impl NodeQueryRunner {
     /// Queries the cluster as a whole.
     pub(super) async fn query_cluster(&self, args: &[&str]) -> anyhow::Result<QueryOutput> {
         match (&self.ssh, &self.via_host) {
@@ -102,11 +102,11 @@ impl QueryRunner {
 async fn query_over_ssh(hosts: &SshRunner, host: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
     // The node of that host is named explicitly, because environment variables there may name another cluster.
     let binary = ["konsulctl", "--server", "unix:///run/konsul/admin.sock", "--timeout", timeout];
-    hosts::run_for_output(hosts.root_command(host, &[&binary, args].concat())).await.map(QueryOutput)
+    ssh_runner::run_for_output(hosts.root_command(host, &[&binary, args].concat())).await.map(QueryOutput)
 }
 
 async fn query_over_http(servers: &str, timeout: &str, args: &[&str]) -> anyhow::Result<QueryOutput> {
     let mut command = Command::new(OWN_BINARY);
     command.args(["--server", servers, "--timeout", timeout]).args(args).stdin(Stdio::null());
-    hosts::run_for_output(command).await.map(QueryOutput)
+    ssh_runner::run_for_output(command).await.map(QueryOutput)
 }

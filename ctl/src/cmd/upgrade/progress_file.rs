@@ -107,7 +107,7 @@ mod tests {
     use crate::exit::{Exit, ExitError};
 
     #[test]
-    fn an_interrupted_upgrade_continues_and_another_one_is_refused() {
+    fn an_interrupted_upgrade_is_resumed_and_a_different_upgrade_is_refused() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("below/state");
         let open = |cluster: &str, upgrade: &str| ProgressFile::open(path.clone(), cluster, upgrade);

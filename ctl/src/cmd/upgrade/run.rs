@@ -2,12 +2,12 @@
 
 use super::{
     agents::AgentVersions,
-    change::{InstallArgs, InstallMethod, TargetBinary},
     checks,
-    hosts::{Login, SshRunner},
-    nodes::{Node, QueryRunner},
+    install_method::{InstallArgs, InstallMethod, TargetBinary},
+    nodes::{Node, NodeQueryRunner},
     plan::{NodeUpgrade, upgrade_order},
     progress_file::{self, ProgressFile},
+    ssh_runner::{SshLoginArgs, SshRunner},
 };
 use crate::{
     context::Context,
@@ -32,14 +32,14 @@ const UNHEALTHY_THRESHOLD: Duration = Duration::from_secs(5);
 /// `konsulctl upgrade run`.
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct Run {
+pub(crate) struct UpgradeRunArgs {
     #[command(flatten)]
-    programs: InstallArgs,
+    install: InstallArgs,
     /// With packages: host of any node, which is queried about the cluster [default: the servers of --server]
     #[arg(long, value_name = "HOST", requires = "package")]
     via: Option<String>,
     #[command(flatten)]
-    login: Login,
+    login: SshLoginArgs,
     /// How long the first node is watched with its new version; the others are watched for a quarter of this time
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration::parse_seconds)]
     soak: Duration,
@@ -69,18 +69,18 @@ struct StepEvent<'a> {
 }
 
 /// A running upgrade.
-struct Upgrade<'a> {
+struct RollingUpgrade<'a> {
     install_method: InstallMethod,
-    query_runner: QueryRunner,
+    query_runner: NodeQueryRunner,
     progress: ProgressFile,
     ordered_nodes: Vec<NodeUpgrade>,
     health_timeout: Duration,
     context: &'a Context,
 }
 
-pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(run: UpgradeRunArgs, context: &Context) -> anyhow::Result<Exit> {
     let (yes, dry_run) = (run.yes, run.dry_run);
-    let mut upgrade = Upgrade::prepare(run, context).await?;
+    let mut upgrade = RollingUpgrade::prepare(run, context).await?;
     upgrade.show_plan(dry_run)?;
     upgrade.show_agents().await?;
     if dry_run {
@@ -101,10 +101,10 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
     }
 }
 
-impl<'a> Upgrade<'a> {
+impl<'a> RollingUpgrade<'a> {
     /// Checks all preconditions, ordered so that each check can rely on the previous ones.
-    async fn prepare(run: Run, context: &'a Context) -> anyhow::Result<Self> {
-        let install_method = InstallMethod::from_args(run.programs)?;
+    async fn prepare(run: UpgradeRunArgs, context: &'a Context) -> anyhow::Result<Self> {
+        let install_method = InstallMethod::from_args(run.install)?;
         let ssh = match install_method {
             InstallMethod::Packages { .. } => Some(SshRunner::new(run.login)?),
             InstallMethod::ShellCommands { .. } => None,
@@ -113,7 +113,7 @@ impl<'a> Upgrade<'a> {
             ssh.check_login(via).await?;
         }
         let servers: Vec<String> = context.client.servers().iter().map(ToString::to_string).collect();
-        let query_runner = QueryRunner { servers: servers.join(","), ssh, via_host: run.via };
+        let query_runner = NodeQueryRunner { servers: servers.join(","), ssh, via_host: run.via };
         let cluster_id = checks::fetch_status_with_leader(&query_runner).await?.cluster_id;
         let path = run.state.map_or_else(|| progress_file::default_path(&cluster_id), Ok)?;
         let progress = ProgressFile::open(path, &cluster_id, &install_method.id()?)?;
@@ -139,7 +139,7 @@ impl<'a> Upgrade<'a> {
         self.show_agents().await?;
         let text = "all servers run the new version. To complete the upgrade, run konsulctl upgrade finalize. Older \
                     binaries cannot run afterwards";
-        self.context.output.print_step("upgraded", &self.ordered_nodes, || text.to_owned())?;
+        self.context.output.print_step_result("upgraded", &self.ordered_nodes, || text.to_owned())?;
         Ok(Exit::Done)
     }
 
@@ -147,7 +147,7 @@ impl<'a> Upgrade<'a> {
     fn show_plan(&self, dry_run: bool) -> anyhow::Result<()> {
         let output = self.context.output;
         if output.is_json() {
-            return output.print_step("plan", &self.ordered_nodes, String::new);
+            return output.print_step_result("plan", &self.ordered_nodes, String::new);
         }
         for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.ordered_nodes {
             match (done, dry_run) {
@@ -168,12 +168,12 @@ impl<'a> Upgrade<'a> {
             response.json().map_or_else(|| AgentVersions::Unknown(response.one_line_text()), AgentVersions::from_hosts);
         let Some(versions) = agents.describe() else { return Ok(()) };
         let text = || format!("This command does not upgrade agents; install the package on their hosts:\n{versions}");
-        self.context.output.print_step("agents", &agents, text)
+        self.context.output.print_step_result("agents", &agents, text)
     }
 
     fn report_step(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {
         let event = StepEvent { node: &node.name, detail };
-        self.context.output.print_step(step, &event, || format!("{}: {detail}", node.name))
+        self.context.output.print_step_result(step, &event, || format!("{}: {detail}", node.name))
     }
 
     /// Upgrades one node. An error ends the whole upgrade.

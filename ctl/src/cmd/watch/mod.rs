@@ -11,7 +11,7 @@ use crate::{
     context::Context,
     duration,
     exit::Exit,
-    feed::{Body, ChangeFeed, decode_or_default},
+    feed::{ChangeFeed, OptionalBody, decode_or_default},
     interrupt::StopSignals,
     path::Path,
 };
@@ -41,21 +41,21 @@ Examples:
 To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.conf, and run `systemctl enable --now konsul-watch@NAME`:
   WATCH=service web --passing
   COMMAND=/usr/local/bin/write-backends")]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     #[command(subcommand)]
-    what: Target,
+    target: WatchTarget,
 }
 
 /// The watched objects.
 #[derive(Debug, clap::Subcommand)]
-enum Target {
+enum WatchTarget {
     /// A key; the command reads its entry, or null if the key does not exist
     Key {
         /// The key
         #[arg(value_name = "KEY")]
         key: String,
         #[command(flatten)]
-        runs: HandlerArgs,
+        handler: HandlerArgs,
     },
     /// All keys that start with a prefix
     Prefix {
@@ -63,7 +63,7 @@ enum Target {
         #[arg(value_name = "PREFIX")]
         prefix: String,
         #[command(flatten)]
-        runs: HandlerArgs,
+        handler: HandlerArgs,
     },
     /// The instances of a service, with their hosts and checks
     Service {
@@ -77,7 +77,7 @@ enum Target {
         #[arg(long, value_name = "TAG")]
         tag: Option<String>,
         #[command(flatten)]
-        runs: HandlerArgs,
+        handler: HandlerArgs,
     },
     /// The names of all services, with their tags
     Services(HandlerArgs),
@@ -87,9 +87,9 @@ enum Target {
     Checks {
         /// Only checks in this state
         #[arg(long, value_name = "STATE", default_value = "any")]
-        state: discovery::State,
+        state: discovery::StatusFilter,
         #[command(flatten)]
-        runs: HandlerArgs,
+        handler: HandlerArgs,
     },
 }
 
@@ -111,36 +111,38 @@ struct HandlerArgs {
 }
 
 /// Converts a response to the input of the command.
-type InputEncoder = fn(Body) -> anyhow::Result<Vec<u8>>;
+type HandlerInputEncoder = fn(OptionalBody) -> anyhow::Result<Vec<u8>>;
 
-impl Target {
-    fn query_and_handler(&self) -> (Path, InputEncoder, &HandlerArgs) {
+impl WatchTarget {
+    fn query_and_handler(&self) -> (Path, HandlerInputEncoder, &HandlerArgs) {
         match self {
-            Target::Key { key, runs } => (Path::kv(key), encode_single_entry, runs),
-            Target::Prefix { prefix, runs } => (Path::kv(prefix).with_flag("recurse", true), encode_whole_body, runs),
-            Target::Service { name, passing, tag, runs } => {
-                (discovery::instances_path(name, *passing, tag.as_deref()), encode_whole_body, runs)
+            WatchTarget::Key { key, handler } => (Path::kv(key), encode_single_entry, handler),
+            WatchTarget::Prefix { prefix, handler } => {
+                (Path::kv(prefix).with_flag("recurse", true), encode_whole_body, handler)
             }
-            Target::Services(runs) => (Path::new("/v1/catalog/services"), encode_whole_body, runs),
-            Target::Nodes(runs) => (Path::new("/v1/catalog/nodes"), encode_whole_body, runs),
-            Target::Checks { state, runs } => (state.path(), encode_whole_body, runs),
+            WatchTarget::Service { name, passing, tag, handler } => {
+                (discovery::instances_path(name, *passing, tag.as_deref()), encode_whole_body, handler)
+            }
+            WatchTarget::Services(handler) => (Path::new("/v1/catalog/services"), encode_whole_body, handler),
+            WatchTarget::Nodes(handler) => (Path::new("/v1/catalog/nodes"), encode_whole_body, handler),
+            WatchTarget::Checks { state, handler } => (state.path(), encode_whole_body, handler),
         }
     }
 }
 
 /// Returns the response unchanged.
-fn encode_whole_body(body: Body) -> anyhow::Result<Vec<u8>> {
+fn encode_whole_body(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
     Ok(body.unwrap_or_else(|| b"[]".to_vec()))
 }
 
 /// Returns the only entry of a list.
-fn encode_single_entry(body: Body) -> anyhow::Result<Vec<u8>> {
+fn encode_single_entry(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
     let entries: Vec<KvEntry> = decode_or_default(&body)?;
     serde_json::to_vec(&entries.first()).context("encode the entry")
 }
 
-pub(crate) async fn run(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
-    let (path, form, runs) = watch.what.query_and_handler();
+pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
+    let (path, form, runs) = watch.target.query_and_handler();
     let mut stop = StopSignals::listen()?;
     let feed = ChangeFeed::new(vec![path], context);
     let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };

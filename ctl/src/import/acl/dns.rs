@@ -1,6 +1,6 @@
 //! Gives Konsul's DNS the permissions that DNS has in Consul. There, each agent may use a token for it. Here, one role applies on all hosts.
 
-use super::inventory::Inventory;
+use super::inventory::AclInventory;
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
     hcl::{self, field_text},
@@ -17,7 +17,7 @@ const DNS_RULE_KINDS: [&str; 4] = ["node", "node_prefix", "service", "service_pr
 pub(crate) type DnsTokenByHost = BTreeMap<String, Option<String>>;
 
 /// Adds the role, unless the anonymous token is equal to it. Returns a loss unless all hosts had the same permissions.
-pub(super) fn add_role(inventory: &mut Inventory, tokens: &DnsTokenByHost) -> Option<String> {
+pub(super) fn add_role(inventory: &mut AclInventory, tokens: &DnsTokenByHost) -> Option<String> {
     let of_anonymous = dns_rules_of_token(inventory, ANONYMOUS_TOKEN_ID);
     let of_host =
         |accessor: &Option<String>| dns_rules_of_token(inventory, accessor.as_deref().unwrap_or(ANONYMOUS_TOKEN_ID));
@@ -42,7 +42,7 @@ pub(super) fn add_role(inventory: &mut Inventory, tokens: &DnsTokenByHost) -> Op
 }
 
 /// Removes the role and the policy, which Consul does not need.
-pub(super) fn remove_role(inventory: &mut Inventory) {
+pub(super) fn remove_role(inventory: &mut AclInventory) {
     inventory.policies.retain(|policy| str_field(policy, "Name") != DNS_POLICY_NAME);
     inventory.roles.retain(|role| str_field(role, "Name") != DNS_POLICY_NAME);
     // 0.4.0 gave the policy to the anonymous token.
@@ -56,7 +56,7 @@ pub(super) fn remove_role(inventory: &mut Inventory) {
 }
 
 /// Returns the rules that decide which hosts and services a token may read, each as a line of a policy.
-fn dns_rules_of_token(inventory: &Inventory, accessor: &str) -> BTreeSet<String> {
+fn dns_rules_of_token(inventory: &AclInventory, accessor: &str) -> BTreeSet<String> {
     let Some(token) = inventory.tokens.iter().find(|token| str_field(token, "AccessorID") == accessor) else {
         return BTreeSet::new();
     };
@@ -121,7 +121,7 @@ mod tests {
         let rules = rule_line("node_prefix", "", "read");
         let templates = [(policy_name(&link), RenderedTemplate::new(&link, &rules))].into();
         let tokens = vec![json!({ "AccessorID": "t", TEMPLATES_FIELD: [link] })];
-        let mut inventory = Inventory { tokens, templates, ..Inventory::default() }.with_plain_policies();
+        let mut inventory = AclInventory { tokens, templates, ..AclInventory::default() }.with_plain_policies();
         assert_eq!(add_role(&mut inventory, &[("n1".to_owned(), Some("t".to_owned()))].into()), None);
         assert_eq!(inventory.policies[1]["Rules"], rules);
     }
@@ -130,14 +130,14 @@ mod tests {
     fn dns_gets_only_node_and_service_reads_and_differing_hosts_are_reported() {
         let rules =
             r#"service_prefix "" { policy = "write" } service "Vault" { policy = "deny" } key "a" { policy = "read" }"#;
-        let inventory = || Inventory {
+        let inventory = || AclInventory {
             policies: vec![json!({ "ID": "p", "Rules": rules })],
             roles: vec![json!({ "ID": "r", "Policies": [{ "ID": "p" }] })],
             tokens: vec![
                 json!({ "AccessorID": ANONYMOUS_TOKEN_ID }),
                 json!({ "AccessorID": "t", "Roles": [{ "ID": "r" }] }),
             ],
-            ..Inventory::default()
+            ..AclInventory::default()
         };
         let mut tokens = DnsTokenByHost::from([("n1".to_owned(), Some("t".to_owned()))]);
         let mut changed = inventory();

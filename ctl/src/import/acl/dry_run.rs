@@ -1,7 +1,7 @@
 //! Predicts the verdicts of an import into a cluster that does not exist yet.
 
 use super::{
-    inventory::{AclSettings, DestinationState, Inventory},
+    inventory::{AclInventory, AclSettings, DestinationState},
     plan::{self, AclObject, NAMED_RULE_KINDS, ObjectType},
     surplus::READ_ONLY_POLICY_ID,
 };
@@ -20,7 +20,7 @@ const UNNAMED_RULE_KINDS: [&str; 6] = ["acl", "intentions", "keyring", "mesh", "
 
 /// Returns a verdict on each object of access control, and none if it is off.
 pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
-    let inventory = match Inventory::read(source).await {
+    let inventory = match AclInventory::read(source).await {
         Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(401) => return Ok(Vec::new()),
         inventory => inventory?,
     };
@@ -31,17 +31,17 @@ pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRun
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImporterVersion {
     /// 0.4.0, which refused slashes in names, rules for identities, and binding rules for policies and templates.
-    Earlier,
+    Release040,
     Current,
 }
 
 impl ImporterVersion {
     /// Each Consul with such objects has the read-only policy, which only this version copies, and which cannot be deleted.
-    pub(super) fn detect(consul: &Inventory, konsul: &Inventory) -> Self {
+    pub(super) fn detect(consul: &AclInventory, konsul: &AclInventory) -> Self {
         let is_copied =
             |it: &Value| konsul.policies.iter().any(|own| own["ID"] == it["ID"] || own["Name"] == it["Name"]);
         let is_missing = consul.policies.iter().any(|policy| policy["ID"] == READ_ONLY_POLICY_ID && !is_copied(policy));
-        if is_missing { Self::Earlier } else { Self::Current }
+        if is_missing { Self::Release040 } else { Self::Current }
     }
 
     /// Returns whether Konsul has this type of binding rule.
@@ -52,7 +52,7 @@ impl ImporterVersion {
 }
 
 pub(super) async fn predict_decisions(
-    inventory: &Inventory,
+    inventory: &AclInventory,
     version: ImporterVersion,
 ) -> anyhow::Result<Vec<DryRunItem>> {
     let settings = AclSettings { is_consul: false, allows_by_default: false, ..inventory.settings.clone() };
@@ -69,7 +69,7 @@ pub(super) async fn predict_decisions(
 fn rejection_reason(object: &AclObject, version: ImporterVersion) -> Option<String> {
     let body = &object.body;
     match object.object_type {
-        ObjectType::Policy if version == ImporterVersion::Earlier && str_field(body, "Name").contains('/') => {
+        ObjectType::Policy if version == ImporterVersion::Release040 && str_field(body, "Name").contains('/') => {
             Some("its name has a slash".to_owned())
         }
         ObjectType::Policy => unsupported_rule_reason(str_field(body, "Rules")),

@@ -5,7 +5,7 @@ use super::{
     templates::{self, TemplatesByPolicy},
 };
 use crate::{
-    acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
+    acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
     client::{ApiRequest, Client},
     exit::precondition_error,
     import::transfer::Datacenters,
@@ -16,11 +16,11 @@ use konsul_api::acl::{ModeResponse, PermissionCheck};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub(super) const TOKEN_KIND: AclKind = AclKind {
+pub(super) const TOKEN_KIND: AclObjectKind = AclObjectKind {
     noun: "token",
     list_path: "/v1/acl/tokens",
     object_path: "/v1/acl/token",
-    key_field: "AccessorID",
+    identifying_field: "AccessorID",
     columns: &[],
 };
 /// Stands for a secret that a cluster does not reveal.
@@ -41,7 +41,7 @@ pub(super) struct AclSettings {
 
 /// The access control of the source.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Inventory {
+pub(super) struct AclInventory {
     pub(super) settings: AclSettings,
     pub(super) policies: Vec<Value>,
     pub(super) roles: Vec<Value>,
@@ -137,7 +137,7 @@ impl DestinationState {
     }
 }
 
-impl Inventory {
+impl AclInventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
         Self::read_cached(source, &mut ObjectCache::default()).await
     }
@@ -214,7 +214,7 @@ async fn require_secret_access(source: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the complete objects of a kind, because a list omits their long fields.
-async fn read_objects(kind: &AclKind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
+async fn read_objects(kind: &AclObjectKind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     let mut complete = Vec::new();
     for listed in kind.list_summaries(source).await? {
         complete.push(cache.get_or_read(&listed, Box::pin(source.get(kind.path(&listed)))).await?);
@@ -256,7 +256,7 @@ async fn translate_legacy_rules(
     let mut translations = BTreeMap::new();
     for token in tokens.iter().filter(is_legacy) {
         let request = ApiRequest::post("/v1/acl/rules/translate").bytes(str_field(token, "Rules").to_owned());
-        let translation = match source.send_ok(&request).await {
+        let translation = match source.send_expecting_success(&request).await {
             Ok(decision) => Ok(String::from_utf8(decision.bytes().await?)?),
             Err(error) if error.is_unresponsive() => return Err(error.into()),
             Err(error) => Err(error.to_string()),
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_object_is_read_again_unless_its_entry_shows_that_it_is_unchanged() {
+    async fn a_cached_acl_object_is_fetched_again_unless_the_listing_shows_that_it_is_unchanged() {
         let mut cache = ObjectCache::default();
         for (index, role, stored, expected) in [
             (1, "a", "first", "first"),

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_other_rule_becomes_a_comment() {
+    fn commenting_out_mesh_rules_never_disables_another_rule() {
         let rules = "identity_prefix \"\" {\n policy = \"read\"\n}\nkey \"a\" { policy = \"deny\" }";
         let moved = comment_out(rules).unwrap();
         assert_eq!(hcl::parse(&moved).unwrap().len(), 1);

@@ -2,19 +2,19 @@
 
 use super::{
     dns::{self, DnsTokenByHost},
-    inventory::{DestinationState, Inventory, ObjectCache, TOKEN_KIND},
+    inventory::{AclInventory, DestinationState, ObjectCache, TOKEN_KIND},
     plan::{self, AclObject},
     request::create_or_replace_request,
     surplus::objects_to_delete,
     write_back,
 };
 use crate::{
-    acl::{ANONYMOUS_TOKEN_ID, AclKind},
+    acl::{ANONYMOUS_TOKEN_ID, AclObjectKind},
     client::{ApiRequest, Client},
     context::Context,
     duration::now_ms,
     exit::precondition_error,
-    import::transfer::{self, PlanItem, Report},
+    import::transfer::{self, OmissionReport, PlanItem},
     json::{select_fields, str_field},
 };
 use konsul_api::acl::{Mode, ModeRequest, ModeResponse};
@@ -23,13 +23,13 @@ use std::collections::BTreeSet;
 
 /// Copies in one direction. A second pass reads and writes only the objects that have changed since the first one.
 #[derive(Default)]
-pub(crate) struct Mirror {
+pub(crate) struct AclMirror {
     written_fingerprints: BTreeSet<String>,
     consul_cache: ObjectCache,
     konsul_cache: ObjectCache,
 }
 
-impl Mirror {
+impl AclMirror {
     /// Switches access control on in Konsul, and copies Consul's. Returns what stays behind.
     pub(crate) async fn copy_to_konsul(
         &mut self,
@@ -37,7 +37,8 @@ impl Mirror {
         konsul: &Context,
         dns_tokens: &DnsTokenByHost,
     ) -> anyhow::Result<Vec<String>> {
-        let mut source = Box::pin(Inventory::read_cached(consul, &mut self.consul_cache)).await?.with_plain_policies();
+        let mut source =
+            Box::pin(AclInventory::read_cached(consul, &mut self.consul_cache)).await?.with_plain_policies();
         if source.settings.allows_by_default {
             return Err(precondition_error(
                 "Consul allows what no rule denies, and Konsul would refuse those requests. First give the clients \
@@ -46,7 +47,7 @@ impl Mirror {
         }
         enable_acl(source.settings.has_key_list_policy, &konsul.client).await?;
         let of_dns = dns::add_role(&mut source, dns_tokens);
-        for it in objects_to_delete(&source, &Inventory::read_lists(&konsul.client).await?) {
+        for it in objects_to_delete(&source, &AclInventory::read_lists(&konsul.client).await?) {
             delete(it.kind, it.object, &konsul.client).await?;
         }
         let destination = DestinationState::read(&konsul.client).await?;
@@ -64,8 +65,8 @@ impl Mirror {
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.
     pub(crate) async fn copy_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<Vec<String>> {
-        let source = Box::pin(Inventory::read_cached(konsul, &mut self.konsul_cache)).await?;
-        let originals = Box::pin(Inventory::read_cached(&consul.client, &mut self.consul_cache)).await?;
+        let source = Box::pin(AclInventory::read_cached(konsul, &mut self.konsul_cache)).await?;
+        let originals = Box::pin(AclInventory::read_cached(&consul.client, &mut self.consul_cache)).await?;
         let changes = write_back::plan_write_back(&originals, source, now_ms()).await?;
         for it in changes.deletions {
             delete(it.kind, it.object, &consul.client).await?;
@@ -81,9 +82,9 @@ impl Mirror {
             if before.contains(&fingerprint(object)) {
                 return Ok(None);
             }
-            transfer::try_write(&create_or_replace_request(object, to).await?, &to.client).await
+            transfer::write_or_rejection_reason(&create_or_replace_request(object, to).await?, &to.client).await
         };
-        let mut report = Report::default();
+        let mut report = OmissionReport::default();
         for PlanItem { label, decision } in plan::resolve_decisions(items, refusal).await? {
             self.written_fingerprints.extend(report.record_decision(&label, decision).as_ref().map(fingerprint));
         }
@@ -110,7 +111,7 @@ async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn delete(kind: &AclKind, object: &Value, client: &Client) -> anyhow::Result<()> {
+async fn delete(kind: &AclObjectKind, object: &Value, client: &Client) -> anyhow::Result<()> {
     client.send_for_json::<bool>(&ApiRequest::delete(kind.path(object))).await?;
     Ok(())
 }

@@ -14,12 +14,12 @@ mod write_back;
 pub(crate) use dns::DnsTokenByHost;
 pub(crate) use dry_run::predict_import;
 pub(crate) use inventory::read_default_token;
-pub(crate) use mirror::Mirror;
+pub(crate) use mirror::AclMirror;
 
-use super::transfer::{self, PlanItem, Report};
+use super::transfer::{self, OmissionReport, PlanItem};
 use crate::{client::Client, context::Context, duration::now_ms, json::str_field};
 use anyhow::Context as _;
-use inventory::{DestinationState, Inventory};
+use inventory::{AclInventory, DestinationState};
 use plan::{AclObject, ObjectType, Plan};
 use request::create_or_replace_request;
 use serde::Serialize;
@@ -33,13 +33,13 @@ pub(crate) struct ImportSummary {
     pub(crate) auth_methods: usize,
     pub(crate) binding_rules: usize,
     #[serde(flatten)]
-    pub(crate) report: Report,
+    pub(crate) report: OmissionReport,
 }
 
 /// Copies everything that can come along from `source`.
 pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result<ImportSummary> {
     let mut inventory =
-        Box::pin(Inventory::read(source)).await.context("read the other cluster")?.with_plain_policies();
+        Box::pin(AclInventory::read(source)).await.context("read the other cluster")?.with_plain_policies();
     if inventory.settings.is_consul {
         inventory.default_token_accessor =
             read_default_token(source).await?.map(|token| str_field(&token, "AccessorID").to_owned());
@@ -49,10 +49,12 @@ pub(crate) async fn import(source: &Client, context: &Context) -> anyhow::Result
 }
 
 async fn apply_plan(plan: Plan, context: &Context) -> anyhow::Result<ImportSummary> {
-    let mut done =
-        ImportSummary { report: Report { notes: plan.notes, ..Report::default() }, ..ImportSummary::default() };
+    let mut done = ImportSummary {
+        report: OmissionReport { notes: plan.notes, ..OmissionReport::default() },
+        ..ImportSummary::default()
+    };
     let refusal = async |object: &AclObject| {
-        transfer::try_write(&create_or_replace_request(object, context).await?, &context.client).await
+        transfer::write_or_rejection_reason(&create_or_replace_request(object, context).await?, &context.client).await
     };
     for PlanItem { label, decision } in plan::resolve_decisions(plan.items, refusal).await? {
         match done.report.record_decision(&label, decision).map(|object| object.object_type) {

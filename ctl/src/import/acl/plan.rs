@@ -3,8 +3,8 @@
 //! A token is imported with all of its rules or not at all, because a missing rule may be one that denies.
 
 use super::{
-    inventory::{AclSettings, DestinationState, HIDDEN_SECRET, Inventory},
-    templates::{LINK_FIELDS, TEMPLATES_FIELD},
+    inventory::{AclInventory, AclSettings, DestinationState, HIDDEN_SECRET},
+    templates::{TEMPLATE_LINK_FIELDS, TEMPLATES_FIELD},
 };
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
@@ -25,7 +25,7 @@ const GRANT_FIELDS: [(&str, &[&str]); 5] = [
     ("Roles", &["ID", "Name"]),
     ("ServiceIdentities", &["ServiceName", "Datacenters"]),
     ("NodeIdentities", &["NodeName", "Datacenter"]),
-    (TEMPLATES_FIELD, &LINK_FIELDS),
+    (TEMPLATES_FIELD, &TEMPLATE_LINK_FIELDS),
 ];
 /// The kinds of rules that have names. In a legacy token, each such name is a prefix.
 pub(super) const NAMED_RULE_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
@@ -96,12 +96,12 @@ pub(super) struct Plan {
 }
 
 struct Planner<'p> {
-    source: &'p Inventory,
+    source: &'p AclInventory,
     destination: &'p DestinationState,
     plan: Plan,
 }
 
-pub(super) fn plan(source: &Inventory, destination: &DestinationState, now_ms: u64) -> Plan {
+pub(super) fn plan(source: &AclInventory, destination: &DestinationState, now_ms: u64) -> Plan {
     let mut planner = Planner { source, destination, plan: Plan::default() };
     for policy in &source.policies {
         let what = item_name(ObjectType::Policy, policy);
@@ -449,7 +449,7 @@ mod tests {
             ("eu1", json!(["EU1"]), json!(["other-EU1"])),
         ] {
             let policies = vec![json!({ "Name": "p", "Datacenters": limit })];
-            let source = Inventory { settings: consul_settings(there), policies, ..Inventory::default() };
+            let source = AclInventory { settings: consul_settings(there), policies, ..AclInventory::default() };
             assert_eq!(
                 planned_object(&plan(&source, &konsul_destination(), 0), "policy p").body["Datacenters"],
                 expected,
@@ -467,7 +467,7 @@ mod tests {
             json!({ "AccessorID": "known", "SecretID": HIDDEN_SECRET, "Namespace": "default", "TemplatedPolicies": [{}] }),
             json!({ "AccessorID": "limited", "NodeIdentities": [{ "NodeName": "n1", "Novel": 1 }] }),
         ];
-        let source = Inventory { settings: consul_settings("dc1"), tokens, ..Inventory::default() };
+        let source = AclInventory { settings: consul_settings("dc1"), tokens, ..AclInventory::default() };
         let here = DestinationState {
             tokens_by_accessor: [("known".to_owned(), json!({ "AccessorID": "known" }))].into(),
             ..konsul_destination()
@@ -480,9 +480,9 @@ mod tests {
     }
 
     #[test]
-    fn an_auth_method_needs_each_role_and_policy_that_a_login_can_get() {
+    fn an_auth_method_depends_on_each_role_and_policy_that_its_binding_rules_can_grant() {
         let rule = |name: &str| json!({ "AuthMethod": "ci", "BindType": "role", "BindName": name });
-        let source = Inventory {
+        let source = AclInventory {
             roles: ["base", "based", "team-a"].map(|name| json!({ "Name": name })).into(),
             auth_methods: vec![json!({ "Name": "ci" })],
             binding_rules: vec![
@@ -491,7 +491,7 @@ mod tests {
                 json!({ "AuthMethod": "ci", "BindType": "policy", "BindName": "a/b" }),
             ],
             policies: vec![json!({ "Name": "a/b" })],
-            ..Inventory::default()
+            ..AclInventory::default()
         };
         assert_eq!(
             planned_object(&plan(&source, &konsul_destination(), 0), "method ci").dependencies,
@@ -502,10 +502,10 @@ mod tests {
     #[test]
     fn a_different_default_policy_is_reported() {
         let allowing = AclSettings { allows_by_default: true, ..consul_settings("dc1") };
-        let source = Inventory { settings: allowing.clone(), ..Inventory::default() };
+        let source = AclInventory { settings: allowing.clone(), ..AclInventory::default() };
         assert_eq!(not_copied_names(&plan(&source, &konsul_destination(), 0)), ["default policy allow"]);
         let here = DestinationState { settings: allowing, ..DestinationState::default() };
         assert!(not_copied_names(&plan(&source, &here, 0)).is_empty());
-        assert_eq!(not_copied_names(&plan(&Inventory::default(), &here, 0)), ["default policy deny"]);
+        assert_eq!(not_copied_names(&plan(&AclInventory::default(), &here, 0)), ["default policy deny"]);
     }
 }

@@ -1,11 +1,11 @@
 //! Finds the objects that a mirror deletes, because its source lacks them.
 
 use super::{
-    inventory::{Inventory, TOKEN_KIND},
+    inventory::{AclInventory, TOKEN_KIND},
     plan::{ObjectType, binding_rule_key, item_name},
 };
 use crate::{
-    acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
+    acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
     import::transfer::MANAGEMENT_POLICY_ID,
     json::str_field,
 };
@@ -18,12 +18,12 @@ pub(super) const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-0000000000
 /// An object that only the destination has.
 pub(super) struct ObjectToDelete<'s> {
     pub(super) object_type: ObjectType,
-    pub(super) kind: &'static AclKind,
+    pub(super) kind: &'static AclObjectKind,
     pub(super) object: &'s Value,
 }
 
 /// Returns the objects in the order of their deletion.
-pub(super) fn objects_to_delete<'s>(source: &Inventory, destination: &'s Inventory) -> Vec<ObjectToDelete<'s>> {
+pub(super) fn objects_to_delete<'s>(source: &AclInventory, destination: &'s AclInventory) -> Vec<ObjectToDelete<'s>> {
     let kinds = [
         (ObjectType::Token, &TOKEN_KIND, &source.tokens, &destination.tokens),
         (ObjectType::BindingRule, &BINDING_RULE_KIND, &source.binding_rules, &destination.binding_rules),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// The field of tokens and roles.
 pub(super) const TEMPLATES_FIELD: &str = "TemplatedPolicies";
-pub(super) const LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
+pub(super) const TEMPLATE_LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
 const TEMPLATE_BIND_TYPE: &str = "templated-policy";
 
 /// One use of a template, with its variables and datacenters.
@@ -104,7 +104,7 @@ pub(super) async fn fetch_rendered(holders: &[&Value], source: &Client) -> anyho
 pub(super) fn replace_with_policies(holder: &mut Value, templates: &TemplatesByPolicy) {
     let is_known = |link: &Value| {
         templates.contains_key(&policy_name(link))
-            && unknown_fields(link, |name| LINK_FIELDS.contains(&name)).is_empty()
+            && unknown_fields(link, |name| TEMPLATE_LINK_FIELDS.contains(&name)).is_empty()
     };
     let (known, others): (Vec<_>, Vec<_>) = array_field(holder, TEMPLATES_FIELD).iter().cloned().partition(is_known);
     if !known.is_empty() {

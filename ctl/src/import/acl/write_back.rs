@@ -6,7 +6,7 @@
 use super::{
     dns,
     dry_run::{ImporterVersion, predict_decisions},
-    inventory::{DestinationState, Inventory, index_by_accessor},
+    inventory::{AclInventory, DestinationState, index_by_accessor},
     mesh_rules,
     plan::{AclObject, ObjectType, binding_rule_key, item_name, plan},
     surplus::{ObjectToDelete, objects_to_delete},
@@ -20,19 +20,19 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The changes of Consul. The deletions come first.
-pub(super) struct Changes<'c> {
+pub(super) struct WriteBackPlan<'c> {
     pub(super) deletions: Vec<ObjectToDelete<'c>>,
     pub(super) writes: Vec<PlanItem<AclObject>>,
 }
 
 pub(super) async fn plan_write_back(
-    consul: &Inventory,
-    mut konsul: Inventory,
+    consul: &AclInventory,
+    mut konsul: AclInventory,
     now_ms: u64,
-) -> anyhow::Result<Changes<'_>> {
+) -> anyhow::Result<WriteBackPlan<'_>> {
     let version = ImporterVersion::detect(consul, &konsul);
     let offered =
-        if version == ImporterVersion::Earlier { consul.clone() } else { consul.clone().with_plain_policies() };
+        if version == ImporterVersion::Release040 { consul.clone() } else { consul.clone().with_plain_policies() };
     let items = predict_decisions(&offered, version).await?.into_iter();
     let uncopied_item_names =
         &items.filter(|item| matches!(item.decision, ImportDecision::NotCopied(_))).map(|item| item.label).collect();
@@ -41,7 +41,7 @@ pub(super) async fn plan_write_back(
         policy["Rules"] = mesh_rules::uncomment(str_field(policy, "Rules")).into();
     }
     konsul.binding_rules = WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.binding_rules();
-    let mut changes = Changes { deletions: Vec::new(), writes: Vec::new() };
+    let mut changes = WriteBackPlan { deletions: Vec::new(), writes: Vec::new() };
     for it in objects_to_delete(&konsul, consul) {
         let what = item_name(it.object_type, it.object);
         let method = &it.object["AuthMethod"];
@@ -65,7 +65,7 @@ pub(super) async fn plan_write_back(
             None => changes.deletions.push(it),
         }
     }
-    let Inventory { settings, tokens, binding_rules, .. } = consul.clone();
+    let AclInventory { settings, tokens, binding_rules, .. } = consul.clone();
     let mut destination = DestinationState { settings, tokens_by_accessor: index_by_accessor(tokens), binding_rules };
     // Otherwise the anonymous token would keep a link to a policy that is about to be deleted.
     destination.tokens_by_accessor.values_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(
@@ -107,8 +107,8 @@ fn reason_to_keep(&ObjectToDelete { object_type, object, .. }: &ObjectToDelete<'
 }
 
 struct WriteBackPlanner<'w> {
-    consul: &'w Inventory,
-    konsul: &'w Inventory,
+    consul: &'w AclInventory,
+    konsul: &'w AclInventory,
     /// The items of Consul that could not come along.
     uncopied_item_names: &'w BTreeSet<String>,
 }
@@ -160,7 +160,7 @@ impl WriteBackPlanner<'_> {
 
     /// Returns the objects of Consul by the names of their items.
     fn consul_objects_by_name(&self) -> BTreeMap<String, &Value> {
-        let Inventory { policies, roles, tokens, auth_methods, templates, .. } = self.consul;
+        let AclInventory { policies, roles, tokens, auth_methods, templates, .. } = self.consul;
         let policies = policies.iter().chain(templates.values().map(|template| &template.policy));
         let mut all: BTreeMap<_, _> = policies.map(|it| (item_name(ObjectType::Policy, it), it)).collect();
         for (object_type, objects) in
@@ -243,11 +243,11 @@ mod tests {
     }
 
     /// Switches, lets `change` work in Konsul, and returns what `back` writes or names.
-    fn write_back_after(change: impl FnOnce(&mut Inventory)) -> Value {
-        let consul = Inventory {
+    fn write_back_after(change: impl FnOnce(&mut AclInventory)) -> Value {
+        let consul = AclInventory {
             tokens: vec![json!({ "AccessorID": "t", "Novel": 1, TEMPLATES_FIELD: [template_link()] })],
             templates: [(policy_name(&template_link()), RenderedTemplate::new(&template_link(), "rules"))].into(),
-            ..Inventory::default()
+            ..AclInventory::default()
         };
         let mut konsul = consul.clone().with_plain_policies();
         konsul.tokens[0] = select_fields(&konsul.tokens[0], &["AccessorID", "Policies"]);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_that_was_removed_or_changed_in_konsul_does_not_return() {
+    fn write_back_does_not_restore_a_permission_that_was_removed_or_changed_in_konsul() {
         assert_eq!(write_back_after(|konsul| konsul.tokens[0]["Policies"] = json!([])), json!([{ "Novel": 1 }]));
         let written = write_back_after(|konsul| konsul.policies[0]["Rules"] = "fewer".into());
         assert_eq!(written[0]["Rules"], "fewer");
@@ -299,13 +299,13 @@ mod tests {
     }
 
     /// A current Consul. Konsul can express all of its binding rules except for the last one.
-    fn recent_consul_inventory() -> Inventory {
+    fn recent_consul_inventory() -> AclInventory {
         let dns = json!({ "TemplateName": "builtin/dns" });
         let claim = json!({ "name": "${value.job}" });
         let rule = |kind: &str, name: &str, variables: &Value| json!({ "ID": name, "AuthMethod": "ci", "BindType": kind, "BindName": name, "BindVars": variables });
         let read_only = json!({ "ID": READ_ONLY_POLICY_ID, "Name": "builtin/global-read-only",
             "Rules": "identity_prefix \"\" { policy = \"read\" }\nacl = \"read\"" });
-        Inventory {
+        AclInventory {
             settings: AclSettings { is_consul: true, ..AclSettings::default() },
             policies: vec![read_only, json!({ "ID": "p", "Name": "team/a" })],
             tokens: vec![
@@ -320,23 +320,23 @@ mod tests {
                 rule("templated-policy", "builtin/api-gateway", &claim),
             ],
             templates: [(policy_name(&dns), RenderedTemplate::new(&dns, ""))].into(),
-            ..Inventory::default()
+            ..AclInventory::default()
         }
     }
 
     /// Switches, lets `change` work in Konsul, and returns what `back` deletes, names and writes.
-    async fn round_trip(consul: &Inventory, change: impl FnOnce(&mut Inventory)) -> Value {
+    async fn round_trip(consul: &AclInventory, change: impl FnOnce(&mut AclInventory)) -> Value {
         let mut konsul = recent_consul_inventory().with_plain_policies();
         konsul.binding_rules.pop();
         konsul.auth_methods[0]["TokenLocality"].take();
         change(&mut konsul);
-        let Changes { deletions, writes } = plan_write_back(consul, konsul, 0).await.unwrap();
-        let deleted = deletions.iter().map(|it| json!({ "delete": it.object[it.kind.key_field] }));
+        let WriteBackPlan { deletions, writes } = plan_write_back(consul, konsul, 0).await.unwrap();
+        let deleted = deletions.iter().map(|it| json!({ "delete": it.object[it.kind.identifying_field] }));
         deleted.chain(writes.into_iter().filter_map(item_json)).collect()
     }
 
     #[tokio::test]
-    async fn only_a_templated_rule_with_claims_and_no_identity_stays_behind() {
+    async fn a_templated_binding_rule_is_not_copied_only_if_it_uses_claims_and_maps_to_no_identity() {
         let offered = recent_consul_inventory().with_plain_policies();
         assert_eq!(
             [&offered.binding_rules[1]["BindType"], &offered.binding_rules[1]["BindName"]],
@@ -349,15 +349,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn consul_keeps_its_logins_and_the_binding_rules_that_konsul_lacks() {
+    async fn write_back_keeps_consuls_logins_and_the_binding_rules_that_konsul_lacks() {
         assert_eq!(round_trip(&recent_consul_inventory(), |_| {}).await, json!([]));
         let deleted = ["jobs-${value.job}", "builtin/service", "builtin/dns"].map(|id| json!({ "delete": id }));
         assert_eq!(round_trip(&recent_consul_inventory(), |konsul| konsul.binding_rules.clear()).await, json!(deleted));
     }
 
     #[tokio::test]
-    async fn consul_keeps_what_an_earlier_version_could_not_copy() {
-        let earlier = |konsul: &mut Inventory| {
+    async fn write_back_keeps_the_consul_objects_that_an_earlier_version_could_not_copy() {
+        let earlier = |konsul: &mut AclInventory| {
             konsul.policies.clear();
             konsul.binding_rules.clear();
             konsul.tokens.remove(0);
@@ -366,14 +366,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_logout_persists_and_a_new_login_becomes_a_plain_token() {
+    async fn write_back_preserves_a_logout_and_turns_a_new_login_into_a_plain_token() {
         let written =
             round_trip(&recent_consul_inventory(), |konsul| konsul.tokens[1]["AccessorID"] = "new".into()).await;
         assert_eq!(written, json!([{ "delete": "login" }, "logout from ci", { "AccessorID": "new" }]));
     }
 
     #[tokio::test]
-    async fn a_binding_rule_follows_the_changed_policy_of_its_template() {
+    async fn write_back_binds_a_templated_rule_to_a_plain_policy_if_that_policy_changed_in_konsul() {
         let written =
             round_trip(&recent_consul_inventory(), |konsul| konsul.policies[2]["Rules"] = "fewer".into()).await;
         assert_eq!(written[0], json!({ "delete": "builtin/dns" }));
@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(round_trip(&consul, |_| {}).await, json!([]));
         let named = round_trip(&consul, |konsul| konsul.binding_rules[0]["Description"] = "new".into()).await;
         assert_eq!(named, json!(["binding rule of ci"]));
-        let refused = |konsul: &mut Inventory| {
+        let refused = |konsul: &mut AclInventory| {
             konsul.auth_methods.clear();
             konsul.binding_rules.clear();
         };

@@ -1,8 +1,8 @@
 //! Predicts the verdicts of an import into a cluster that does not exist yet.
 
 use super::{
-    host::{Host, LIVENESS_CHECK_ID, SERVER_SERVICE_NAME},
-    inventory::Inventory,
+    host::{CatalogHost, LIVENESS_CHECK_ID, SERVER_SERVICE_NAME},
+    inventory::CatalogInventory,
     plan::{self, DestinationState, DiscoveryObject},
 };
 use crate::{
@@ -17,7 +17,7 @@ const UNCHANGED_NOTE: &str = "unchanged";
 /// Names the proxies and gateways, and the services that use the service mesh without a proxy.
 pub(crate) async fn predict_mesh_losses(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
     let mut items = Vec::new();
-    for host in Inventory::read(source).await?.hosts {
+    for host in CatalogInventory::read(source).await?.hosts {
         for service in host.services.iter().filter(|it| plan::is_mesh_service(it) || it["Connect"]["Native"] == true) {
             items.push(PlanItem::not_copied(
                 format!("service {} on {}", str_field(service, "ID"), host.name()),
@@ -30,7 +30,7 @@ pub(crate) async fn predict_mesh_losses(source: &Client) -> anyhow::Result<Vec<D
 
 /// Returns a verdict on each host, service, check and prepared query of this datacenter, except for the proxies of the service mesh.
 pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
-    let mut inventory = Inventory::read(source).await?;
+    let mut inventory = CatalogInventory::read(source).await?;
     inventory.datacenters.federated.clear();
     inventory.hosts.iter_mut().for_each(|host| host.retain_services(|service| !plan::is_mesh_service(service)));
     let datacenter = inventory.datacenters.local.clone();
@@ -62,7 +62,7 @@ pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRun
     Ok(items)
 }
 
-fn predict_host_import(host: &Host) -> Vec<DryRunItem> {
+fn predict_host_import(host: &CatalogHost) -> Vec<DryRunItem> {
     let name = host.name();
     let service =
         |service: &Value| PlanItem::copied(format!("service {} on {name}", str_field(service, "ID")), UNCHANGED_NOTE);

@@ -22,7 +22,7 @@ pub(super) type NodesByName = BTreeMap<String, Value>;
 
 /// A host with its services and checks, without the indexes of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Host {
+pub(super) struct CatalogHost {
     /// `null` if the host was removed while it was read.
     pub(super) node: Value,
     pub(super) services: Vec<Value>,
@@ -31,7 +31,7 @@ pub(super) struct Host {
 
 /// Returns a complete response, or an error if entries were omitted from it.
 pub(super) async fn get_unfiltered<T: DeserializeOwned>(path: Path, catalog: &Client) -> anyhow::Result<T> {
-    Ok(catalog.send_ok(&ApiRequest::get(path)).await?.require_unfiltered()?.json().await?)
+    Ok(catalog.send_expecting_success(&ApiRequest::get(path)).await?.require_unfiltered()?.json().await?)
 }
 
 pub(super) async fn read_nodes(catalog: &Client) -> anyhow::Result<NodesByName> {
@@ -45,7 +45,7 @@ pub(super) fn is_imported(row: &Value, mark: &str) -> bool {
 }
 
 /// Returns the end of the notes of an imported check. Checks have no metadata.
-fn check_notes_suffix(mark: &str) -> String {
+fn imported_check_note(mark: &str) -> String {
     format!("Imported from {mark}; this cluster does not run this check.")
 }
 
@@ -57,7 +57,7 @@ fn without_indexes(mut row: Value) -> Value {
     row
 }
 
-impl Host {
+impl CatalogHost {
     pub(super) async fn read(name: &str, catalog: &Client) -> anyhow::Result<Self> {
         let of_host: Value = get_unfiltered(Path::of_object("/v1/catalog/node/", name), catalog).await?;
         let checks: Vec<Value> = get_unfiltered(Path::of_object("/v1/health/node/", name), catalog).await?;
@@ -99,7 +99,7 @@ impl Host {
                 copy["Node"] = node.into();
                 if let Some(mark) = mark {
                     copy["Notes"] =
-                        format!("{} {}", str_field(check, "Notes"), check_notes_suffix(mark)).trim_start().into();
+                        format!("{} {}", str_field(check, "Notes"), imported_check_note(mark)).trim_start().into();
                 }
                 copy
             };
@@ -128,7 +128,7 @@ impl Host {
         own.retain_services(|service| !is_imported(service, mark));
         // The cluster takes over the check of the host's liveness.
         own.checks.retain(|check| {
-            check["CheckID"] == LIVENESS_CHECK_ID || !str_field(check, "Notes").ends_with(&check_notes_suffix(mark))
+            check["CheckID"] == LIVENESS_CHECK_ID || !str_field(check, "Notes").ends_with(&imported_check_note(mark))
         });
         own
     }
@@ -151,8 +151,8 @@ impl Host {
 mod tests {
     use super::*;
 
-    fn host(services: &[&str], checks: &[(&str, &str)]) -> Host {
-        Host {
+    fn host(services: &[&str], checks: &[(&str, &str)]) -> CatalogHost {
+        CatalogHost {
             node: json!({ "Node": "n", "Address": "10.0.0.1", "Meta": { "rack": "a" } }),
             services: services.iter().map(|id| json!({ "ID": id, "Service": "web" })).collect(),
             checks: checks.iter().map(|(id, of)| json!({ "CheckID": id, "ServiceID": of })).collect(),
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(all[0]["NodeMeta"], json!({ "rack": "a", "imported-from": "http://h:8500" }));
         assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");
         assert_eq!((all[1]["Checks"].as_array().unwrap().len(), &all[2]["Checks"][0]["CheckID"]), (0, &json!("up")));
-        assert_eq!(all[2]["Checks"][0]["Notes"], check_notes_suffix("http://h:8500"));
+        assert_eq!(all[2]["Checks"][0]["Notes"], imported_check_note("http://h:8500"));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Reads the catalog and the prepared queries of the source. Changes nothing.
 
-use super::host::{self, Host, NodesByName, SERVER_SERVICE_NAME};
+use super::host::{self, CatalogHost, NodesByName, SERVER_SERVICE_NAME};
 use crate::{
     client::{ApiRequest, Client},
-    import::transfer::{Datacenters, may_hide_entries},
+    import::transfer::{Datacenters, may_filter_lists_silently},
     json::str_field,
     path::Path,
 };
@@ -17,16 +17,16 @@ const CONCURRENT_HOST_READS: usize = 16;
 
 /// The objects that clients can discover in the source.
 #[derive(Debug)]
-pub(super) struct Inventory {
+pub(super) struct CatalogInventory {
     pub(super) datacenters: Datacenters,
     pub(super) nodes: NodesByName,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<CatalogHost>,
     pub(super) queries: Vec<Value>,
     /// Whether the source may have omitted entries that the token may not read.
     pub(super) may_be_incomplete: bool,
 }
 
-impl Inventory {
+impl CatalogInventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
         let nodes = host::read_nodes(source).await?;
         // Older versions of Consul do not report that a response is incomplete, so the service that every cluster has must be in it.
@@ -39,15 +39,15 @@ impl Inventory {
         let response = source.send_allowing_status(&ApiRequest::get("/v1/query"), StatusCode::NOT_FOUND).await?;
         let is_shortened = response.is_acl_filtered();
         let queries = response.list().await?;
-        let may_be_incomplete = is_shortened || may_hide_entries(source).await?;
+        let may_be_incomplete = is_shortened || may_filter_lists_silently(source).await?;
         Ok(Self { datacenters: Datacenters::read(source).await?, nodes, hosts, queries, may_be_incomplete })
     }
 }
 
 /// Reads these hosts, and omits those that no longer exist.
-pub(super) async fn read_hosts(names: Vec<String>, catalog: &Client) -> anyhow::Result<Vec<Host>> {
-    let reads = stream::iter(names).map(|name| async move { Host::read(&name, catalog).await });
-    let mut hosts: Vec<Host> = reads.buffered(CONCURRENT_HOST_READS).try_collect().await?;
+pub(super) async fn read_hosts(names: Vec<String>, catalog: &Client) -> anyhow::Result<Vec<CatalogHost>> {
+    let reads = stream::iter(names).map(|name| async move { CatalogHost::read(&name, catalog).await });
+    let mut hosts: Vec<CatalogHost> = reads.buffered(CONCURRENT_HOST_READS).try_collect().await?;
     hosts.retain(|host| !host.node.is_null());
     Ok(hosts)
 }

@@ -1,14 +1,15 @@
 //! Compares the catalogs of Consul and Konsul, and makes their external hosts and prepared queries equal, for `migrate`.
 
 use super::{
-    changes, dry_run,
-    host::{self, Host, LIVENESS_CHECK_ID},
+    dry_run,
+    host::{self, CatalogHost, LIVENESS_CHECK_ID},
     inventory,
     plan::{self, DiscoveryObject, is_mesh_service, is_same_query},
+    write_back,
 };
 use crate::{
     client::{ApiRequest, Client},
-    import::transfer::{self, Datacenters, PlanItem, Report},
+    import::transfer::{self, Datacenters, OmissionReport, PlanItem},
     json::{str_field, without_empty_fields},
 };
 use serde_json::{Value, json};
@@ -36,7 +37,8 @@ pub(crate) async fn service_names_by_host(
     hosts: &BTreeSet<String>,
     system: &Client,
 ) -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
-    let names = |host: &Host| host.services.iter().map(|service| str_field(service, "Service").to_owned()).collect();
+    let names =
+        |host: &CatalogHost| host.services.iter().map(|service| str_field(service, "Service").to_owned()).collect();
     let hosts = inventory::read_hosts(hosts.iter().cloned().collect(), system).await?;
     Ok(hosts.iter().map(|host| (host.name().to_owned(), names(host))).collect())
 }
@@ -71,13 +73,13 @@ fn has_tag_override(service: &Value) -> bool {
 
 /// Copies the tags that clients have set in the catalog, which the agents of these hosts do not know. Returns what stays behind.
 pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
-    let mut report = Report::default();
+    let mut report = OmissionReport::default();
     for mut host in inventory::read_hosts(hosts.iter().cloned().collect(), from).await? {
         host.retain_services(|service| has_tag_override(service) && !is_mesh_service(service));
         host.checks.clear();
         for registration in host.registrations(None).iter().filter(|it| it["Service"].is_object()) {
             let request = ApiRequest::put("/v1/catalog/register").json(registration)?;
-            if let Some(why) = transfer::try_write(&request, to).await? {
+            if let Some(why) = transfer::write_or_rejection_reason(&request, to).await? {
                 let id = str_field(&registration["Service"], "ID");
                 report.record_not_copied(&format!("the tags of the service {id} on {}", host.name()), &why);
             }
@@ -86,7 +88,7 @@ pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Clie
     Ok(report.left)
 }
 
-fn compared_properties(host: &Host) -> BTreeMap<String, String> {
+fn compared_properties(host: &CatalogHost) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::from([("the address".to_owned(), str_field(&host.node, "Address").to_owned())]);
     for service in &host.services {
         let tags = without_empty_fields(&service["Tags"]).filter(|_| !has_tag_override(service));
@@ -102,14 +104,14 @@ fn compared_properties(host: &Host) -> BTreeMap<String, String> {
 }
 
 /// Copies in one direction. A second pass writes only the hosts that have changed since the first one.
-pub(crate) struct Mirror {
+pub(crate) struct CatalogMirror {
     target: TargetSystem,
     /// The hosts that register their services themselves, in lower case.
     agent_hosts: BTreeSet<String>,
-    written_hosts: BTreeMap<String, Host>,
+    written_hosts: BTreeMap<String, CatalogHost>,
 }
 
-impl Mirror {
+impl CatalogMirror {
     pub(crate) fn new(target: TargetSystem, own: &BTreeSet<String>) -> Self {
         Self {
             target,
@@ -120,20 +122,20 @@ impl Mirror {
 
     /// Returns what stays behind.
     pub(crate) async fn copy(&mut self, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
-        let mut report = Report::default();
+        let mut report = OmissionReport::default();
         self.copy_hosts(from, to, &mut report).await?;
         self.copy_queries(from, to, &mut report).await?;
         Ok(report.left)
     }
 
-    async fn external_hosts(&self, system: &Client) -> anyhow::Result<BTreeMap<String, Host>> {
+    async fn external_hosts(&self, system: &Client) -> anyhow::Result<BTreeMap<String, CatalogHost>> {
         let nodes = host::read_nodes(system).await?.into_iter().filter(|(name, _)| !self.agent_hosts.contains(name));
         let hosts =
             inventory::read_hosts(nodes.map(|(_, node)| str_field(&node, "Node").to_owned()).collect(), system).await?;
         Ok(hosts.into_iter().map(|host| (host.name().to_ascii_lowercase(), host)).collect())
     }
 
-    async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
+    async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
         let write = async |path: &str, body: &Value| {
             to.send_for_json::<bool>(&ApiRequest::put(path).json(body)?).await.map_err(anyhow::Error::from)
         };
@@ -154,7 +156,7 @@ impl Mirror {
             let mut registrations = host.registrations(mark);
             if let Some(mut before) = before {
                 if self.target == TargetSystem::Consul {
-                    registrations = changes::changed_registrations(&before, registrations, report);
+                    registrations = write_back::changed_registrations(&before, registrations, report);
                 }
                 before.retain_services(|service| !is_mesh_service(service));
                 for row in before.deregistrations(&host) {
@@ -163,7 +165,7 @@ impl Mirror {
             }
             for registration in registrations {
                 let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
-                if let Some(why) = transfer::try_write(&request, to).await? {
+                if let Some(why) = transfer::write_or_rejection_reason(&request, to).await? {
                     report.record_not_copied(&format!("a registration on {}", host.name()), &why);
                 }
             }
@@ -175,7 +177,7 @@ impl Mirror {
         Ok(())
     }
 
-    async fn copy_queries(&self, from: &Client, to: &Client, report: &mut Report) -> anyhow::Result<()> {
+    async fn copy_queries(&self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
         let datacenter = Datacenters::read(from).await?.local;
         let path = |query: &Value| format!("/v1/query/{}", str_field(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
@@ -194,14 +196,14 @@ impl Mirror {
             TargetSystem::Consul => known["Name"] == query["Name"] && existing.iter().all(|it| it["ID"] != query["ID"]),
         };
         for gone in existing.iter().filter(|known| !wanted.iter().any(|query| is_same(known, query))) {
-            to.send_ok(&ApiRequest::delete(path(gone))).await?.bytes().await?;
+            to.send_expecting_success(&ApiRequest::delete(path(gone))).await?.bytes().await?;
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
             let is_skipped = known.is_some_and(|known| match self.target {
                 // Konsul hides the token of a query, so a changed one would look the same.
                 TargetSystem::Konsul => str_field(query, "Token").is_empty() && is_same_query(known, query),
-                TargetSystem::Consul => !changes::should_write_query(known, query, report),
+                TargetSystem::Consul => !write_back::should_write_query(known, query, report),
             });
             if is_skipped {
                 continue;
@@ -218,7 +220,7 @@ impl Mirror {
                         ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(query, "ID")))
                     }
                 };
-                if let Some(why) = transfer::try_write(&request.json(&body)?, to).await? {
+                if let Some(why) = transfer::write_or_rejection_reason(&request.json(&body)?, to).await? {
                     report.record_not_copied(&label, &why);
                 }
             }

@@ -4,16 +4,16 @@
 //! import changes and removes only those entries. If a host has moved and registers its services in this cluster, the import no longer
 //! changes it.
 
-mod changes;
 mod dry_run;
 mod host;
 mod inventory;
 pub(crate) mod mirror;
 mod plan;
+mod write_back;
 
 pub(crate) use dry_run::{predict_import, predict_mesh_losses};
 
-use super::transfer::{self, Datacenters, PlanItem, Report};
+use super::transfer::{self, Datacenters, OmissionReport, PlanItem};
 use crate::{
     client::{ApiRequest, Client, ClientError},
     context::Context,
@@ -21,8 +21,8 @@ use crate::{
     json::str_field,
 };
 use anyhow::{Context as _, bail};
-use host::{Host, NodesByName, is_imported};
-use inventory::Inventory;
+use host::{CatalogHost, NodesByName, is_imported};
+use inventory::CatalogInventory;
 use konsul_api::catalog::{NodeKind, NodeOverview};
 use plan::{DestinationState, DiscoveryObject, Plan, is_same_cluster};
 use serde::Serialize;
@@ -56,7 +56,7 @@ pub(crate) struct ImportSummary {
     /// Imported hosts with checks, which this cluster does not run.
     pub(crate) unchecked: Vec<String>,
     #[serde(flatten)]
-    pub(crate) report: Report,
+    pub(crate) report: OmissionReport,
 }
 
 pub(crate) struct Importer<'c> {
@@ -64,7 +64,7 @@ pub(crate) struct Importer<'c> {
     source_address: String,
     context: &'c Context,
     /// The hosts as they were last written, by their names here.
-    written_hosts: BTreeMap<String, Host>,
+    written_hosts: BTreeMap<String, CatalogHost>,
     /// The servers and agents that are known to have no copies.
     hosts_without_imports: BTreeSet<String>,
 }
@@ -115,7 +115,7 @@ impl<'c> Importer<'c> {
     async fn wait_for_change(&self, index: u64) -> anyhow::Result<u64> {
         let request =
             ApiRequest::get("/v1/health/state/any").blocking(index, BLOCKING_WAIT).extend_timeout(BLOCKING_WAIT * 2);
-        let response = self.source.send_ok(&request).await?;
+        let response = self.source.send_expecting_success(&request).await?;
         let index = response.index().unwrap_or(1);
         response.bytes().await?;
         Ok(index)
@@ -123,7 +123,7 @@ impl<'c> Importer<'c> {
 
     pub(crate) async fn sync(&mut self) -> anyhow::Result<ImportSummary> {
         let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.source_address);
-        let source = Inventory::read(&self.source).await.with_context(reading)?;
+        let source = CatalogInventory::read(&self.source).await.with_context(reading)?;
         let nodes = host::read_nodes(&self.context.client).await?;
         if is_same_cluster(&source.nodes, &nodes) {
             let mark = &self.source_address;
@@ -175,7 +175,7 @@ impl<'c> Importer<'c> {
         let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !imported_hosts.contains(*name));
         let namesakes =
             inventory::read_hosts(shared.map(|(_, node)| str_field(node, "Node").to_owned()).collect(), client).await?;
-        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
+        let own = |host: &CatalogHost| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
         Ok(DestinationState {
             datacenter: Datacenters::read(client).await?.local,
             is_consul: joined.is_none(),
@@ -220,13 +220,13 @@ impl<'c> Importer<'c> {
         Ok(notes)
     }
 
-    async fn write_host(&mut self, host: Host, is_known: bool) -> anyhow::Result<()> {
+    async fn write_host(&mut self, host: CatalogHost, is_known: bool) -> anyhow::Result<()> {
         let name = host.name();
         if is_known && self.written_hosts.get(name) == Some(&host) {
             return Ok(());
         }
         if is_known {
-            let before = Host::read(name, &self.context.client).await?;
+            let before = CatalogHost::read(name, &self.context.client).await?;
             if self.joined_hosts().await?.is_some_and(|joined| joined.contains(&name.to_ascii_lowercase())) {
                 bail!("{name} has just joined this cluster");
             }
@@ -236,7 +236,7 @@ impl<'c> Importer<'c> {
         }
         for registration in host.registrations(Some(&self.source_address)) {
             let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
-            self.context.client.send_ok(&request).await?;
+            self.context.client.send_expecting_success(&request).await?;
         }
         self.written_hosts.insert(name.to_owned(), host);
         Ok(())
@@ -244,7 +244,9 @@ impl<'c> Importer<'c> {
 
     /// Creates a prepared query, or returns why this cluster refuses it.
     async fn create_query(&self, query: &Value) -> anyhow::Result<Option<String>> {
-        match transfer::try_write(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
+        match transfer::write_or_rejection_reason(&ApiRequest::post("/v1/query").json(query)?, &self.context.client)
+            .await
+        {
             // A token for hosts and services alone still imports those.
             Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {
                 Ok(Some(error.to_string()))
@@ -255,13 +257,13 @@ impl<'c> Importer<'c> {
 
     async fn deregister(&self, what: &Value) -> anyhow::Result<()> {
         let request = ApiRequest::put("/v1/catalog/deregister").json(what)?;
-        self.context.client.send_ok(&request).await?;
+        self.context.client.send_expecting_success(&request).await?;
         Ok(())
     }
 }
 
 impl ImportSummary {
-    fn count_host(&mut self, original: String, copy: &Host) {
+    fn count_host(&mut self, original: String, copy: &CatalogHost) {
         self.hosts += 1;
         self.services += copy.services.len();
         if !copy.checks.is_empty() {

@@ -1,8 +1,8 @@
 //! Gives each host, service and prepared query of the source a verdict.
 
 use super::{
-    host::{Host, LIVENESS_CHECK_ID, NodesByName},
-    inventory::Inventory,
+    host::{CatalogHost, LIVENESS_CHECK_ID, NodesByName},
+    inventory::CatalogInventory,
 };
 use crate::{
     import::transfer::{ImportDecision, PlanItem},
@@ -25,7 +25,7 @@ pub(super) struct DestinationState {
     /// The names, in lower case, of the hosts that an earlier import from this source has written, and that have not joined since.
     pub(super) imported_hosts: BTreeSet<String>,
     /// The other hosts whose names the source has too, by their names in lower case.
-    pub(super) same_name_hosts: BTreeMap<String, Host>,
+    pub(super) same_name_hosts: BTreeMap<String, CatalogHost>,
     pub(super) queries: Vec<Value>,
 }
 
@@ -35,7 +35,7 @@ pub(super) enum DiscoveryObject {
     Host {
         /// Its name in the source.
         source_name: String,
-        copy: Host,
+        copy: CatalogHost,
     },
     Query(Value),
     /// A query that the destination already has.
@@ -50,7 +50,7 @@ pub(super) struct Plan {
     pub(super) name_conflicts: Vec<String>,
 }
 
-pub(super) fn plan(source: &Inventory, here: &DestinationState) -> Plan {
+pub(super) fn plan(source: &CatalogInventory, here: &DestinationState) -> Plan {
     let mut plan = Plan { items: plan_settings(source, here), name_conflicts: Vec::new() };
     let is_taken = |name: &str| {
         let name = name.to_ascii_lowercase();
@@ -77,7 +77,7 @@ pub(super) fn plan(source: &Inventory, here: &DestinationState) -> Plan {
     plan
 }
 
-fn plan_settings(source: &Inventory, here: &DestinationState) -> Vec<PlanItem<DiscoveryObject>> {
+fn plan_settings(source: &CatalogInventory, here: &DestinationState) -> Vec<PlanItem<DiscoveryObject>> {
     let mut items = Vec::new();
     let there = &source.datacenters.local;
     if !there.eq_ignore_ascii_case(&here.datacenter) {
@@ -112,7 +112,7 @@ fn is_same_service(own: &Value, other: &Value) -> bool {
     own["Service"] == other["Service"] && (own["ID"] == other["ID"] || own["Port"] == other["Port"])
 }
 
-fn plan_host(host: &Host, name: &str, here: &DestinationState) -> ImportDecision<DiscoveryObject> {
+fn plan_host(host: &CatalogHost, name: &str, here: &DestinationState) -> ImportDecision<DiscoveryObject> {
     let namesake = here.same_name_hosts.get(&host.name().to_ascii_lowercase());
     let own = namesake.map_or(&[][..], |namesake| namesake.services.as_slice());
     let mut copy = host.clone();
@@ -192,11 +192,14 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_both_clusters_have_gets_another_name() {
+    fn an_imported_host_is_renamed_if_the_destination_has_its_own_host_of_that_name() {
         let there = nodes_named(&["Old", "new", "Both", "odd"]);
-        let host =
-            |node: &Value| Host { node: node.clone(), services: vec![json!({ "ID": "web" })], checks: Vec::new() };
-        let source = Inventory {
+        let host = |node: &Value| CatalogHost {
+            node: node.clone(),
+            services: vec![json!({ "ID": "web" })],
+            checks: Vec::new(),
+        };
+        let source = CatalogInventory {
             datacenters: Datacenters { local: String::new(), federated: Vec::new() },
             hosts: there.values().map(host).collect(),
             nodes: there,
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_is_registered_here_is_not_imported_again() {
+    fn instances_of_a_service_are_duplicates_if_their_id_or_their_port_is_equal() {
         let service = |id: &str, port: u16| json!({ "ID": id, "Service": "web", "Port": port });
         for (other, is_same) in [(service("w", 81), true), (service("x", 80), true), (service("x", 81), false)] {
             assert_eq!(is_same_service(&service("w", 80), &other), is_same, "{other:?}");

@@ -8,8 +8,8 @@ pub(crate) mod progress_file;
 use crate::{
     context::Context,
     keys::{
-        entries::{Entry, ObjectReader},
-        writes::{Write, WriteResponse, batch_request},
+        entries::{ExportedEntry, JsonObjectReader},
+        writes::{KeyWrite, WriteResponse, batch_request},
     },
 };
 use anyhow::{Context as _, ensure};
@@ -38,7 +38,7 @@ pub(crate) struct Options {
 
 /// Sends every batch, and returns the number of entries in the whole file. `skipped`: those before the first batch.
 pub(crate) async fn send_all(
-    mut batches: impl Iterator<Item = anyhow::Result<Vec<Write>>>,
+    mut batches: impl Iterator<Item = anyhow::Result<Vec<KeyWrite>>>,
     skipped: u64,
     state: &mut Option<ProgressFile>,
     options: Options,
@@ -76,7 +76,7 @@ pub(crate) async fn send_all(
 pub(crate) struct EntryReader<R> {
     source: R,
     decoder: Option<Decoder>,
-    object_reader: ObjectReader,
+    object_reader: JsonObjectReader,
     chunk: Vec<u8>,
     /// Number of entries to skip at the beginning.
     entries_to_skip: u64,
@@ -84,9 +84,9 @@ pub(crate) struct EntryReader<R> {
 }
 
 impl<R: Read> Iterator for EntryReader<R> {
-    type Item = anyhow::Result<Write>;
+    type Item = anyhow::Result<KeyWrite>;
 
-    fn next(&mut self) -> Option<anyhow::Result<Write>> {
+    fn next(&mut self) -> Option<anyhow::Result<KeyWrite>> {
         self.next_entry().transpose()
     }
 }
@@ -94,10 +94,10 @@ impl<R: Read> Iterator for EntryReader<R> {
 impl<R: Read> EntryReader<R> {
     pub(crate) fn new(source: R, entries_to_skip: u64, prefix: String) -> Self {
         let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_CHUNK_BYTES]);
-        Self { source, decoder, object_reader: ObjectReader::default(), chunk, entries_to_skip, prefix }
+        Self { source, decoder, object_reader: JsonObjectReader::default(), chunk, entries_to_skip, prefix }
     }
 
-    fn next_entry(&mut self) -> anyhow::Result<Option<Write>> {
+    fn next_entry(&mut self) -> anyhow::Result<Option<KeyWrite>> {
         loop {
             let number = self.object_reader.count() + 1;
             if let Some(entry) = self.object_reader.next().context(FORMAT_HINT)? {
@@ -128,14 +128,14 @@ impl<R: Read> EntryReader<R> {
     }
 }
 
-fn write_from_entry(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
+fn write_from_entry(entry: &ExportedEntry<'_>, prefix: &str) -> anyhow::Result<KeyWrite> {
     let value = entry.decode_value().context("the value is not base64")?;
     let key = [prefix.as_bytes(), &entry.name()?].concat();
-    Ok(Write { key, value_and_flags: Some((value, entry.flags)), index: None })
+    Ok(KeyWrite { key, value_and_flags: Some((value, entry.flags)), index: None })
 }
 
 /// Writes a batch. Setting a key twice is harmless, so the request may be repeated. Returns the number of entries in the batch.
-async fn send_batch(writes: Vec<Write>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
+async fn send_batch(writes: Vec<KeyWrite>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
     let count = writes.len();
     let reply: WriteResponse = context.client.json_with_retry(&batch_request(writes, false)?, timeout).await?;
     ensure!(reply.applied_count()? == count, "the server wrote only a part of a batch of {count} keys");

@@ -6,19 +6,19 @@ use crate::{
     client::{ApiRequest, Client},
     context::Context,
     json::{array_field, str_field},
-    server::{AddressOrigin, Server},
+    server::{AddressOrigin, ServerAddress},
 };
 use anyhow::Context as _;
 use serde_json::Value;
 use std::time::Duration;
 
 /// Returns a client for the cluster that is imported. Without a file, it sends the same token as to this cluster.
-pub(crate) fn source(from: &Server, token_file: Option<&str>, context: &Context) -> anyhow::Result<Client> {
+pub(crate) fn source(from: &ServerAddress, token_file: Option<&str>, context: &Context) -> anyhow::Result<Client> {
     let token = token_file.map(bearer::read_token_file).transpose()?;
     Ok(context
         .client
         .with_servers(vec![from.clone()], Duration::MAX)
-        .with_server_source(AddressOrigin::Flag)
+        .with_address_origin(AddressOrigin::Flag)
         .with_token(token))
 }
 
@@ -43,7 +43,7 @@ impl Datacenters {
 ///
 /// Konsul marks such a list with a header. Consul 1.8 does not, and only a token that may read policies can find out what it is denied.
 /// So only a management token without further policies is known to see everything there.
-pub(crate) async fn may_hide_entries(cluster: &Client) -> anyhow::Result<bool> {
+pub(crate) async fn may_filter_lists_silently(cluster: &Client) -> anyhow::Result<bool> {
     if !cluster.reaches_consul().await {
         return Ok(false);
     }
@@ -62,8 +62,11 @@ pub(crate) async fn may_hide_entries(cluster: &Client) -> anyhow::Result<bool> {
 }
 
 /// Writes an object. Returns the reason if the cluster refuses this object, and an error if it would accept no other one either.
-pub(crate) async fn try_write(request: &ApiRequest, cluster: &Client) -> anyhow::Result<Option<String>> {
-    match cluster.send_ok(request).await {
+pub(crate) async fn write_or_rejection_reason(
+    request: &ApiRequest,
+    cluster: &Client,
+) -> anyhow::Result<Option<String>> {
+    match cluster.send_expecting_success(request).await {
         Ok(response) => Ok(response.bytes().await.map(|_| None)?),
         Err(error) if error.is_leaderless() || matches!(error.status(), None | Some(401 | 403)) => Err(error.into()),
         Err(error) => Ok(Some(error.to_string())),

@@ -6,8 +6,8 @@
 mod cluster;
 mod verdict;
 
-pub(crate) use cluster::{Datacenters, may_hide_entries, source, try_write};
-pub(crate) use verdict::{DryRunItem, ImportDecision, PlanItem, Report};
+pub(crate) use cluster::{Datacenters, may_filter_lists_silently, source, write_or_rejection_reason};
+pub(crate) use verdict::{DryRunItem, ImportDecision, OmissionReport, PlanItem};
 
 /// The id of the policy `global-management`, which every cluster has.
 pub(crate) const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";

@@ -43,7 +43,7 @@ impl DryRunItem {
 impl<T> PlanItem<T> {
     /// Returns the line for a report if it stays behind.
     pub(crate) fn not_copied_message(self) -> Option<String> {
-        let mut report = Report::default();
+        let mut report = OmissionReport::default();
         report.record_decision(&self.label, self.decision);
         report.left.pop()
     }
@@ -59,7 +59,7 @@ impl<T> PlanItem<T> {
 
 /// Everything that an import did not write, or that an operator has to know.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct OmissionReport {
     /// What stays behind, each with the reason.
     pub(crate) left: Vec<String>,
     /// What no client will miss, each with the reason.
@@ -68,7 +68,7 @@ pub(crate) struct Report {
     pub(crate) notes: Vec<String>,
 }
 
-impl Report {
+impl OmissionReport {
     /// Returns the object if it comes along, and otherwise records the verdict.
     pub(crate) fn record_decision<T>(&mut self, what: &str, verdict: ImportDecision<T>) -> Option<T> {
         match verdict {

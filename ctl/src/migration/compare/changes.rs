@@ -4,9 +4,9 @@
 
 use super::{
     dns::LookupTarget,
-    http::HttpRead,
-    observation::Difference,
+    http::HttpProbe,
     requests::RequestKind,
+    response_summary::Difference,
     scope::ComparisonScope,
     tokens::{AclLists, ImitatedClient},
 };
@@ -20,14 +20,14 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Created after the responses of a round, so that it knows each change that they show.
-pub(super) struct ChangeDetector<'s> {
+pub(super) struct PostCopyChangeDetector<'s> {
     scope: &'s ComparisonScope<'s>,
     is_changed_by_service: BTreeMap<String, bool>,
     /// Those of Consul and of Konsul.
     acl_lists: Option<[AclLists; 2]>,
 }
 
-impl<'s> ChangeDetector<'s> {
+impl<'s> PostCopyChangeDetector<'s> {
     pub(super) fn new(scope: &'s ComparisonScope<'s>) -> Self {
         Self { scope, is_changed_by_service: BTreeMap::new(), acl_lists: None }
     }
@@ -44,16 +44,16 @@ impl<'s> ChangeDetector<'s> {
                 LookupTarget::OwnNode(_) | LookupTarget::OutsideDomain => Ok(false),
             },
             RequestKind::Http(
-                HttpRead::ResponseHeaders | HttpRead::ProxiedHostName | HttpRead::WithoutCertificate,
+                HttpProbe::ResponseHeaders | HttpProbe::ProxiedHostName | HttpProbe::WithoutCertificate,
                 _,
             ) => Ok(false),
             RequestKind::Http(_, caller) if self.has_token_changed(caller).await? => Ok(true),
             RequestKind::Http(read, _) => match (read, &difference.item) {
-                (HttpRead::Services, Some(name)) | (HttpRead::Instances(name), Some(_)) => {
+                (HttpProbe::Services, Some(name)) | (HttpProbe::Instances(name), Some(_)) => {
                     self.has_service_changed(name).await
                 }
                 // Sessions are not copied yet, and some take their keys with them.
-                (HttpRead::Key(_), Some(_)) => Ok(self
+                (HttpProbe::Key(_), Some(_)) => Ok(self
                     .list_if_unchanged(&self.scope.consul, read.path())
                     .await?
                     .is_none_or(|all| all.iter().any(|it| !str_field(it, "Session").is_empty()))),
@@ -73,7 +73,7 @@ impl<'s> ChangeDetector<'s> {
         if let Some(known) = self.is_changed_by_service.get(name) {
             return Ok(*known);
         }
-        let path = HttpRead::Instances(name.to_owned()).path();
+        let path = HttpProbe::Instances(name.to_owned()).path();
         let has_changed = match self.list_if_unchanged(&self.scope.dns.consul, path.clone()).await? {
             Some(in_consul) => has_health_changed(&in_consul, &Box::pin(self.scope.dns.konsul.list(path)).await?),
             None => true,
@@ -125,7 +125,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_flapping_check_explains_a_difference_and_a_missing_instance_does_not() {
+    fn a_changed_check_status_counts_as_a_health_change_but_a_missing_instance_does_not() {
         let instance = |status: &str| [json!({ "Checks": [{ "Node": "n1", "CheckID": "up", "Status": status }] })];
         assert!(has_health_changed(&instance("passing"), &instance("critical")));
         assert!(has_health_changed(&instance("critical"), &instance("passing")));

@@ -1,6 +1,6 @@
 //! Sends a DNS query, and reduces the reply to the part that does not depend on chance.
 
-use super::{observation::ResponseSummary, scope::Endpoint};
+use super::{response_summary::ResponseSummary, scope::Endpoint};
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{Name, RData, RecordType, rdata::opt::EdnsOption},
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_order_and_the_selection_over_udp_may_differ() {
+    fn dns_comparison_ignores_record_order_and_over_udp_the_choice_of_records() {
         assert_eq!(reply_summary(true, 0, &[1, 2]), reply_summary(true, 0, &[2, 1]));
         assert_eq!(reply_summary(false, 0, &[1, 2, 3]), reply_summary(false, 0, &[4, 2, 5]));
         assert_ne!(reply_summary(true, 0, &[1, 2]), reply_summary(true, 0, &[1, 3]));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_ends_with_its_secret_and_its_description_names_no_host() {
+    fn a_dns_query_ends_with_the_bypass_secret_and_its_description_omits_the_host_name() {
         let own = lookup(LookupTarget::OwnNode("n1".to_owned()), false);
         assert!(own.is_valid() && own.encode_query(Some("secret")).unwrap().ends_with(b"secret"));
         assert_eq!(own.to_string(), "HOST.node.consul A over UDP");

@@ -1,7 +1,7 @@
 //! Sends an HTTP request that changes nothing, and reduces the response to what a client relies on.
 
 use super::{
-    observation::ResponseSummary,
+    response_summary::ResponseSummary,
     scope::Endpoint,
     tokens::{ImitatedClient, Permission},
 };
@@ -32,7 +32,7 @@ const BUILTIN_HEADER_PREFIXES: [&str; 7] =
     ["x-consul-", "content-length", "content-type", "date", "vary", "connection", "transfer-"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum HttpRead {
+pub(super) enum HttpProbe {
     /// Only the status counts, because the content describes the system itself, or is not copied yet.
     StatusCodeOnly(&'static str),
     ResponseHeaders,
@@ -47,7 +47,7 @@ pub(super) enum HttpRead {
     Permissions(Vec<Permission>),
 }
 
-impl fmt::Display for HttpRead {
+impl fmt::Display for HttpProbe {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ProxiedHostName => write!(formatter, "a request for the host name {PROXIED_HOST_NAME}"),
@@ -59,7 +59,7 @@ impl fmt::Display for HttpRead {
     }
 }
 
-impl HttpRead {
+impl HttpProbe {
     pub(super) fn path(&self) -> Path {
         match self {
             Self::StatusCodeOnly(path) => Path::new(path),
@@ -101,7 +101,7 @@ impl HttpRead {
             Self::Key(_) => {
                 let entry = &json()?[0];
                 seen.add_items(["the key".to_owned()]);
-                seen.hidden_content = Some(format!("{} {}", entry["Flags"], str_field(entry, "Value")));
+                seen.sensitive_content = Some(format!("{} {}", entry["Flags"], str_field(entry, "Value")));
             }
             Self::Permissions(requested) => {
                 let verdicts: Vec<Value> = serde_json::from_slice(body)?;
@@ -129,11 +129,11 @@ pub(super) struct ConnectionPool(HashMap<(SocketAddr, Option<IpAddr>), Connectio
 impl ConnectionPool {
     pub(super) async fn send(
         &mut self,
-        read: &HttpRead,
+        read: &HttpProbe,
         caller: &ImitatedClient,
         endpoint: &Endpoint,
     ) -> anyhow::Result<ResponseSummary> {
-        if *read == HttpRead::WithoutCertificate {
+        if *read == HttpProbe::WithoutCertificate {
             let is_refused = Box::pin(tls::needs_client_certificate(endpoint.address)).await?;
             return Ok(ResponseSummary::with_status(if is_refused { "refused" } else { "served" }));
         }
@@ -169,12 +169,12 @@ async fn connect(endpoint: &Endpoint) -> anyhow::Result<Connection> {
 
 async fn exchange(
     (sender, _): &mut Connection,
-    read: &HttpRead,
+    read: &HttpProbe,
     caller: &ImitatedClient,
     endpoint: &Endpoint,
 ) -> anyhow::Result<ResponseSummary> {
     let host =
-        if *read == HttpRead::ProxiedHostName { PROXIED_HOST_NAME.to_owned() } else { endpoint.address.to_string() };
+        if *read == HttpProbe::ProxiedHostName { PROXIED_HOST_NAME.to_owned() } else { endpoint.address.to_string() };
     let mut request = Request::get(read.path().as_str()).header(HOST, host);
     if let Some(secret) = &endpoint.standby_bypass_secret {
         request = request.header(COMPARISON_SECRET_HEADER, secret);
@@ -183,7 +183,7 @@ async fn exchange(
         request = request.header(TOKEN, token);
     }
     let request = match read {
-        HttpRead::Permissions(requested) => request.method(Method::POST).body(serde_json::to_vec(requested)?.into()),
+        HttpProbe::Permissions(requested) => request.method(Method::POST).body(serde_json::to_vec(requested)?.into()),
         _without_body => request.body(Full::default()),
     };
     sender.ready().await?;
@@ -194,21 +194,21 @@ async fn exchange(
 #[cfg(test)]
 mod tests {
     use super::{
-        super::observation::{Difference, differences},
+        super::response_summary::{Difference, differences},
         *,
     };
     use serde_json::json;
     use std::{io::ErrorKind, net::TcpListener, rc::Rc};
 
-    fn compare_bodies(read: &HttpRead, bodies: [Value; 2]) -> Vec<Difference> {
+    fn compare_bodies(read: &HttpProbe, bodies: [Value; 2]) -> Vec<Difference> {
         let [consul, konsul] = bodies
             .map(|it| read.summarize_response(StatusCode::OK, &HeaderMap::new(), it.to_string().as_bytes()).unwrap());
         differences(&consul, &konsul)
     }
 
     #[test]
-    fn a_key_may_have_other_indexes_but_no_other_value() {
-        let read = HttpRead::Key("a".to_owned());
+    fn key_comparison_ignores_indexes_and_reports_differing_values() {
+        let read = HttpProbe::Key("a".to_owned());
         let entry = |value: &str, index: u64| json!([{ "Value": value, "ModifyIndex": index }]);
         assert_eq!(compare_bodies(&read, [entry("YQ==", 1), entry("YQ==", 2)]), []);
         assert_eq!(compare_bodies(&read, [entry("YQ==", 1), entry("Yg==", 1)]).len(), 1);
@@ -216,14 +216,14 @@ mod tests {
 
     #[test]
     fn a_difference_in_permissions_names_the_permission() {
-        let read = HttpRead::Permissions(Permission::read_and_write("key", "a").into());
+        let read = HttpProbe::Permissions(Permission::read_and_write("key", "a").into());
         let found = compare_bodies(&read, [false, true].map(|allow| json!([{ "Allow": true }, { "Allow": allow }])));
         let lines: Vec<String> = found.iter().map(Difference::describe).collect();
         assert_eq!(lines, [r#"key:write on "a" is denied in Consul, allowed in Konsul"#]);
     }
 
     #[tokio::test]
-    async fn another_process_at_a_port_gets_no_connection() {
+    async fn the_comparison_does_not_connect_to_a_port_that_another_process_owns() {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
         let address = other.local_addr().unwrap();

@@ -5,19 +5,19 @@
 mod changes;
 mod dns;
 mod http;
-mod observation;
 mod requests;
+mod response_summary;
 mod scope;
 mod tokens;
 
-pub(super) use scope::{ComparisonScope, DnsScope, Endpoint, ListenerPair};
+pub(super) use scope::{ComparisonScope, DnsComparisonScope, Endpoint, ListenerPair};
 
 use super::loss::{LossKind, Losses};
-use changes::ChangeDetector;
+use changes::PostCopyChangeDetector;
 use dns::{LookupTarget, TTL_ITEM_LABEL};
-use http::{ConnectionPool, HttpRead};
-use observation::{Difference, MISSING_ITEM_LABEL, ResponseSummary, differences};
-use requests::{Request, RequestKind};
+use http::{ConnectionPool, HttpProbe};
+use requests::{ComparedRequest, RequestKind};
+use response_summary::{Difference, MISSING_ITEM_LABEL, ResponseSummary, differences};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -32,7 +32,7 @@ const DIFFERENCES_PER_LINE_MAX: usize = 3;
 
 /// A request with different responses.
 struct Mismatch<'r> {
-    request: &'r Request<'r>,
+    request: &'r ComparedRequest<'r>,
     kind: LossKind,
     differences: Vec<Difference>,
 }
@@ -67,7 +67,7 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
         }
         findings.extend(comparison.compare_request(request).await);
     }
-    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.retain_persistent(&mut findings))).await.is_err() {
+    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.recheck_mismatches(&mut findings))).await.is_err() {
         losses.merge(&late("to confirm that the differences last"));
     }
     for Mismatch { request, kind, differences } in &findings {
@@ -106,14 +106,14 @@ async fn send_and_summarize(
 
 impl Comparison<'_> {
     /// Sends one request at a time, because all hosts do so at once, beside the clients.
-    async fn compare_request<'r>(&mut self, request: &'r Request<'r>) -> Option<Mismatch<'r>> {
-        let Request { listener, kind: content } = request;
+    async fn compare_request<'r>(&mut self, request: &'r ComparedRequest<'r>) -> Option<Mismatch<'r>> {
+        let ComparedRequest { listener, kind: content } = request;
         let (consul, konsul) = tokio::join!(
             send_and_summarize(content, &listener.consul, &mut self.consul),
             send_and_summarize(content, &listener.konsul, &mut self.konsul)
         );
         let mut differences = differences(&consul, &konsul);
-        if let RequestKind::Http(HttpRead::ResponseHeaders, _) = content {
+        if let RequestKind::Http(HttpProbe::ResponseHeaders, _) = content {
             // Clients ignore further headers.
             differences.retain(|difference| difference.consul_value != MISSING_ITEM_LABEL);
         }
@@ -124,15 +124,15 @@ impl Comparison<'_> {
             RequestKind::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM_LABEL)) => {
                 LossKind::DnsRecords
             }
-            RequestKind::Http(HttpRead::ResponseHeaders, _) if consul.status == konsul.status => LossKind::Headers,
+            RequestKind::Http(HttpProbe::ResponseHeaders, _) if consul.status == konsul.status => LossKind::Headers,
             RequestKind::Dns(_) => LossKind::DnsAnswers,
-            RequestKind::Http(HttpRead::Permissions(_) | HttpRead::WithoutCertificate, _) => LossKind::Permissions,
+            RequestKind::Http(HttpProbe::Permissions(_) | HttpProbe::WithoutCertificate, _) => LossKind::Permissions,
             RequestKind::Http(..) => LossKind::Responses,
         };
         (!differences.is_empty()).then_some(Mismatch { request, kind, differences })
     }
 
-    async fn retain_persistent(&mut self, findings: &mut Vec<Mismatch<'_>>) {
+    async fn recheck_mismatches(&mut self, findings: &mut Vec<Mismatch<'_>>) {
         for delay_ms in RETRY_DELAYS_MS {
             if findings.is_empty() {
                 return;
@@ -142,7 +142,7 @@ impl Comparison<'_> {
             for finding in &*findings {
                 again.extend(self.compare_request(finding.request).await);
             }
-            let mut changes = ChangeDetector::new(self.scope);
+            let mut changes = PostCopyChangeDetector::new(self.scope);
             for finding in &mut again {
                 finding.retain_unexplained(&mut changes).await;
             }
@@ -153,7 +153,7 @@ impl Comparison<'_> {
 }
 
 impl Mismatch<'_> {
-    async fn retain_unexplained(&mut self, changes: &mut ChangeDetector<'_>) {
+    async fn retain_unexplained(&mut self, changes: &mut PostCopyChangeDetector<'_>) {
         for difference in std::mem::take(&mut self.differences) {
             // A failed search explains nothing. The next round repeats it.
             if self.differences.len() <= DIFFERENCES_PER_LINE_MAX

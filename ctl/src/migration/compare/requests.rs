@@ -2,7 +2,7 @@
 
 use super::{
     dns::{Lookup, LookupTarget},
-    http::HttpRead,
+    http::HttpProbe,
     scope::{ComparisonScope, ListenerPair},
     tokens::{AclLists, ImitatedClient, NAME_WITHOUT_EXACT_RULE, Permission},
 };
@@ -46,15 +46,15 @@ const STATUS_CODE_ONLY_PATHS: [&str; 9] = [
 
 pub(super) enum RequestKind {
     Dns(Lookup),
-    Http(HttpRead, Rc<ImitatedClient>),
+    Http(HttpProbe, Rc<ImitatedClient>),
 }
 
-pub(super) struct Request<'s> {
+pub(super) struct ComparedRequest<'s> {
     pub(super) listener: &'s ListenerPair,
     pub(super) kind: RequestKind,
 }
 
-impl fmt::Display for Request<'_> {
+impl fmt::Display for ComparedRequest<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let port = self.listener.consul.address.port();
         match &self.kind {
@@ -124,7 +124,7 @@ impl ObjectNames {
     async fn find_keys(&mut self, consul: &Client, prefixes_max: usize) -> anyhow::Result<()> {
         for position in 0..prefixes_max {
             let Some(prefix) = self.prefixes.get(position).cloned() else { break };
-            let listed = get_or_null(consul, HttpRead::Prefix(prefix.clone()).path()).await?;
+            let listed = get_or_null(consul, HttpProbe::Prefix(prefix.clone()).path()).await?;
             let listed = listed.as_array().into_iter().flatten().filter_map(Value::as_str);
             let listed = listed.filter(|name| *name != prefix && normalized_key(name.as_bytes()).is_none());
             let (prefixes, keys): (Vec<_>, Vec<_>) = listed.map(str::to_owned).partition(|name| name.ends_with('/'));
@@ -144,19 +144,19 @@ impl ObjectNames {
         services.chain(self.keys.iter().flat_map(|key| Permission::read_and_write("key", key))).collect()
     }
 
-    fn http_reads(&self, host: &str) -> Vec<HttpRead> {
+    fn http_reads(&self, host: &str) -> Vec<HttpProbe> {
         let mut reads = vec![
-            HttpRead::Services,
-            HttpRead::OwnNode(host.to_owned()),
-            HttpRead::Key(NAME_WITHOUT_EXACT_RULE.to_owned()),
+            HttpProbe::Services,
+            HttpProbe::OwnNode(host.to_owned()),
+            HttpProbe::Key(NAME_WITHOUT_EXACT_RULE.to_owned()),
         ];
-        reads.extend(STATUS_CODE_ONLY_PATHS.map(HttpRead::StatusCodeOnly));
+        reads.extend(STATUS_CODE_ONLY_PATHS.map(HttpProbe::StatusCodeOnly));
         reads.extend(
-            self.services(SAMPLE_SIZE_MAX).into_iter().filter(|name| !name.contains('/')).map(HttpRead::Instances),
+            self.services(SAMPLE_SIZE_MAX).into_iter().filter(|name| !name.contains('/')).map(HttpProbe::Instances),
         );
         // The last one is the deepest, and so the cheapest to list.
-        reads.extend(self.prefixes.last().cloned().map(HttpRead::Prefix));
-        reads.extend(self.keys.iter().cloned().map(HttpRead::Key));
+        reads.extend(self.prefixes.last().cloned().map(HttpProbe::Prefix));
+        reads.extend(self.keys.iter().cloned().map(HttpProbe::Key));
         reads
     }
 
@@ -178,24 +178,24 @@ impl ObjectNames {
     }
 }
 
-fn permission_checks(mut permissions: BTreeSet<Permission>) -> Vec<HttpRead> {
+fn permission_checks(mut permissions: BTreeSet<Permission>) -> Vec<HttpProbe> {
     permissions.extend(Permission::for_unnamed_resources());
     Vec::from_iter(permissions)
         .chunks(PERMISSIONS_PER_REQUEST_MAX)
-        .map(|some| HttpRead::Permissions(some.to_vec()))
+        .map(|some| HttpProbe::Permissions(some.to_vec()))
         .collect()
 }
 
 fn caller_requests(
     caller: ImitatedClient,
-    reads: Vec<HttpRead>,
+    reads: Vec<HttpProbe>,
     listener: &ListenerPair,
-) -> impl Iterator<Item = Request<'_>> {
+) -> impl Iterator<Item = ComparedRequest<'_>> {
     let caller = Rc::new(caller);
-    reads.into_iter().map(move |read| Request { listener, kind: RequestKind::Http(read, Rc::clone(&caller)) })
+    reads.into_iter().map(move |read| ComparedRequest { listener, kind: RequestKind::Http(read, Rc::clone(&caller)) })
 }
 
-pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
+pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> anyhow::Result<Vec<ComparedRequest<'s>>> {
     let names = ObjectNames::read(scope).await?;
     let mut requests = Vec::new();
     let mut reads = names.http_reads(scope.name);
@@ -208,8 +208,8 @@ pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> any
     let caller =
         |words: &str, secret| ImitatedClient { description: words.to_owned(), secret, accessor: accessor.clone() };
     for listener in &scope.http_listeners {
-        let mut all = [&[HttpRead::ResponseHeaders, HttpRead::ProxiedHostName], &reads[..]].concat();
-        all.extend(listener.consul.is_encrypted.then_some(HttpRead::WithoutCertificate));
+        let mut all = [&[HttpProbe::ResponseHeaders, HttpProbe::ProxiedHostName], &reads[..]].concat();
+        all.extend(listener.consul.is_encrypted.then_some(HttpProbe::WithoutCertificate));
         requests.extend(caller_requests(caller("without a token", None), all, listener));
         if let Some(secret) = default.as_ref().map(|token| str_field(token, "SecretID").to_owned()) {
             requests.extend(caller_requests(caller("with the default token", Some(secret)), reads.clone(), listener));
@@ -219,7 +219,8 @@ pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> any
     for listener in &scope.dns.listeners {
         for domain in &scope.dns.domains {
             let lookups = names.dns_lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_SIZE_MAX));
-            requests.extend(lookups.into_iter().map(|lookup| Request { listener, kind: RequestKind::Dns(lookup) }));
+            requests
+                .extend(lookups.into_iter().map(|lookup| ComparedRequest { listener, kind: RequestKind::Dns(lookup) }));
         }
     }
     if let Some(listener) = scope.http_listeners.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
@@ -232,7 +233,7 @@ async fn requests_for_all_tokens<'s>(
     scope: &ComparisonScope<'_>,
     names: &ObjectNames,
     listener: &'s ListenerPair,
-) -> anyhow::Result<Vec<Request<'s>>> {
+) -> anyhow::Result<Vec<ComparedRequest<'s>>> {
     let lists = AclLists::read(&scope.consul).await?;
     let mut of_policies = BTreeMap::new();
     for id in lists.policies.keys() {
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_is_bounded_and_spread() {
+    fn sampling_picks_a_bounded_number_of_evenly_spaced_items() {
         assert_eq!(Vec::from_iter(sample_evenly(0..10, 3)), [0, 4, 8]);
         assert_eq!(sample_evenly(0..10, usize::MAX).count(), 10);
         assert_eq!(sample_evenly(0..0, 3).count(), 0);

@@ -24,7 +24,7 @@ pub(crate) struct ListenerPair {
     pub(crate) konsul: Endpoint,
 }
 
-pub(crate) struct DnsScope {
+pub(crate) struct DnsComparisonScope {
     pub(crate) listeners: Vec<ListenerPair>,
     pub(crate) domains: Vec<String>,
     pub(crate) has_recursors: bool,
@@ -41,7 +41,7 @@ pub(crate) struct ComparisonScope<'s> {
     /// Konsul has all that Consul has written up to this index.
     pub(crate) copied_index: u64,
     pub(crate) http_listeners: Vec<ListenerPair>,
-    pub(crate) dns: DnsScope,
+    pub(crate) dns: DnsComparisonScope,
     /// These clients find names, and explain differences. Only those of a server may read everything.
     pub(crate) consul: Client,
     pub(crate) konsul: &'s Client,

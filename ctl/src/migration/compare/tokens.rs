@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_checked_on_the_names_of_its_rules_and_identities() {
+    fn the_permissions_to_compare_for_a_token_come_from_its_rules_and_identities() {
         let of_policies = [("p", Permission::from_rules(r#"key_prefix "a/" { policy = "read" } acl = "read""#))].into();
         let all = acl_lists("app", 1).relevant_permissions("t", &of_policies);
         let writes: Vec<_> =

@@ -129,7 +129,7 @@ mod tests {
     use crate::migration::consul::configuration::parse_config_texts;
 
     #[test]
-    fn the_setting_for_https_takes_precedence() {
+    fn verify_incoming_for_https_overrides_the_general_setting() {
         for (text, expected) in [
             ("", Some(false)),
             ("verify_incoming = true", Some(true)),

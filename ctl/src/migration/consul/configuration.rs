@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_tokens_override_those_of_the_files() {
+    fn stored_agent_tokens_override_those_in_configuration_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("acl-tokens.json"), r#"{"dns": "api", "default": ""}"#).unwrap();
         for (persists, expected) in [(true, ["api", "file"]), (false, ["file", "file"])] {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_in_each_spelling_and_named_as_in_files() {
+    fn consul_flags_are_parsed_in_each_spelling_and_mapped_to_setting_names() {
         let words = ["-server", "--node", "n1", "-serf-wan-port", "-1", "-data-dir=/a=b", "-ui"].map(str::to_owned);
         let flags = parse_flags(&words);
         let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting_name(flag))).collect();
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_files_with_watches_are_replaced() {
+    fn removing_watches_from_the_arguments_replaces_only_the_config_sources_that_have_watches() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("a.hcl"), "a = 1").unwrap();
         fs::write(dir.path().join("b.json"), r#"{"b": 2, "watches": [{}]}"#).unwrap();

@@ -109,9 +109,9 @@ pub(crate) fn services_file_content(documents: &[ConfigSource]) -> Json {
 }
 
 /// Describes the losses of [`services_file_content()`].
-pub(crate) fn omitted_parts(documents: &[ConfigSource]) -> impl Iterator<Item = String> {
+pub(crate) fn services_file_losses(documents: &[ConfigSource]) -> impl Iterator<Item = String> {
     let services = effective_blocks(documents, ["services", "service"]).into_iter().flat_map(service_findings);
-    let checks = effective_blocks(documents, ["checks", "check"]).into_iter().flat_map(check_findings);
+    let checks = effective_blocks(documents, ["checks", "check"]).into_iter().flat_map(health_check_findings);
     services.chain(checks).filter(|finding| finding.loss_kind().is_some()).map(|finding| finding.report_line())
 }
 
@@ -150,7 +150,7 @@ pub(super) fn service_findings(fields: &Fields) -> Vec<Finding> {
     items
 }
 
-pub(super) fn check_findings(fields: &Fields) -> Vec<Finding> {
+pub(super) fn health_check_findings(fields: &Fields) -> Vec<Finding> {
     named_check_findings(format!("check {}", name(fields)), fields)
 }
 
@@ -253,7 +253,7 @@ mod tests {
     use crate::hcl;
 
     #[test]
-    fn the_file_has_only_what_konsul_accepts() {
+    fn the_generated_services_file_omits_definitions_and_fields_that_konsul_refuses() {
         let text = r#"service { name = "consul" } service { name = "a" port = 2 } check { id = "c" ttl = "1s" }
                       service { Name = "a" port = 1 token = "s" meta { Rack = "1" } connect { sidecar_service {} }
                                 checks = [{ ttl = "1s" }, { docker_container_id = "c" }] check { tcp = "h:1" } }

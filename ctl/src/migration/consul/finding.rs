@@ -40,7 +40,7 @@ impl MigrationImpact {
 
 impl Finding {
     /// Converts the verdict of an import, whose losses have this kind.
-    pub(crate) fn from_import(kind: LossKind, item: DryRunItem) -> Self {
+    pub(crate) fn from_dry_run_item(kind: LossKind, item: DryRunItem) -> Self {
         match item.decision {
             transfer::ImportDecision::Copied(how) => MigrationImpact::Copied.into_finding(item.label, how),
             transfer::ImportDecision::NotNeeded(why) => MigrationImpact::NotNeeded.into_finding(item.label, why),

@@ -9,12 +9,12 @@ use crate::{
     exit::precondition_error,
     import::{
         acl, discovery,
-        transfer::{Datacenters, DryRunItem, PlanItem, may_hide_entries},
+        transfer::{Datacenters, DryRunItem, PlanItem, may_filter_lists_silently},
     },
     json::str_field,
     migration::loss::LossKind,
     output::{count_with_noun, shorten_for_cell},
-    server::Server,
+    server::ServerAddress,
 };
 use hyper::StatusCode;
 use konsul_api::number::to_u64;
@@ -29,15 +29,15 @@ const CONFIG_ENTRY_KINDS: &str = "api-gateway control-plane-request-limit export
                            service-defaults service-resolver service-router service-splitter tcp-route \
                            terminating-gateway";
 /// The ways in which Consul says that it lacks a feature, besides status 404.
-const UNSUPPORTED_MESSAGES: [&str; 2] = ["must be enabled", "invalid config entry kind"];
+const MISSING_FEATURE_MESSAGES: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
-pub(crate) async fn cluster_findings(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
+pub(crate) async fn cluster_findings(source: &Client, address: &ServerAddress) -> anyhow::Result<Vec<Finding>> {
     // Reports a server that does not respond, or an unknown token, in the usual words.
     Datacenters::read(source).await?;
     if !source.reaches_consul().await {
         return Err(precondition_error(format!("{address} is not Consul; name a server or an agent of Consul")));
     }
-    if may_hide_entries(source).await? {
+    if may_filter_lists_silently(source).await? {
         return Err(precondition_error(
             "Consul omits what this token may not read, so the plan would be incomplete. Use --token-file with a \
              management token of Consul",
@@ -56,7 +56,7 @@ pub(crate) async fn cluster_findings(source: &Client, address: &Server) -> anyho
 }
 
 fn import_findings(kind: LossKind, items: Vec<DryRunItem>) -> Vec<Finding> {
-    items.into_iter().map(|item| Finding::from_import(kind, item)).collect()
+    items.into_iter().map(|item| Finding::from_dry_run_item(kind, item)).collect()
 }
 
 /// Names where this cluster will behave differently without any setting.
@@ -144,11 +144,11 @@ pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<F
             }
         }
     }
-    Ok(resolve_feature_losses(items))
+    Ok(resolve_conditional_losses(items))
 }
 
 /// Decides on everything that only serves a feature: it stays behind if the other findings show that the feature is in use.
-pub(crate) fn resolve_feature_losses(mut findings: Vec<Finding>) -> Vec<Finding> {
+pub(crate) fn resolve_conditional_losses(mut findings: Vec<Finding>) -> Vec<Finding> {
     let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss_kind).collect();
     for finding in &mut findings {
         let LostIfFeatureUsed(kind) = finding.impact else { continue };
@@ -167,7 +167,7 @@ async fn read_list_if_supported(path: &str, source: &Client) -> anyhow::Result<V
     match source.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
         Ok(response) if response.status == StatusCode::NOT_FOUND => Ok(response.list().await?),
         Ok(response) => Ok(response.json::<Option<_>>().await?.unwrap_or_default()),
-        Err(error) if UNSUPPORTED_MESSAGES.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
+        Err(error) if MISSING_FEATURE_MESSAGES.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }
 }

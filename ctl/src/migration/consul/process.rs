@@ -15,14 +15,14 @@ pub(crate) const ADDED_CONFIG_DIRS: [&str; 2] = ["/run/konsul-migrate-first", "/
 
 /// A process of `consul agent`.
 #[derive(Debug, Clone)]
-pub(crate) struct Process {
+pub(crate) struct ConsulProcess {
     /// Its directory in `/proc`.
     pub(crate) proc_dir: PathBuf,
     /// The words after `agent`.
     pub(crate) arguments: Vec<String>,
 }
 
-pub(crate) fn find_running_agents() -> anyhow::Result<Vec<Process>> {
+pub(crate) fn find_running_agents() -> anyhow::Result<Vec<ConsulProcess>> {
     let mut agents = Vec::new();
     for entry in fs::read_dir("/proc").context("list the processes")? {
         let proc_dir = entry.context("list the processes")?.path();
@@ -36,7 +36,8 @@ pub(crate) fn find_running_agents() -> anyhow::Result<Vec<Process>> {
         if let [program, "agent", arguments @ ..] = words.as_slice()
             && Path::new(program).ends_with("consul")
         {
-            agents.push(Process { proc_dir, arguments: arguments.iter().map(|word| (*word).to_owned()).collect() });
+            agents
+                .push(ConsulProcess { proc_dir, arguments: arguments.iter().map(|word| (*word).to_owned()).collect() });
         }
     }
     Ok(agents)
@@ -64,7 +65,7 @@ fn pid_of(dir: &Path) -> Option<u32> {
     dir.file_name()?.to_str()?.parse().ok()
 }
 
-impl Process {
+impl ConsulProcess {
     /// Returns the target of a link such as `exe` or `cwd`.
     pub(crate) fn read_link(&self, name: &str) -> anyhow::Result<PathBuf> {
         let path = self.proc_dir.join(name);
@@ -142,7 +143,7 @@ fn listening_sockets(dir: &Path) -> Vec<ListeningSocket> {
 }
 
 /// Returns the users who accept connections to this address. Unlike their processes, they are visible without root.
-pub(crate) fn listening_users(address: SocketAddr) -> Vec<u32> {
+pub(crate) fn uids_listening_on(address: SocketAddr) -> Vec<u32> {
     listening_sockets(Path::new("/proc/self"))
         .iter()
         .filter(|it| listener_covers_address(it.address, address))
@@ -171,7 +172,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn only_wrappers_and_children_belong_to_the_agent() {
+    fn only_ancestor_and_descendant_processes_count_as_related_to_the_consul_agent() {
         let mut parents = BTreeMap::from([(10, 1), (11, 10), (12, 11), (13, 12)]);
         assert!(unrelated_pids(11, &parents).is_empty());
         parents.extend([(20, 10), (21, 20), (30, 1)]);
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_of_a_user_is_no_system_service() {
+    fn a_systemd_user_unit_does_not_count_as_a_system_service() {
         assert!(service_cgroup("1:cpu:/\n0::/system.slice/consul.service\n").is_some());
         assert!(service_cgroup("0::/user.slice/user-7.slice/user@7.service/system.slice/consul.service").is_none());
     }
@@ -187,7 +188,7 @@ mod tests {
     #[test]
     fn the_listeners_of_a_process_are_found() {
         let listener = TcpListener::bind("127.0.0.2:0").unwrap();
-        let process = Process { proc_dir: "/proc/self".into(), arguments: Vec::new() };
+        let process = ConsulProcess { proc_dir: "/proc/self".into(), arguments: Vec::new() };
         assert!(process.listeners().unwrap().contains(&listener.local_addr().unwrap()));
     }
 }

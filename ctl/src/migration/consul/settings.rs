@@ -11,7 +11,7 @@ use crate::{
     hcl::{Fields, Value, field_text},
     migration::loss::LossKind as Kind,
 };
-use SettingRule::{CheckedPerBlock, Copied, Derived, Lost, LostIf, LostIfFeatureUsed, MigratedOtherwise, Unneeded};
+use SettingRule::{CheckedPerBlock, Copied, Derived, Lost, LostIf, LostIfFeatureUsed, MigratedByOtherMeans, Unneeded};
 use std::{ops::RangeInclusive, time::Duration};
 
 /// The effect of the move on a setting.
@@ -22,7 +22,7 @@ enum SettingRule {
     /// These keys of konsul.toml are derived from it.
     Derived(&'static str),
     /// It comes along in this way.
-    MigratedOtherwise(&'static str),
+    MigratedByOtherMeans(&'static str),
     /// It is not needed, for this reason.
     Unneeded(&'static str),
     /// Unless it is switched off, it stays behind with this effect.
@@ -63,7 +63,7 @@ const CONSUL_RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 /// The names of settings, separated by spaces, and their rule. The name of a block covers all of its fields.
 const SETTING_RULES: &[(&str, SettingRule)] = &[
     ("service services", CheckedPerBlock(definitions::service_findings)),
-    ("check checks", CheckedPerBlock(definitions::check_findings)),
+    ("check checks", CheckedPerBlock(definitions::health_check_findings)),
     ("watches", CheckedPerBlock(definitions::watch_findings)),
     ("datacenter", Derived("http.datacenter")),
     ("domain", Copied("dns.domain", ValueType::Domain)),
@@ -93,7 +93,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     ("dns_config.service_ttl.*", Copied("dns.service_ttl", ValueType::Duration)),
     ("dns_config.only_passing", Copied("dns.only_passing", ValueType::Flag)),
     ("dns_config.max_stale", Copied("dns.max_stale", ValueType::DurationOrUnlimited)),
-    ("dns_config.allow_stale", MigratedOtherwise("Konsul always answers from the state of one server")),
+    ("dns_config.allow_stale", MigratedByOtherMeans("Konsul always answers from the state of one server")),
     ("dns_config.enable_truncate", Copied("dns.mark_truncated", ValueType::Flag)),
     ("dns_config.udp_answer_limit", Copied("dns.udp_answers_max", ValueType::Number)),
     ("dns_config.soa.min_ttl", Copied("dns.soa_minimum", ValueType::Seconds)),
@@ -106,7 +106,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     (
         "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
          tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
-        MigratedOtherwise(
+        MigratedByOtherMeans(
             "as https.client_ca_file, if clients of HTTPS need certificates; these need X.509 version 3, and neither P-521 nor CA:TRUE",
         ),
     ),
@@ -124,7 +124,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     ),
     ("log_level", Derived("log.level")),
     ("acl.tokens.default acl_token", Derived("http.default_token_file")),
-    ("acl.tokens.dns", MigratedOtherwise("its permissions, as the role dns-as-in-consul")),
+    ("acl.tokens.dns", MigratedByOtherMeans("its permissions, as the role dns-as-in-consul")),
     (
         "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
         LostIf(
@@ -134,23 +134,23 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
             NO_EFFECT_RULE,
         ),
     ),
-    ("server", MigratedOtherwise("as the role with which this host joins")),
+    ("server", MigratedByOtherMeans("as the role with which this host joins")),
     (
         "non_voting_server read_replica",
         Lost(Kind::Voters, "this server votes until you run `konsulctl cluster demote`"),
     ),
-    ("acl.enabled acl_datacenter", MigratedOtherwise("as the mode of access control")),
+    ("acl.enabled acl_datacenter", MigratedByOtherMeans("as the mode of access control")),
     (
         "acl.default_policy acl_default_policy",
         LostIf(
             |value, all| value.equals_str("allow") && behavior::has_access_control(all),
             Kind::Acl,
             "Konsul refuses what no rule allows",
-            &MigratedOtherwise("as the mode of access control"),
+            &MigratedByOtherMeans("as the mode of access control"),
         ),
     ),
-    ("acl.enable_key_list_policy acl_enable_key_list_policy", MigratedOtherwise("as a setting of access control")),
-    ("acl.tokens.master acl.tokens.initial_management acl_master_token", MigratedOtherwise("as a token")),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", MigratedByOtherMeans("as a setting of access control")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", MigratedByOtherMeans("as a token")),
     ("autopilot", Unneeded("`konsulctl autopilot` has settings of its own")),
     (
         "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
@@ -190,7 +190,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     (
         "ui_dir ui_config.dir ui_content_path ui_config.content_path",
         LostIf(
-            |value, all| behavior::has_ui(all) && !is_off(value) && !value.equals_str("/ui/"),
+            |value, all| behavior::has_ui(all) && !is_empty_or_disabled(value) && !value.equals_str("/ui/"),
             Kind::Ui,
             "Konsul serves its own web page, at /ui/",
             NO_EFFECT_RULE,
@@ -226,7 +226,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     (
         "segment segments partition",
         LostIf(
-            |value, _| !is_off(value) && !value.equals_str("default"),
+            |value, _| !is_empty_or_disabled(value) && !value.equals_str("default"),
             Kind::Partitions,
             "Konsul has no segments and no partitions",
             NO_EFFECT_RULE,
@@ -272,7 +272,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     (
         "tls_cipher_suites tls.defaults.tls_cipher_suites tls.https.tls_cipher_suites",
         LostIf(
-            |value, all| behavior::has_https(all) && !is_off(value),
+            |value, all| behavior::has_https(all) && !is_empty_or_disabled(value),
             Kind::Tls,
             "HTTPS offers ECDHE with AES-GCM and ChaCha20, and no other choice",
             &Unneeded("no client of HTTPS gets other ciphers"),
@@ -376,7 +376,7 @@ fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]
             && setting_values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value))
     };
     vec![match rule {
-        CheckedPerBlock(_) if value.objects().is_empty() && is_off(value) => {
+        CheckedPerBlock(_) if value.objects().is_empty() && is_empty_or_disabled(value) => {
             MigrationImpact::NotNeeded.into_finding(name, "it is empty")
         }
         CheckedPerBlock(_) if value.objects().is_empty() => {
@@ -384,10 +384,10 @@ fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]
         }
         CheckedPerBlock(judge) => return value.objects().into_iter().flat_map(judge).collect(),
         Derived(key) | Copied(key, _) => MigrationImpact::Copied.into_finding(name, format!("as {key}")),
-        MigratedOtherwise(how) => MigrationImpact::Copied.into_finding(name, how),
+        MigratedByOtherMeans(how) => MigrationImpact::Copied.into_finding(name, how),
         Unneeded(why) => MigrationImpact::NotNeeded.into_finding(name, why),
         LostIf(applies, .., otherwise) if !applies(value, all) => return apply_rule(*otherwise, name, value, all),
-        Lost(..) | LostIfFeatureUsed(..) if is_off(value) => {
+        Lost(..) | LostIfFeatureUsed(..) if is_empty_or_disabled(value) => {
             MigrationImpact::NotNeeded.into_finding(name, "it is switched off")
         }
         Lost(..) | LostIf(..) if is_overridden() => {
@@ -403,7 +403,7 @@ fn field_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Findin
     let below = format!("{name}.");
     let is_block = SETTING_RULES.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
     let fields: Vec<_> = value.objects().into_iter().flatten().collect();
-    if !is_block || (fields.is_empty() && !is_off(value)) {
+    if !is_block || (fields.is_empty() && !is_empty_or_disabled(value)) {
         vec![MigrationImpact::Lost(Kind::UnknownSettings).into_finding(name, "Konsul does not know this setting")]
     } else if fields.is_empty() {
         vec![MigrationImpact::NotNeeded.into_finding(name, "it is empty")]
@@ -421,7 +421,7 @@ fn is_unix_socket(value: &Value, _: &[ConfigSource]) -> bool {
 }
 
 fn is_token_in_effect(value: &Value, all: &[ConfigSource]) -> bool {
-    !is_off(value) && behavior::has_access_control(all)
+    !is_empty_or_disabled(value) && behavior::has_access_control(all)
 }
 
 fn differs_from_wildcard_ttl(value: &Value, all: &[ConfigSource]) -> bool {
@@ -429,10 +429,10 @@ fn differs_from_wildcard_ttl(value: &Value, all: &[ConfigSource]) -> bool {
     parse_duration_value(value).unwrap_or_default() != common.unwrap_or_default()
 }
 
-fn is_off(value: &Value) -> bool {
+fn is_empty_or_disabled(value: &Value) -> bool {
     match value {
         Value::Text(text) | Value::Unquoted(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
-        Value::List(values) => values.iter().all(is_off),
+        Value::List(values) => values.iter().all(is_empty_or_disabled),
         Value::Object(fields) => fields.is_empty() || field_text(fields, "enabled") == Some("false"),
     }
 }
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn each_setting_has_one_row_and_each_key_exists() {
+    fn the_setting_rules_list_each_consul_setting_once_and_name_only_existing_konsul_keys() {
         let known = include_str!("../../../../daemon/src/config/keys.rs");
         let mut seen = BTreeSet::new();
         for (names, rule) in SETTING_RULES {

@@ -62,13 +62,13 @@ pub(crate) struct TtlReport {
 
 /// The content of a data directory, by id.
 #[derive(Debug, Default)]
-pub(crate) struct AgentData {
+pub(crate) struct StoredRegistrations {
     pub(crate) services: BTreeMap<String, StoredService>,
     pub(crate) checks: BTreeMap<String, StoredCheck>,
     pub(crate) ttl_reports: BTreeMap<String, TtlReport>,
 }
 
-impl AgentData {
+impl StoredRegistrations {
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let mut all = Self::default();
         for (_, row) in read_files::<StoredService>(&data_dir.join("services"))? {
@@ -102,7 +102,7 @@ impl StoredCheck {
             .iter()
             .flat_map(check_definition_fields)
             .map(|(name, _)| name)
-            .filter(|name| setting_name(name).is_none())
+            .filter(|name| config_name_of_check_field(name).is_none())
             .collect()
     }
 
@@ -112,7 +112,7 @@ impl StoredCheck {
         let mut definition = json!({ "id": id, "name": name, "notes": notes, "service_id": service_id,
             "token": self.token, "status": status });
         for (name, value) in check_definition_fields(self.job.as_ref()?) {
-            definition[setting_name(&name)?] = value;
+            definition[config_name_of_check_field(&name)?] = value;
         }
         Some(definition)
     }
@@ -125,7 +125,7 @@ impl TtlReport {
     }
 }
 
-fn setting_name(field: &str) -> Option<&'static str> {
+fn config_name_of_check_field(field: &str) -> Option<&'static str> {
     let field = if field == "ScriptArgs" { "args" } else { field };
     CHECK_DEFINITION_FIELDS.split(' ').find(|name| name.replace('_', "").eq_ignore_ascii_case(field))
 }

@@ -4,7 +4,7 @@ use crate::{
     client::Client,
     import::acl::DnsTokenByHost,
     json::str_field,
-    migration::record::{ReportsByHost, proof_of_token},
+    migration::record::{ReportsByHost, proof_of_dns_token},
     path::Path,
 };
 use serde_json::Value;
@@ -30,7 +30,7 @@ fn verified_tokens(reports: &ReportsByHost, secrets: &BTreeMap<&str, String>) ->
     let mut tokens = DnsTokenByHost::new();
     for (host, report) in reports {
         let secret = report.dns_token.as_deref().and_then(|accessor| secrets.get(accessor));
-        let is_proven = secret.is_some_and(|secret| report.dns_token_proof == Some(proof_of_token(host, secret)));
+        let is_proven = secret.is_some_and(|secret| report.dns_token_proof == Some(proof_of_dns_token(host, secret)));
         tokens.insert(host.clone(), report.dns_token.clone().filter(|_| is_proven));
     }
     tokens
@@ -42,12 +42,12 @@ mod tests {
     use crate::migration::record::HostReport;
 
     #[test]
-    fn a_host_can_only_name_a_token_whose_secret_it_has() {
+    fn the_dns_token_of_a_host_is_accepted_only_with_proof_that_the_host_has_its_secret() {
         let secrets = [("accessor", "secret".to_owned())].into();
         for (dns_token_proof, expected) in [
-            (Some(proof_of_token("n1", "secret")), Some("accessor")),
-            (Some(proof_of_token("n1", "other")), None),
-            (Some(proof_of_token("n2", "secret")), None),
+            (Some(proof_of_dns_token("n1", "secret")), Some("accessor")),
+            (Some(proof_of_dns_token("n1", "other")), None),
+            (Some(proof_of_dns_token("n2", "secret")), None),
             (None, None),
         ] {
             let report =

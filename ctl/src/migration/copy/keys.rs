@@ -285,10 +285,18 @@ pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
 /// Continues Consul's log after this index, so that blocking queries with an index of Konsul return at the next change. Consul does that
 /// when it restores a snapshot with such an index, so it gets its own state back in this form.
 pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow::Result<()> {
-    let archive = consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
+    let archive = consul
+        .send_expecting_success(&ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT))
+        .await?
+        .bytes()
+        .await?;
     let archive =
         spawn_blocking(move || snapshot_with_index(&archive, index)).await?.context("read Consul's snapshot")?;
-    consul.send_ok(&ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT)).await?.bytes().await?;
+    consul
+        .send_expecting_success(&ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT))
+        .await?
+        .bytes()
+        .await?;
     Ok(())
 }
 

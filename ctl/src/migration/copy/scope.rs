@@ -4,7 +4,7 @@ use crate::{
     client::Client,
     context::Context,
     json::str_field,
-    migration::{host::Installation, record::MigrationState, seam::PortTarget},
+    migration::{effect_traits::PortTarget, host::ConsulInstallation, record::MigrationState},
 };
 use anyhow::ensure;
 use hyper::header::HeaderValue;
@@ -14,17 +14,17 @@ use std::collections::BTreeSet;
 /// The status of a member of Consul that runs.
 const MEMBER_STATUS_ALIVE: u64 = 1;
 
-pub(crate) struct CopyScope<'c> {
+pub(crate) struct CopyContext<'c> {
     pub(crate) state: MigrationState,
     /// The hosts that take part.
     pub(crate) participants: BTreeSet<String>,
-    pub(crate) installation: &'c Installation,
+    pub(crate) installation: &'c ConsulInstallation,
     pub(crate) konsul: &'c Context,
     /// The management token of both systems.
     pub(crate) management_token: HeaderValue,
 }
 
-impl CopyScope<'_> {
+impl CopyContext<'_> {
     pub(super) fn consul_client(&self, target: PortTarget) -> Client {
         self.installation.consul_client(target, self.management_token.clone())
     }

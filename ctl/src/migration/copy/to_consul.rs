@@ -1,21 +1,21 @@
 //! Copies the cluster of Konsul back to Consul, which runs on its side ports.
 
-use super::{keys, scope::CopyScope, token};
+use super::{keys, management_token, scope::CopyContext};
 use crate::{
     checksum::Checksum,
     client::{ApiRequest, Client},
     context::Context,
     import::{
-        acl::Mirror as AclMirror,
-        discovery::mirror::{self, Mirror, TargetSystem},
-        transfer::may_hide_entries,
+        acl::AclMirror,
+        discovery::mirror::{self, CatalogMirror, TargetSystem},
+        transfer::may_filter_lists_silently,
     },
     json::str_field,
     migration::{
         consul::raft::RaftStatus,
+        effect_traits::{ClusterCopier, PortTarget},
         loss::{LossKind, Losses},
-        record::{ReportsByHost, StoredState},
-        seam::{ClusterCopy, PortTarget},
+        record::{ReportsByHost, StoredMigrationState},
     },
 };
 use anyhow::ensure;
@@ -33,23 +33,23 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const RAFT_INDEX_HEADROOM: u64 = 1_000_000;
 
 pub(crate) struct CopierToConsul<'c> {
-    scope: CopyScope<'c>,
+    scope: CopyContext<'c>,
     consul: Context,
     /// The token of `back --token-file`.
     operator_token: Option<HeaderValue>,
-    acl: AclMirror,
-    catalog: Mirror,
+    acl_mirror: AclMirror,
+    catalog_mirror: CatalogMirror,
     /// The keys that were locked at the last pass.
     locked_keys: Vec<KvEntry>,
 }
 
 impl<'c> CopierToConsul<'c> {
-    pub(crate) fn new(scope: CopyScope<'c>) -> anyhow::Result<Self> {
+    pub(crate) fn new(scope: CopyContext<'c>) -> anyhow::Result<Self> {
         Ok(Self {
             consul: Context::new(scope.consul_client(PortTarget::ConsulSidePort), scope.konsul.output),
-            operator_token: token::take_operator_token()?,
-            acl: AclMirror::default(),
-            catalog: Mirror::new(TargetSystem::Consul, &scope.participants),
+            operator_token: management_token::take_operator_token()?,
+            acl_mirror: AclMirror::default(),
+            catalog_mirror: CatalogMirror::new(TargetSystem::Consul, &scope.participants),
             locked_keys: Vec::new(),
             scope,
         })
@@ -61,9 +61,9 @@ impl<'c> CopierToConsul<'c> {
         keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::default();
         if self.scope.state.accessor.is_some() {
-            losses.add(LossKind::Acl, Box::pin(self.acl.copy_to_consul(konsul, &self.consul)).await?);
+            losses.add(LossKind::Acl, Box::pin(self.acl_mirror.copy_to_consul(konsul, &self.consul)).await?);
         }
-        losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(konsul, consul)).await?);
+        losses.add(LossKind::Catalog, Box::pin(self.catalog_mirror.copy(konsul, consul)).await?);
         let (locked, refused) = Box::pin(keys::copy_to_consul(konsul, consul)).await?;
         losses.add(LossKind::Keys, refused);
         losses.add(LossKind::Sessions, keys::locks_without_ttl(&locked, konsul, consul).await?);
@@ -72,7 +72,7 @@ impl<'c> CopierToConsul<'c> {
     }
 }
 
-impl ClusterCopy for CopierToConsul<'_> {
+impl ClusterCopier for CopierToConsul<'_> {
     async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
         let scope = &self.scope;
         let konsul = &scope.konsul.client;
@@ -83,9 +83,18 @@ impl ClusterCopy for CopierToConsul<'_> {
             .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT)
             .await?;
         if scope.state.accessor.is_some() {
-            token::ensure_in_consul(&scope.management_token, self.operator_token.take(), &scope.state, consul).await?;
+            management_token::ensure_in_consul(
+                &scope.management_token,
+                self.operator_token.take(),
+                &scope.state,
+                consul,
+            )
+            .await?;
         }
-        ensure!(!may_hide_entries(consul).await?, "the token is no management token of Consul; use --token-file");
+        ensure!(
+            !may_filter_lists_silently(consul).await?,
+            "the token is no management token of Consul; use --token-file"
+        );
         scope.refuse_unprepared_hosts(consul, true).await?;
         keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::with_kind(LossKind::Sessions, keys::sessions_with_checks(konsul).await?);
@@ -97,7 +106,7 @@ impl ClusterCopy for CopierToConsul<'_> {
                 ["access control: it is off in Consul, so every client may do everything".to_owned()],
             );
         }
-        let index = StoredState::read(konsul).await?.index;
+        let index = StoredMigrationState::read(konsul).await?.index;
         if RaftStatus::read(consul).await?.last_index < index + RAFT_INDEX_HEADROOM / 2 {
             keys::raise_index_of_consul(index + RAFT_INDEX_HEADROOM, consul).await?;
         }
@@ -105,7 +114,7 @@ impl ClusterCopy for CopierToConsul<'_> {
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.catalog = Mirror::new(
+        self.catalog_mirror = CatalogMirror::new(
             TargetSystem::Consul,
             &(&self.scope.participants | &mirror::read_member_names(&self.consul.client).await?),
         );
@@ -116,14 +125,14 @@ impl ClusterCopy for CopierToConsul<'_> {
         self.run_pass().await
     }
 
-    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
+    async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()> {
         self.scope.refuse_unprepared_hosts(&self.consul.client, true).await?;
         keys::lock_in_consul(&self.locked_keys, &self.scope.konsul.client, &self.consul.client).await
     }
 }
 
 /// Gives each host a token for its own services, which its agent of Consul keeps using for them. The copy takes it to Consul.
-async fn create_host_tokens(scope: &CopyScope<'_>, consul: &Client) -> anyhow::Result<()> {
+async fn create_host_tokens(scope: &CopyContext<'_>, consul: &Client) -> anyhow::Result<()> {
     let konsul = &scope.konsul.client;
     let in_consul = mirror::service_names_by_host(&scope.participants, consul).await?;
     let in_konsul = mirror::service_names_by_host(&scope.participants, konsul).await?;

@@ -1,21 +1,21 @@
 //! Copies the cluster of Consul to Konsul.
 
-use super::{dns_tokens::dns_tokens, keys, scope::CopyScope};
+use super::{dns_tokens::dns_tokens, keys, scope::CopyContext};
 use crate::{
     client::{ApiRequest, Client},
     import::{
-        acl::{DnsTokenByHost, Mirror as AclMirror},
-        discovery::mirror::{self, Mirror, TargetSystem},
-        transfer::may_hide_entries,
+        acl::{AclMirror, DnsTokenByHost},
+        discovery::mirror::{self, CatalogMirror, TargetSystem},
+        transfer::may_filter_lists_silently,
     },
     migration::{
         consul::{
             finding, objects,
             raft::{self, RaftStatus},
         },
+        effect_traits::{ClusterCopier, PortTarget},
         loss::{LossKind, Losses},
         record::{self, ReportsByHost},
-        seam::{ClusterCopy, PortTarget},
     },
 };
 use anyhow::ensure;
@@ -35,20 +35,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RAFT_INDEX_HEADROOM: u64 = 1_000_000;
 
 pub(crate) struct CopierToKonsul<'c> {
-    scope: CopyScope<'c>,
-    acl: AclMirror,
+    scope: CopyContext<'c>,
+    acl_mirror: AclMirror,
     dns_tokens: DnsTokenByHost,
-    catalog: Mirror,
+    catalog_mirror: CatalogMirror,
 }
 
 impl<'c> CopierToKonsul<'c> {
-    pub(crate) async fn new(scope: CopyScope<'c>) -> anyhow::Result<Self> {
-        let catalog = Mirror::new(TargetSystem::Konsul, &record::joined_hosts(&scope.konsul.client).await?);
-        Ok(Self { scope, acl: AclMirror::default(), dns_tokens: DnsTokenByHost::new(), catalog })
+    pub(crate) async fn new(scope: CopyContext<'c>) -> anyhow::Result<Self> {
+        let catalog_mirror =
+            CatalogMirror::new(TargetSystem::Konsul, &record::joined_hosts(&scope.konsul.client).await?);
+        Ok(Self { scope, acl_mirror: AclMirror::default(), dns_tokens: DnsTokenByHost::new(), catalog_mirror })
     }
 
     /// Returns a client that reads all that the frozen Consul has acknowledged.
-    fn frozen_consul(&self) -> Client {
+    fn frozen_consul_client(&self) -> Client {
         let scope = &self.scope;
         if scope.state.has_one_server {
             scope.consul_client(PortTarget::ConsulSidePort)
@@ -62,22 +63,23 @@ impl<'c> CopierToKonsul<'c> {
         let beyond = RaftStatus::read(consul).await?.last_index + index_margin;
         let mut losses = Losses::default();
         if self.scope.state.accessor.is_some() {
-            losses.add(LossKind::Acl, Box::pin(self.acl.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
+            losses
+                .add(LossKind::Acl, Box::pin(self.acl_mirror.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
         }
-        losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(consul, &konsul.client)).await?);
+        losses.add(LossKind::Catalog, Box::pin(self.catalog_mirror.copy(consul, &konsul.client)).await?);
         losses.add(LossKind::Catalog, mirror::copy_tags(&self.scope.participants, consul, &konsul.client).await?);
         losses.add(LossKind::Keys, Box::pin(keys::copy_to_konsul(consul, &konsul.client, beyond)).await?);
         Ok(losses)
     }
 }
 
-impl ClusterCopy for CopierToKonsul<'_> {
+impl ClusterCopier for CopierToKonsul<'_> {
     async fn check_preconditions(&mut self, reports: &ReportsByHost) -> anyhow::Result<Losses> {
         self.dns_tokens = dns_tokens(reports, &self.scope.consul_client(PortTarget::PortOwner)).await?;
         let consul = &self.scope.consul_client(PortTarget::PortOwner);
         let konsul = &self.scope.konsul.client;
         ensure!(
-            !may_hide_entries(consul).await?,
+            !may_filter_lists_silently(consul).await?,
             "the stored token may not read everything in Consul; run `sudo konsulctl migrate prepare --token-file FILE` with \
              a management token"
         );
@@ -107,11 +109,11 @@ impl ClusterCopy for CopierToKonsul<'_> {
     }
 
     async fn last_pass(&mut self) -> anyhow::Result<Losses> {
-        self.run_pass(&self.frozen_consul(), 0).await
+        self.run_pass(&self.frozen_consul_client(), 0).await
     }
 
-    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
-        self.scope.refuse_unprepared_hosts(&self.frozen_consul(), self.scope.state.has_one_server).await
+    async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()> {
+        self.scope.refuse_unprepared_hosts(&self.frozen_consul_client(), self.scope.state.has_one_server).await
     }
 }
 

@@ -1,21 +1,21 @@
 //! Runs the comparison on this host, and lets it pass Konsul's standby meanwhile.
 
 use super::{
-    installation::Installation,
+    installation::ConsulInstallation,
     ports::{ClientPort, Protocol},
     system::{self, ReadableBy},
 };
 use crate::{
     client::Client,
     migration::{
-        compare::{self, ComparisonScope, DnsScope, Endpoint, ListenerPair},
+        compare::{self, ComparisonScope, DnsComparisonScope, Endpoint, ListenerPair},
         consul::{
             configuration,
-            process::{self, Process},
+            process::{self, ConsulProcess},
         },
+        effect_traits::PortTarget,
         loss::Losses,
-        record::{MigrationState, StoredState},
-        seam::PortTarget,
+        record::{MigrationState, StoredMigrationState},
     },
 };
 use anyhow::{anyhow, bail, ensure};
@@ -49,15 +49,15 @@ impl Drop for StandbyBypassSecret {
     }
 }
 
-pub(super) async fn run(host: &Installation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
+pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
     let of_http = StandbyBypassSecret::create("comparison-http.secret")?;
     let of_dns = StandbyBypassSecret::create("comparison-dns.secret")?;
     let id = system::run_program("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
     let listeners = |is_dns: bool, secret: &StandbyBypassSecret| -> anyhow::Result<Vec<ListenerPair>> {
         let ports = host.ports.iter().filter(|port| (port.protocol == Protocol::Dns) == is_dns);
-        ports.map(|port| listener_pair(*port, host.service.unit.clone(), id.trim(), secret)).collect()
+        ports.map(|port| listeners_to_compare(*port, host.service.unit.clone(), id.trim(), secret)).collect()
     };
-    let documents = host.service.configuration();
+    let documents = host.service.read_config_sources();
     let domain = |name| {
         configuration::effective_setting(&documents, name)
             .map(|(it, _)| it.trim_matches('.'))
@@ -72,7 +72,7 @@ pub(super) async fn run(host: &Installation, konsul: &Client, state: &MigrationS
         has_access_control: state.accessor.is_some(),
         copied_index: state.copied_index,
         http_listeners: listeners(false, &of_http)?,
-        dns: DnsScope {
+        dns: DnsComparisonScope {
             listeners: listeners(true, &of_dns)?,
             domains: [domain("domain").or(Some("consul")), domain("alt_domain")]
                 .into_iter()
@@ -95,13 +95,13 @@ pub(super) async fn run(host: &Installation, konsul: &Client, state: &MigrationS
 }
 
 async fn wait_for_step_end(state: &MigrationState, konsul: &Client) {
-    let is_later = |now: StoredState| now.state.attempt != state.attempt || now.state.step != state.step;
-    while !StoredState::read(konsul).await.is_ok_and(is_later) {
+    let is_later = |now: StoredMigrationState| now.state.attempt != state.attempt || now.state.step != state.step;
+    while !StoredMigrationState::read(konsul).await.is_ok_and(is_later) {
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn listener_pair(
+fn listeners_to_compare(
     port: ClientPort,
     consul_unit: String,
     konsul_pid: &str,
@@ -115,7 +115,7 @@ fn listener_pair(
     let source = Some(address.ip()).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
     let address = port.address_of(PortTarget::KonsulSidePort);
     // The daemon also has the sockets that systemd has opened for it.
-    let daemon = Process { proc_dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
+    let daemon = ConsulProcess { proc_dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
     let owns_address = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
     ensure!(owns_address(address), "Konsul does not listen on {address}; `ss -lntup` shows the process that has it");
     Ok(ListenerPair {

@@ -1,14 +1,14 @@
 //! Finds what on this host would break without Consul's package, directories and user, and takes over what it can.
 
 use super::{
-    installation::Installation,
+    consul_placeholder,
+    installation::ConsulInstallation,
     services::registrations::konsul_definitions,
     setup::KONSUL_CONFIG_PATH,
-    substitute,
     system::{self, ReadableBy, list_dir, systemctl},
     units,
 };
-use crate::{client::Client, file, migration::record::Dependencies};
+use crate::{client::Client, file, migration::record::ConsulDependents};
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist};
 use std::{
@@ -79,14 +79,14 @@ fn read_as_user(user: &User, path: &Path) -> Option<Vec<u8>> {
 }
 
 /// A file that the takeover writes.
-struct NewFile {
+struct FileToWrite {
     content: Vec<u8>,
     uid: u32,
     gid: u32,
     mode: u32,
 }
 
-impl NewFile {
+impl FileToWrite {
     fn save(&self, path: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(file::parent_dir(path))?;
         let mut whole = file::AtomicFile::create(path.to_owned())?;
@@ -100,17 +100,17 @@ impl NewFile {
 
 /// The dependencies of this host, and the changes that end them.
 pub(super) struct DependencyTakeover<'h> {
-    installation: &'h Installation,
-    pub(super) dependencies: Dependencies,
-    copied_files: BTreeMap<PathBuf, NewFile>,
+    installation: &'h ConsulInstallation,
+    pub(super) dependencies: ConsulDependents,
+    copied_files: BTreeMap<PathBuf, FileToWrite>,
     /// The files that name the copies afterwards.
-    edited_files: BTreeMap<PathBuf, NewFile>,
+    edited_files: BTreeMap<PathBuf, FileToWrite>,
     watch_user: Option<User>,
 }
 
 impl<'h> DependencyTakeover<'h> {
-    pub(super) async fn plan(installation: &'h Installation, konsul: &Client) -> anyhow::Result<Self> {
-        let dependencies = Dependencies::default();
+    pub(super) async fn plan(installation: &'h ConsulInstallation, konsul: &Client) -> anyhow::Result<Self> {
+        let dependencies = ConsulDependents::default();
         let mut plan = Self {
             installation,
             dependencies,
@@ -205,14 +205,14 @@ impl<'h> DependencyTakeover<'h> {
             }
             self.dependencies.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
             let mode = if is_executable(source, &about) { 0o750 } else { 0o640 };
-            self.copied_files.insert(target.into(), NewFile { content, uid: 0, gid, mode });
+            self.copied_files.insert(target.into(), FileToWrite { content, uid: 0, gid, mode });
             copied.insert(word);
         }
         let edited = redirect_paths_to_copies(&text, &copied);
         self.scan_command_and_scripts(&path.display().to_string(), &edited);
         if edited != text {
             let about = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
-            let edit = NewFile { content: edited.into(), uid: about.uid(), gid: about.gid(), mode: about.mode() };
+            let edit = FileToWrite { content: edited.into(), uid: about.uid(), gid: about.gid(), mode: about.mode() };
             self.edited_files.insert(path.to_owned(), edit);
         }
         Ok(())
@@ -282,7 +282,7 @@ impl<'h> DependencyTakeover<'h> {
         for (path, new) in self.copied_files.iter().chain(&self.edited_files) {
             new.save(path).with_context(|| format!("write {}", path.display()))?;
         }
-        substitute::make_placeholder_permanent(self.installation).await?;
+        consul_placeholder::make_placeholder_permanent(self.installation).await?;
         if restart_due.exists() {
             // Konsul would not start again with a mistake in its configuration.
             system::run_program("konsuld", &["--print-config"]).await?;
@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_paths_are_redirected_and_only_once() {
+    fn redirecting_paths_to_their_copies_matches_whole_paths_only_and_is_idempotent() {
         let paths = BTreeSet::from(["/c/a"]);
         let once = redirect_paths_to_copies(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
         assert_eq!(
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mention_of_consul_is_not_a_call() {
+    fn calls_of_the_consul_binary_are_detected_and_other_uses_of_the_word_are_ignored() {
         for text in ["a=$(consul kv get b)", "[\n\"/usr/bin/consul\",\n\"members\"]"] {
             assert!(calls_consul(text), "{text}");
         }

@@ -10,11 +10,11 @@ use crate::{
             configuration::{self, ConfigSource},
             process,
         },
+        effect_traits::PortTarget,
         loss::Losses,
-        record::{HostReport, PROTOCOL_VERSION, proof_of_token},
-        seam::PortTarget,
+        record::{HostReport, PROTOCOL_VERSION, proof_of_dns_token},
     },
-    server::{ADMIN_SOCKET, Server},
+    server::{ADMIN_SOCKET, ServerAddress},
     tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
@@ -43,7 +43,7 @@ pub(super) struct ConsulUnit {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Installation {
+pub(crate) struct ConsulInstallation {
     pub(crate) name: String,
     pub(crate) is_server: bool,
     pub(super) service: ConsulUnit,
@@ -66,7 +66,7 @@ pub(crate) struct Installation {
 
 /// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
 pub(crate) fn konsul_admin_client() -> Client {
-    Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], REQUEST_TIMEOUT)
+    Client::new(vec![ServerAddress::Unix(ADMIN_SOCKET.into())], REQUEST_TIMEOUT)
 }
 
 /// Returns a client that sends this token, and not that of the environment.
@@ -95,12 +95,12 @@ impl ConsulUnit {
             || file::parent_dir(path).iter().any(|name| name == "consul" || name == "consul.d")
     }
 
-    pub(super) fn configuration(&self) -> Vec<ConfigSource> {
+    pub(super) fn read_config_sources(&self) -> Vec<ConfigSource> {
         configuration::read_agent_config(&self.arguments, Path::new("/"), &self.working_dir)
     }
 }
 
-impl Installation {
+impl ConsulInstallation {
     pub(crate) fn path() -> PathBuf {
         system::state_path("installation.json")
     }
@@ -110,7 +110,7 @@ impl Installation {
         match fs::read(&path) {
             Ok(bytes) => {
                 let host: Self = serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?;
-                tls::set_local_only(host.identity.clone());
+                tls::assume_local_connections(host.identity.clone());
                 Ok(host)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -123,7 +123,7 @@ impl Installation {
     /// Returns the secret of the token with which the agent answers DNS queries.
     pub(super) fn dns_token_secret(&self) -> Option<String> {
         self.dns_token.as_ref()?;
-        match configuration::effective_setting(&self.service.configuration(), "acl.tokens.dns") {
+        match configuration::effective_setting(&self.service.read_config_sources(), "acl.tokens.dns") {
             Some((secret, _)) if !secret.is_empty() => Some(secret.to_owned()),
             Some(_) | None => Some(fs::read_to_string(DEFAULT_TOKEN_PATH).ok()?.trim().to_owned()),
         }
@@ -135,7 +135,7 @@ impl Installation {
             version: PROTOCOL_VERSION,
             is_server: self.is_server,
             dns_token: self.dns_token.clone(),
-            dns_token_proof: self.dns_token_secret().map(|secret| proof_of_token(&self.name, &secret)),
+            dns_token_proof: self.dns_token_secret().map(|secret| proof_of_dns_token(&self.name, &secret)),
             ..HostReport::default()
         }
     }
@@ -163,7 +163,7 @@ mod tests {
     use super::{super::ports::Protocol, *};
 
     #[tokio::test]
-    async fn another_process_at_the_port_of_consul_gets_no_connection() {
+    async fn the_client_does_not_connect_if_another_process_owns_consuls_port() {
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         other.set_nonblocking(true).unwrap();
         let port = ClientPort { protocol: Protocol::Http, address: other.local_addr().unwrap() };

@@ -1,9 +1,9 @@
 //! The effects of the protocol on the real host.
 
 use super::{
-    comparison,
+    comparison, consul_placeholder,
     dependencies::DependencyTakeover,
-    installation::Installation,
+    installation::ConsulInstallation,
     markers,
     probe::DowntimeProbe,
     relay::Relay,
@@ -15,16 +15,16 @@ use super::{
         service_files::{self, ServiceFileSync},
         write_back,
     },
-    setup::Setup,
-    substitute, units,
+    setup::HostSetupPlan,
+    units,
 };
 use crate::{
     client::{ApiRequest, Client},
     migration::{
         consul::raft::RaftStatus,
+        effect_traits::{Effect, HostEffects, HostTask, Marker, PortTarget, RelayAction},
         loss::{LossKind, Losses},
-        record::{Dependencies, FinishPhase, MigrationState, Step},
-        seam::{Effect, HostEffects, Marker, PortTarget, RelayAction, Task},
+        record::{ConsulDependents, FinishPhase, MigrationState, Step},
     },
 };
 use anyhow::ensure;
@@ -34,8 +34,8 @@ use std::time::Duration;
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct LiveHost<'h> {
-    installation: &'h Installation,
+pub(crate) struct LiveHostEffects<'h> {
+    installation: &'h ConsulInstallation,
     konsul: &'h Client,
     relay: Relay,
     registration_copier: RegistrationCopier,
@@ -45,8 +45,8 @@ pub(crate) struct LiveHost<'h> {
     last_setup_check: Option<(String, bool)>,
 }
 
-impl<'h> LiveHost<'h> {
-    pub(crate) fn new(installation: &'h Installation, konsul: &'h Client) -> anyhow::Result<Self> {
+impl<'h> LiveHostEffects<'h> {
+    pub(crate) fn new(installation: &'h ConsulInstallation, konsul: &'h Client) -> anyhow::Result<Self> {
         Ok(Self {
             installation,
             konsul,
@@ -77,20 +77,20 @@ impl<'h> LiveHost<'h> {
                 .with_stale_reads();
             RaftStatus::wait_until_applied(async || RaftStatus::read(&consul).await).await?;
             // The server has stored it when the response begins.
-            consul.send_ok(&ApiRequest::get("/v1/snapshot").extend_timeout(SNAPSHOT_TIMEOUT)).await?;
+            consul.send_expecting_success(&ApiRequest::get("/v1/snapshot").extend_timeout(SNAPSHOT_TIMEOUT)).await?;
         }
         Ok(())
     }
 
     /// Describes Consul's current settings, to notice a change.
     fn config_fingerprint(&self) -> String {
-        format!("{:?}", self.installation.service.configuration())
+        format!("{:?}", self.installation.service.read_config_sources())
     }
 
     /// Returns whether `prepare` would now give another result.
     async fn has_setup_changed(&mut self) -> anyhow::Result<bool> {
         let fingerprint = self.config_fingerprint();
-        let setup = Box::pin(Setup::derive()).await?;
+        let setup = Box::pin(HostSetupPlan::derive()).await?;
         ensure!(setup.can_reach_consul_servers, "Consul reaches none of its servers");
         let has_changed = setup.installation != *self.installation;
         self.last_setup_check = Some((fingerprint, has_changed));
@@ -98,13 +98,13 @@ impl<'h> LiveHost<'h> {
     }
 }
 
-impl HostEffects for LiveHost<'_> {
+impl HostEffects for LiveHostEffects<'_> {
     fn has_marker(&self, marker: Marker) -> bool {
         self.installation.has_marker(marker)
     }
 
-    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>> {
-        markers::attempt_blocking_consul()
+    fn attempt_that_blocked_consul(&self) -> anyhow::Result<Option<u64>> {
+        markers::attempt_that_blocked_consul()
     }
 
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
@@ -133,44 +133,44 @@ impl HostEffects for LiveHost<'_> {
         Ok(())
     }
 
-    async fn run(&mut self, task: Task, state: &MigrationState) -> anyhow::Result<Losses> {
+    async fn run(&mut self, task: HostTask, state: &MigrationState) -> anyhow::Result<Losses> {
         let Self { installation, konsul, .. } = *self;
         let mut losses = Losses::default();
         match task {
-            Task::CompareResponses => losses = Box::pin(comparison::run(installation, konsul, state)).await?,
-            Task::CheckSetupUnchanged => ensure!(
+            HostTask::CompareResponses => losses = Box::pin(comparison::run(installation, konsul, state)).await?,
+            HostTask::CheckSetupUnchanged => ensure!(
                 !self.has_setup_changed().await?,
                 "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             ),
-            Task::CheckSidePortStart(target) => installation.check_side_port_start(target)?,
-            Task::CopyServiceFiles => self.service_file_sync.copy(installation, konsul).await?,
-            Task::CopyRegistrationsToKonsul => {
+            HostTask::CheckSidePortStart(target) => installation.check_can_start_on_side_ports(target)?,
+            HostTask::CopyServiceFiles => self.service_file_sync.copy(installation, konsul).await?,
+            HostTask::CopyRegistrationsToKonsul => {
                 losses.merge(&installation.losses);
                 losses.add(LossKind::Catalog, self.service_file_sync.rejected_definitions.clone());
                 losses.add(LossKind::Catalog, self.registration_copier.copy_to_konsul(installation, konsul).await?);
             }
-            Task::CopyRegistrationsToConsul => {
+            HostTask::CopyRegistrationsToConsul => {
                 let consul = self.consul_client(PortTarget::ConsulSidePort, state).await?;
                 losses.add(LossKind::Catalog, write_back::copy_to_consul(installation, konsul, &consul).await?);
             }
-            Task::WriteInitialCheckStatus => {
+            HostTask::WriteInitialCheckStatus => {
                 let is_aside = state.step.pauses_clients() || state.step == Step::StartingConsul;
                 initial_status::write_temporary_config(installation, konsul, is_aside).await?;
             }
-            Task::PredictWriteBackLosses => {
+            HostTask::PredictWriteBackLosses => {
                 losses.add(LossKind::Catalog, write_back::predict_losses(installation, konsul).await?);
                 losses.add(LossKind::Catalog, initial_status::predict_lost_statuses(installation, konsul).await?);
             }
-            Task::RemoveInitialCheckStatus => initial_status::undo_start_preparation(installation).await?,
-            Task::StartConsulPlaceholder => {
+            HostTask::RemoveInitialCheckStatus => initial_status::undo_start_preparation(installation).await?,
+            HostTask::StartConsulPlaceholder => {
                 service_files::adopt_legacy_file(installation)?;
-                substitute::start_consul_placeholder(installation).await?;
+                consul_placeholder::start_consul_placeholder(installation).await?;
             }
-            Task::StopConsulPlaceholder => substitute::stop_consul_placeholder(installation).await?,
-            Task::RemoveMigrationService => removal::remove_migration_service(installation).await?,
-            Task::SnapshotConsul => self.snapshot_consul(state).await?,
-            Task::ResendTtlReports => reregistration::resend_ttl_reports(installation).await?,
-            Task::RestoreTags => {
+            HostTask::StopConsulPlaceholder => consul_placeholder::stop_consul_placeholder(installation).await?,
+            HostTask::RemoveMigrationService => removal::remove_migration_service(installation).await?,
+            HostTask::SnapshotConsul => self.snapshot_consul(state).await?,
+            HostTask::ResendTtlReports => reregistration::resend_ttl_reports(installation).await?,
+            HostTask::RestoreTags => {
                 reregistration::restore_tags(
                     installation,
                     konsul,
@@ -182,7 +182,7 @@ impl HostEffects for LiveHost<'_> {
         Ok(losses)
     }
 
-    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies> {
+    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<ConsulDependents> {
         let takeover = DependencyTakeover::plan(self.installation, self.konsul).await?;
         if ending == FinishPhase::Decided {
             if self.installation.is_server {

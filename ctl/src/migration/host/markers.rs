@@ -1,12 +1,12 @@
 //! The files and drop-ins that record the state of the move on this host.
 
 use super::{
-    installation::Installation,
+    installation::ConsulInstallation,
     ports::Protocol,
     services::initial_status,
     system::{ReadableBy, exec_start_value, remove_file_durably, state_path, write_file_durably},
 };
-use crate::migration::seam::Marker;
+use crate::migration::effect_traits::Marker;
 use anyhow::Context as _;
 use std::{fs, path::PathBuf};
 
@@ -18,11 +18,11 @@ fn drop_in_path(root: &str, unit: &str, order: u8) -> PathBuf {
     PathBuf::from(format!("{root}/systemd/system/{unit}.d/{order}-konsul-migrate.conf"))
 }
 
-fn socket_drop_in(protocol: Protocol) -> PathBuf {
+fn socket_drop_in_path(protocol: Protocol) -> PathBuf {
     drop_in_path("/etc", &format!("konsul-{}.socket", protocol.name()), 60)
 }
 
-fn konsul_drop_in() -> PathBuf {
+fn konsul_drop_in_path() -> PathBuf {
     drop_in_path("/etc", "konsul.service", 60)
 }
 
@@ -31,7 +31,7 @@ fn restart_marker_content(is_aside: bool) -> &'static str {
 }
 
 /// Returns the attempt that has blocked Consul; `None`: it may run.
-pub(crate) fn attempt_blocking_consul() -> anyhow::Result<Option<u64>> {
+pub(crate) fn attempt_that_blocked_consul() -> anyhow::Result<Option<u64>> {
     let path = state_path(CONSUL_BLOCKED_FILE);
     let attempt = path.exists().then(|| anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?));
     attempt.transpose().with_context(|| format!("read {}", path.display()))
@@ -46,16 +46,16 @@ pub(super) fn unblock_consul() -> anyhow::Result<()> {
 }
 
 pub(crate) fn is_konsul_on_side_ports() -> bool {
-    konsul_drop_in().exists()
+    konsul_drop_in_path().exists()
 }
 
-impl Installation {
+impl ConsulInstallation {
     fn marker_path(&self, marker: Marker) -> PathBuf {
         match marker {
             Marker::ConsulObeysBlock => drop_in_path("/etc", &self.service.unit, 50),
             Marker::ConsulAutoRestartOff => drop_in_path("/run", &self.service.unit, 55),
             Marker::ConsulOnSidePorts => drop_in_path("/run", &self.service.unit, 60),
-            Marker::KonsulOnSidePorts => konsul_drop_in(),
+            Marker::KonsulOnSidePorts => konsul_drop_in_path(),
             Marker::DaemonReloadPending => state_path("units-changed"),
             Marker::KonsulServesOnSidePorts => state_path("konsul-serves"),
             Marker::ConsulStarting => state_path("consul-starts"),
@@ -96,7 +96,7 @@ impl Installation {
 
     pub(super) fn clear_marker(&self, marker: Marker) -> anyhow::Result<()> {
         if marker == Marker::KonsulOnSidePorts {
-            Protocol::ALL.into_iter().try_for_each(|protocol| remove_file_durably(&socket_drop_in(protocol)))?;
+            Protocol::ALL.into_iter().try_for_each(|protocol| remove_file_durably(&socket_drop_in_path(protocol)))?;
         }
         remove_file_durably(&self.marker_path(marker))?;
         if marker == Marker::ConsulOnSidePorts { initial_status::remove_config_copies() } else { Ok(()) }
@@ -108,7 +108,7 @@ impl Installation {
 
     fn move_sockets_to_side_ports(&self) -> anyhow::Result<()> {
         for protocol in Protocol::ALL {
-            let path = socket_drop_in(protocol);
+            let path = socket_drop_in_path(protocol);
             if !self.protocols().any(|used| used == protocol) {
                 remove_file_durably(&path)?;
                 continue;

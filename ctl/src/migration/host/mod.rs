@@ -2,6 +2,7 @@
 
 mod comparison;
 pub(crate) mod config;
+mod consul_placeholder;
 mod dependencies;
 mod installation;
 mod live;
@@ -12,15 +13,14 @@ mod relay;
 pub(crate) mod removal;
 mod services;
 mod setup;
-mod substitute;
 pub(crate) mod system;
 mod units;
 
-pub(crate) use installation::{Installation, konsul_admin_client};
-pub(crate) use live::LiveHost;
-pub(crate) use markers::attempt_blocking_consul;
+pub(super) use consul_placeholder::has_consul_placeholder;
+pub(crate) use installation::{ConsulInstallation, konsul_admin_client};
+pub(crate) use live::LiveHostEffects;
+pub(crate) use markers::attempt_that_blocked_consul;
 pub(crate) use markers::is_konsul_on_side_ports;
 pub(crate) use ports::PEER_PORT;
 pub(crate) use services::service_files::serve_reloads;
-pub(crate) use setup::{KONSUL_CONFIG_PATH, Setup, find_api_address};
-pub(super) use substitute::has_consul_placeholder;
+pub(crate) use setup::{HostSetupPlan, KONSUL_CONFIG_PATH, find_api_address};

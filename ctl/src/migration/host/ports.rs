@@ -1,6 +1,6 @@
 //! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
 
-use crate::{migration::seam::PortTarget, server::Server};
+use crate::{migration::effect_traits::PortTarget, server::ServerAddress};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -68,8 +68,12 @@ impl ClientPort {
         }
     }
 
-    pub(super) fn server_for(self, target: PortTarget) -> Server {
+    pub(super) fn server_for(self, target: PortTarget) -> ServerAddress {
         let address = self.address_of(target);
-        Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: self.protocol == Protocol::Https }
+        ServerAddress::Tcp {
+            host: address.ip().to_string(),
+            port: address.port(),
+            tls: self.protocol == Protocol::Https,
+        }
     }
 }

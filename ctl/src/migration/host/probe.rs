@@ -4,7 +4,7 @@ use super::{
     installation::client_with_token,
     ports::{ClientPort, Protocol},
 };
-use crate::migration::seam::PortTarget;
+use crate::migration::effect_traits::PortTarget;
 use hyper::header::HeaderValue;
 use serde::de::IgnoredAny;
 use std::time::Duration;

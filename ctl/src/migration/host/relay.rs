@@ -4,7 +4,7 @@
 //! not wait for a copy.
 
 use super::ports::{ClientPort, Protocol};
-use crate::migration::seam::PortTarget;
+use crate::migration::effect_traits::PortTarget;
 use anyhow::Context as _;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use std::{

@@ -1,8 +1,8 @@
 //! Removes the move from this host: its service after `finish`, or everything after `cancel`.
 
 use super::{
-    installation::Installation,
-    markers::{attempt_blocking_consul, is_konsul_on_side_ports},
+    installation::ConsulInstallation,
+    markers::{attempt_that_blocked_consul, is_konsul_on_side_ports},
     services::service_files,
     setup::KONSUL_CONFIG_PATH,
     system::{self, ReadableBy, list_dir, systemctl},
@@ -12,8 +12,8 @@ use crate::{
     file,
     json::str_field,
     migration::{
+        effect_traits::Marker,
         record::{self, TOKEN_DESCRIPTION},
-        seam::Marker,
     },
 };
 use anyhow::Context as _;
@@ -61,7 +61,7 @@ pub(super) async fn delete_rollback_tokens(konsul: &Client) -> anyhow::Result<()
     let hosts = record::read_all_reports(konsul).await?.into_keys();
     let own: Vec<String> =
         hosts.map(|name| rollback_token_description(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
-    delete_by_description(&own, konsul).await
+    delete_tokens_by_description(&own, konsul).await
 }
 
 pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
@@ -69,10 +69,10 @@ pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::R
     let joined = record::joined_hosts(konsul).await?;
     let own: Vec<String> =
         hosts.filter(|name| !joined.contains(name)).map(|name| rollback_token_description(&name)).collect();
-    if own.is_empty() { Ok(()) } else { delete_by_description(&own, konsul).await }
+    if own.is_empty() { Ok(()) } else { delete_tokens_by_description(&own, konsul).await }
 }
 
-async fn delete_by_description(own: &[String], konsul: &Client) -> anyhow::Result<()> {
+async fn delete_tokens_by_description(own: &[String], konsul: &Client) -> anyhow::Result<()> {
     for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
             // Access control is off.
@@ -80,7 +80,9 @@ async fn delete_by_description(own: &[String], konsul: &Client) -> anyhow::Resul
             all => all?,
         };
         for object in all.iter().filter(|object| own.iter().any(|it| it == str_field(object, "Description"))) {
-            konsul.send_ok(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", str_field(object, id)))).await?;
+            konsul
+                .send_expecting_success(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", str_field(object, id))))
+                .await?;
         }
     }
     Ok(())
@@ -106,19 +108,19 @@ fn matching_paths(patterns: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Ends this process, too.
-pub(super) async fn remove_migration_service(host: &Installation) -> anyhow::Result<()> {
+pub(super) async fn remove_migration_service(host: &ConsulInstallation) -> anyhow::Result<()> {
     host.clear_marker(Marker::ConsulObeysBlock)?;
     system::remove_file_durably(Path::new(service_files::RELOAD_SOCKET_PATH))?;
     // First, because the service must not start with a part of its files.
-    system::remove_file_durably(&Installation::path())?;
+    system::remove_file_durably(&ConsulInstallation::path())?;
     remove_tree(&system::state_path(""))?;
     systemctl(&["disable", "--now", "--no-block", MIGRATION_UNIT]).await
 }
 
 /// Returns whether the move has stopped Consul on this host, and not started it again.
 pub(crate) fn is_consul_stopped() -> anyhow::Result<bool> {
-    Ok(attempt_blocking_consul()?.is_some()
-        || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarting)))
+    Ok(attempt_that_blocked_consul()?.is_some()
+        || ConsulInstallation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarting)))
 }
 
 /// Returns what `cancel` deletes, in that order. The drop-ins come late, because they prove that Konsul's data is only a copy.
@@ -145,7 +147,7 @@ pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
     // At the next boot, an enabled Konsul would take the ports of Consul.
     system::fsync_unit_links()?;
     systemctl(&["stop", "konsul.service", "konsul-*"]).await?;
-    system::remove_file_durably(&Installation::path())?;
+    system::remove_file_durably(&ConsulInstallation::path())?;
     if fs::read(KONSUL_CONFIG_PATH).is_ok_and(|content| content.starts_with(DERIVED_CONFIG_HEADER)) {
         let original = fs::read(CONFIG_BACKUP_PATH).ok().filter(|content| !content.starts_with(DERIVED_CONFIG_HEADER));
         system::write_file_durably(Path::new(KONSUL_CONFIG_PATH), original.unwrap_or_default(), ReadableBy::All)?;

@@ -2,12 +2,12 @@
 
 use super::{
     config::{
-        konsul_toml::{Config, DEFAULT_TOKEN_PATH, ORIGIN_RUNNING_CONSUL, RuntimeSettings},
+        konsul_toml::{DEFAULT_TOKEN_PATH, KonsulToml, ORIGIN_RUNNING_CONSUL, RunningAgentSettings},
         self_signed,
         unit_environment::{self, Variables},
         validation,
     },
-    installation::{ConsulUnit, Installation, client_pinned_to_unit},
+    installation::{ConsulInstallation, ConsulUnit, client_pinned_to_unit},
     ports::{ClientPort, Protocol},
     system::{self, ReadableBy},
 };
@@ -24,13 +24,13 @@ use crate::{
             configuration::{self, ConfigSource, is_setting_enabled, tls_setting},
             definitions::ConvertedWatch,
             finding::{self, Finding, MigrationImpact},
-            process::{self, Process},
+            process::{self, ConsulProcess},
             settings,
         },
+        effect_traits::PortTarget,
         loss::LossKind,
-        seam::PortTarget,
     },
-    server::{self, Server},
+    server::{self, ServerAddress},
     tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
@@ -47,7 +47,7 @@ use std::{
 
 pub(crate) const KONSUL_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 const CONSUL_RPC_PORT: u16 = 8300;
-const CLIENT_CA_SETTING_NAMES: (&str, &str) = ("ca_file", "https.client_ca_file");
+const CLIENT_CA_SETTING_MAPPING: (&str, &str) = ("ca_file", "https.client_ca_file");
 const SSL_VERIFY_VARIABLE: &str = "CONSUL_HTTP_SSL_VERIFY";
 
 /// A file for Konsul.
@@ -57,8 +57,8 @@ pub(crate) struct PlannedFile {
     pub(crate) readers: ReadableBy,
 }
 
-pub(crate) struct Setup {
-    pub(crate) installation: Installation,
+pub(crate) struct HostSetupPlan {
+    pub(crate) installation: ConsulInstallation,
     pub(crate) files: Vec<PlannedFile>,
     pub(crate) findings: Vec<Finding>,
     /// If not, as on a client that was left out of the switch, the datacenter and the default token are those of Consul's files.
@@ -66,7 +66,7 @@ pub(crate) struct Setup {
 }
 
 /// The parts of a setup that its steps add to.
-struct SetupDraft<'d> {
+struct SetupPlanBuilder<'d> {
     config_sources: &'d [ConfigSource],
     consul_unit: &'d ConsulUnit,
     /// The ids of Consul's user and group.
@@ -83,7 +83,7 @@ struct DatacenterAndTokens {
     dns_token_accessor: Option<String>,
 }
 
-impl Setup {
+impl HostSetupPlan {
     /// Returns the setup for `prepare`, or all that stops it.
     pub(crate) async fn derive() -> anyhow::Result<Self> {
         let setup = Box::pin(Self::derive_despite_blockers()).await?;
@@ -100,19 +100,19 @@ impl Setup {
     pub(crate) async fn derive_despite_blockers() -> anyhow::Result<Self> {
         let process = find_single_agent()?;
         let service = read_consul_unit(&process).await?;
-        let documents = service.configuration();
+        let documents = service.read_config_sources();
         let listeners = process.listeners()?;
         let ports = client_ports(&documents, &listeners);
         let api = api_port(&ports).ok_or_else(|| precondition_error("Consul has no TCP port for HTTP or HTTPS"))?;
-        let identity = agent_tls_identity(&documents, &service.working_dir);
-        tls::set_local_only(identity.clone());
+        let identity = agent_certificate_files(&documents, &service.working_dir);
+        tls::assume_local_connections(identity.clone());
         let consul =
             client_pinned_to_unit(service.unit.clone(), api, PortTarget::PortOwner, HeaderValue::from_static(""));
         let confirmed = DatacenterAndTokens::read(&consul, &documents).await?;
         let can_reach_consul_servers = confirmed.is_some();
         let DatacenterAndTokens { datacenter, default_token_secret, dns_token_accessor } =
             confirmed.unwrap_or_else(|| DatacenterAndTokens::from_config(&documents));
-        let mut draft = SetupDraft {
+        let mut draft = SetupPlanBuilder {
             config_sources: &documents,
             consul_unit: &service,
             consul_uid_and_gid: process.uid_and_gid()?,
@@ -125,22 +125,22 @@ impl Setup {
         let is_server = behavior::is_server(&documents);
         let peer_bind_and_advertise =
             if is_server { Some(peer_addresses(&documents, &listeners, &consul).await?) } else { None };
-        let mut config = Config::derive(&documents)?;
-        config.apply_runtime_settings(&RuntimeSettings {
+        let mut config = KonsulToml::derive(&documents)?;
+        config.apply_agent_settings(&RunningAgentSettings {
             name: &name,
             datacenter: &datacenter,
             ports: &ports,
             peer_bind_and_advertise,
         });
-        let certificates = certificate_setting_names(&documents, &ports).await?;
+        let certificates = certificate_setting_mappings(&documents, &ports).await?;
         draft.add_konsul_toml(config, &certificates, default_token_secret).await?;
-        let verifies = certificates.contains(&CLIENT_CA_SETTING_NAMES);
+        let verifies = certificates.contains(&CLIENT_CA_SETTING_MAPPING);
         let watches = draft.add_watches(
             api,
             identity.as_ref().filter(|_| verifies),
             &unit_environment::read_custom_variables(&process)?,
         );
-        let SetupDraft { mut files, findings, .. } = draft;
+        let SetupPlanBuilder { mut files, findings, .. } = draft;
         let losses = finding::collect_losses(&findings);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
@@ -151,7 +151,7 @@ impl Setup {
                 files.push(PlannedFile { path: path.into(), content: content.into(), readers });
             }
         }
-        let installation = Installation {
+        let installation = ConsulInstallation {
             name,
             is_server,
             service,
@@ -205,7 +205,7 @@ impl DatacenterAndTokens {
 
 /// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml. A private key comes before
 /// its certificate, which is copied if the key is.
-async fn certificate_setting_names(
+async fn certificate_setting_mappings(
     documents: &[ConfigSource],
     ports: &[ClientPort],
 ) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
@@ -218,7 +218,7 @@ async fn certificate_setting_names(
                 .await
                 .context("connect to Consul by HTTPS")?,
         };
-        keys.extend(verifies.then_some(CLIENT_CA_SETTING_NAMES));
+        keys.extend(verifies.then_some(CLIENT_CA_SETTING_MAPPING));
     }
     if is_setting_enabled(documents, "enable_agent_tls_for_checks") {
         keys.extend([("key_file", "agent.check_key_file"), ("cert_file", "agent.check_cert_file")]);
@@ -232,7 +232,7 @@ fn path_of_copied_file(setting: &str) -> PathBuf {
     format!("/etc/konsul/tls/consul-{}.pem", setting.trim_end_matches("_file")).into()
 }
 
-fn find_single_agent() -> anyhow::Result<Process> {
+fn find_single_agent() -> anyhow::Result<ConsulProcess> {
     let mut agents = process::find_running_agents()?;
     match (agents.pop(), agents.is_empty()) {
         (Some(agent), true) => Ok(agent),
@@ -243,7 +243,7 @@ fn find_single_agent() -> anyhow::Result<Process> {
     }
 }
 
-async fn read_consul_unit(process: &Process) -> anyhow::Result<ConsulUnit> {
+async fn read_consul_unit(process: &ConsulProcess) -> anyhow::Result<ConsulUnit> {
     let unit = process.unit().ok_or_else(|| {
         precondition_error("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
     })?;
@@ -255,7 +255,7 @@ async fn read_consul_unit(process: &Process) -> anyhow::Result<ConsulUnit> {
         working_dir: process.read_link("cwd")?,
         data_dir: PathBuf::new(),
     };
-    let documents = service.configuration();
+    let documents = service.read_config_sources();
     if let Some(ConfigSource { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
         return Err(precondition_error(format!("read {origin}: {error}")));
     }
@@ -282,15 +282,18 @@ fn api_port(ports: &[ClientPort]) -> Option<ClientPort> {
 }
 
 /// Returns the agent's own certificate, which it also accepts from a client.
-fn agent_tls_identity(documents: &[ConfigSource], working_dir: &Path) -> Option<ClientCertFiles> {
+fn agent_certificate_files(documents: &[ConfigSource], working_dir: &Path) -> Option<ClientCertFiles> {
     let path = |name| tls_setting(documents, name).map(|(path, _)| working_dir.join(path));
     Some(ClientCertFiles { cert: path("cert_file")?, key: path("key_file")? })
 }
 
 /// Returns the address of this agent. Only root and its own user can find it.
-pub(crate) fn find_api_address(process: &Process, documents: &[ConfigSource]) -> Option<(Server, SocketAddr)> {
+pub(crate) fn find_api_address(
+    process: &ConsulProcess,
+    documents: &[ConfigSource],
+) -> Option<(ServerAddress, SocketAddr)> {
     let api = api_port(&client_ports(documents, &process.listeners().ok()?))?;
-    tls::set_local_only(agent_tls_identity(documents, &process.proc_dir.join("cwd")));
+    tls::assume_local_connections(agent_certificate_files(documents, &process.proc_dir.join("cwd")));
     Some((api.server_for(PortTarget::PortOwner), api.address_of(PortTarget::PortOwner)))
 }
 
@@ -311,7 +314,7 @@ async fn peer_addresses(
     Ok((listen.ip(), advertised))
 }
 
-impl SetupDraft<'_> {
+impl SetupPlanBuilder<'_> {
     fn add_file(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>, readers: ReadableBy) {
         self.files.push(PlannedFile { path: path.into(), content: content.into(), readers });
     }
@@ -319,7 +322,7 @@ impl SetupDraft<'_> {
     /// Adds konsul.toml and the files that it names. konsuld checks it with the original files, because no copy exists yet.
     async fn add_konsul_toml(
         &mut self,
-        mut config: Config,
+        mut config: KonsulToml,
         certificates: &[(&str, &str)],
         default_secret: Option<String>,
     ) -> anyhow::Result<()> {

@@ -1,13 +1,13 @@
 //! Starts and stops the systemd units of Consul and Konsul on this host.
 
 use super::{
-    installation::{self, Installation},
+    installation::{self, ConsulInstallation},
     ports::Protocol,
     system::{self, systemctl},
 };
 use crate::{
     client::{ApiRequest, Client},
-    migration::seam::{PortTarget, UnitAction},
+    migration::effect_traits::{PortTarget, UnitAction},
     server::ADMIN_SOCKET,
 };
 use anyhow::{bail, ensure};
@@ -53,9 +53,9 @@ async fn kill(unit: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Installation {
+impl ConsulInstallation {
     /// Fails if this system cannot start on its side ports, so that the attempt ends before clients depend on them.
-    pub(super) fn check_side_port_start(&self, target: PortTarget) -> anyhow::Result<()> {
+    pub(super) fn check_can_start_on_side_ports(&self, target: PortTarget) -> anyhow::Result<()> {
         let binary = &self.service.binary;
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         for port in &self.ports {

@@ -3,8 +3,8 @@
 use super::coordinator::Coordinator;
 use crate::migration::{
     consul::raft::RaftStatus,
+    effect_traits::{ClusterCopier as _, ClusterEffects, PortTarget},
     record::Step,
-    seam::{ClusterCopy as _, ClusterEffects, PortTarget},
 };
 use anyhow::{Context as _, ensure};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const CONSUL_START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Replaces Consul by Konsul. This runs on the host of Consul's leader, the only one that has every acknowledged write.
 pub(super) async fn switch_to_konsul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copy_to_konsul(coordinator.state.clone(), coordinator.participants.clone()).await?;
+    let mut copy = cluster.copier_to_konsul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     let reports = coordinator.wait_for_hosts(READY_TIMEOUT).await?;
     let copied_index = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?.applied_index;
     coordinator.update_state(|state| state.copied_index = copied_index).await?;
@@ -44,7 +44,7 @@ pub(super) async fn switch_to_konsul(mut coordinator: Coordinator<'_, impl Clust
     let is_unchanged =
         state.has_one_server || cluster.consul_raft_status(frozen, state).await?.applied_index == before.applied_index;
     ensure!(is_unchanged, "Consul has changed during the last copy; does one of its servers still run?");
-    copy.finish_accepted_copy().await?;
+    copy.finish_after_losses_accepted().await?;
     let reports = coordinator.run_step(Step::EndingLeader, STEP_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     coordinator.refuse_unaccepted_losses().await?;
@@ -67,7 +67,7 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
 /// Gives the clients back to Consul. Both systems run aside meanwhile, and the relays decide which one gets requests.
 pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copy_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
+    let mut copy = cluster.copier_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     let reports = coordinator.wait_for_hosts(CONSUL_START_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);
@@ -82,7 +82,7 @@ pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl 
     let last_pass = async {
         coordinator.losses.merge(&copy.last_pass().await?);
         coordinator.refuse_unaccepted_losses().await?;
-        copy.finish_accepted_copy().await
+        copy.finish_after_losses_accepted().await
     };
     with_last_copy_timeout(first_pass, Box::pin(last_pass)).await?;
     coordinator.commit(Step::Prepared, began.elapsed()).await

@@ -1,9 +1,9 @@
 //! The steps that both directions share: changing the state, waiting for the hosts, and refusing losses.
 
 use crate::migration::{
+    effect_traits::ClusterEffects,
     loss::Losses,
     record::{MigrationState, ReportsByHost, Step, StepProgress},
-    seam::ClusterEffects,
 };
 use anyhow::{Context as _, bail, ensure};
 use konsul_api::time::millis;
@@ -124,7 +124,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         bail!(
             "the items under {} would stay behind or differ. Correct them; if no client needs them, repeat the command with {}",
             refused.join(", "),
-            self.losses.accept_flag()
+            self.losses.accept_losses_argument()
         )
     }
 

@@ -12,8 +12,8 @@ mod units;
 pub(crate) use preparation::prepare;
 
 use super::{
+    effect_traits::{ClusterEffects, HostEffects},
     record::HostReport,
-    seam::{ClusterEffects, HostEffects},
 };
 use std::convert::Infallible;
 

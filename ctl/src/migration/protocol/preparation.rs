@@ -1,12 +1,12 @@
 //! The order in which `prepare` changes a host. Consul keeps serving after each step, and the command can be repeated from there.
 
 use crate::migration::{
-    record::HostReport,
-    seam::{
+    effect_traits::{
         ClusterEffects,
         Effect::{Set, Systemd},
         HostEffects, Marker, SetupEffects, SetupStep, UnitAction,
     },
+    record::HostReport,
 };
 
 pub(crate) async fn prepare(
@@ -15,7 +15,7 @@ pub(crate) async fn prepare(
     cluster: &impl ClusterEffects,
     report: &HostReport,
 ) -> anyhow::Result<()> {
-    if !setup.is_installed() {
+    if !setup.is_installation_recorded() {
         setup.run_step(SetupStep::WriteFiles).await?;
         // The side ports have to be in force before Konsul's configuration names those of Consul.
         for effect in [Set(Marker::ConsulObeysBlock), Set(Marker::KonsulOnSidePorts), Systemd(UnitAction::DaemonReload)]

@@ -2,15 +2,15 @@
 //!
 //! The host never decides by itself. If it cannot read the step, it stays as it is, so both systems never serve at the same time.
 
-use super::units::UnitSequences as _;
+use super::units::HostEffectsExt as _;
 use crate::migration::{
-    loss::Losses,
-    record::{FinishPhase, HostReport, MigrationState, Step, StepProgress, StoredState},
-    seam::{
+    effect_traits::{
         ClusterEffects,
         Effect::{self, Clear, Relay, Set, Systemd},
-        HostEffects, Marker, PortTarget, RelayAction, Task, UnitAction,
+        HostEffects, HostTask, Marker, PortTarget, RelayAction, UnitAction,
     },
+    loss::Losses,
+    record::{FinishPhase, HostReport, MigrationState, Step, StepProgress, StoredMigrationState},
 };
 use anyhow::ensure;
 use konsul_api::time::millis;
@@ -24,7 +24,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// After the switch, the requests that have waited are answered before Konsul restarts on agents, and later on servers.
 const KONSUL_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// A server of Consul waits this long for each one before it, which may be off.
-const RESTART_TURN_TIMEOUT: Duration = Duration::from_secs(15);
+const PREDECESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 /// A single server waits this long for all clients. The relay serves them meanwhile.
 const WAIT_FOR_CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consul refuses all tokens for a moment after its start. One that it still refuses after this time is gone for good.
@@ -84,7 +84,8 @@ pub(super) async fn run(
     let mut reported = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let Some(StoredState { state, index }) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0)
+        let Some(StoredMigrationState { state, index }) =
+            cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0)
         else {
             // Konsul restarts, or has no leader. Its own log says so.
             sleep(WORKING_POLL_INTERVAL).await;
@@ -103,7 +104,7 @@ pub(super) async fn run(
         }
         // Only after the report, because nothing can send it later.
         if matches!(reported, Some(HostReport { ending: Some((FinishPhase::Decided, _)), .. })) {
-            reconciler.host.run(Task::RemoveMigrationService, &state).await?;
+            reconciler.host.run(HostTask::RemoveMigrationService, &state).await?;
             return std::future::pending().await;
         }
         wait = match (&report.progress, state.step) {
@@ -139,12 +140,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         }
         (self.report.attempt, self.report.step) = (state.attempt, state.step);
         if self.entered_state != Some((desired, state.attempt)) {
-            self.enter_desired_state(desired, state).await?;
+            self.run_state_entry_actions(desired, state).await?;
             (self.entered_state, self.entered_at) = (Some((desired, state.attempt)), Instant::now());
         }
         let is_done = self.advance_to_desired_state(desired, state, was_done).await?;
         if is_done && desired == DesiredState::KonsulServes && !state.is_finished() {
-            self.run_or_warn(Task::StartConsulPlaceholder, state, "the unit of Consul passes no reloads to Konsul")
+            self.run_or_warn(HostTask::StartConsulPlaceholder, state, "the unit of Consul passes no reloads to Konsul")
                 .await;
         }
         if is_done && !was_done && !state.step.is_transient() {
@@ -154,9 +155,9 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Takes the steps that a state needs once, and at once.
-    async fn enter_desired_state(&mut self, desired: DesiredState, state: &MigrationState) -> anyhow::Result<()> {
+    async fn run_state_entry_actions(&mut self, desired: DesiredState, state: &MigrationState) -> anyhow::Result<()> {
         ensure!(
-            self.host.attempt_blocking_consul()?.is_none_or(|attempt| attempt <= state.attempt),
+            self.host.attempt_that_blocked_consul()?.is_none_or(|attempt| attempt <= state.attempt),
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
         let was_frozen = self.entered_state.take() == Some((DesiredState::PausedConsulStopped, state.attempt));
@@ -165,13 +166,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.host.apply(Relay(RelayAction::PauseHttpAndDisconnect)).await?;
         }
         if desired != DesiredState::KonsulServes {
-            self.host.run(Task::StopConsulPlaceholder, state).await?;
+            self.host.run(HostTask::StopConsulPlaceholder, state).await?;
         }
         let is_serving = matches!(desired, DesiredState::KonsulServes | DesiredState::RelayingToKonsul);
         if is_serving && !self.host.has_marker(Marker::RegistrationsHandedOver) {
             // This host has missed the steps before, or has restarted since.
             if !was_frozen {
-                self.run_or_warn(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
+                self.run_or_warn(HostTask::CopyServiceFiles, state, "the services in Consul's files need a reload")
+                    .await;
                 self.host.set_drop_in(Marker::ConsulAutoRestartOff, true).await?;
                 self.stop_consul_and_hold_ports(state).await?;
             }
@@ -181,7 +183,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         match desired {
             DesiredState::ConsulServes if self.host.has_marker(Marker::ConsulOnSidePorts) => {
                 self.host.relay_to(PortTarget::ConsulSidePort).await?;
-                self.run_or_warn(Task::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
+                self.run_or_warn(HostTask::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
             }
             DesiredState::ConsulServes => {}
             DesiredState::PausedConsulStopped | DesiredState::PausedConsulOnSidePorts => {
@@ -195,7 +197,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
             DesiredState::KonsulServes => self.hand_over_to_konsul(state).await?,
             DesiredState::RelayingToKonsul => {
-                self.report_losses(&[Task::PredictWriteBackLosses], state).await?;
+                self.report_losses(&[HostTask::PredictWriteBackLosses], state).await?;
                 self.start_consul_on_side_ports(state).await?;
             }
             DesiredState::PausedBothOnSidePorts => self.host.apply(Relay(RelayAction::BindPorts)).await?,
@@ -220,10 +222,10 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             DesiredState::KonsulServes => {
                 let delay = if self.report.is_server { 2 * KONSUL_RESTART_DELAY } else { KONSUL_RESTART_DELAY };
                 !is_konsul_aside
-                    || (self.entered_at.elapsed() > delay && self.switch_konsul_ports(false, state).await?)
+                    || (self.entered_at.elapsed() > delay && self.try_switch_konsul_ports(false, state).await?)
             }
             DesiredState::RelayingToKonsul => {
-                if !is_konsul_aside && !self.switch_konsul_ports(true, state).await? {
+                if !is_konsul_aside && !self.try_switch_konsul_ports(true, state).await? {
                     return Ok(false);
                 }
                 self.host.relay_to(PortTarget::KonsulSidePort).await?;
@@ -234,7 +236,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             DesiredState::PausedBothOnSidePorts => {
                 let is_complete = self.host.are_registrations_synced().await;
                 if is_complete {
-                    self.report_losses(&[Task::CopyRegistrationsToConsul], state).await?;
+                    self.report_losses(&[HostTask::CopyRegistrationsToConsul], state).await?;
                 }
                 is_complete
             }
@@ -242,17 +244,17 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Runs a task whose failure must not keep Consul from starting.
-    async fn run_or_warn(&mut self, task: Task, state: &MigrationState, otherwise: &str) {
+    async fn run_or_warn(&mut self, task: HostTask, state: &MigrationState, otherwise: &str) {
         if let Err(error) = self.host.run(task, state).await {
             self.cluster.warn(&format!("{otherwise}: {error:#}"));
         }
     }
 
     async fn preserve_check_status(&mut self, state: &MigrationState) {
-        self.run_or_warn(Task::WriteInitialCheckStatus, state, "the checks of Consul begin as critical").await;
+        self.run_or_warn(HostTask::WriteInitialCheckStatus, state, "the checks of Consul begin as critical").await;
     }
 
-    async fn report_losses(&mut self, tasks: &[Task], state: &MigrationState) -> anyhow::Result<()> {
+    async fn report_losses(&mut self, tasks: &[HostTask], state: &MigrationState) -> anyhow::Result<()> {
         let mut losses = Losses::default();
         for task in tasks {
             losses.merge(&self.host.run(*task, state).await?);
@@ -264,7 +266,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     /// Starts the ended Consul on ports that clients do not know.
     async fn start_consul_on_side_ports(&mut self, state: &MigrationState) -> anyhow::Result<()> {
         if !self.host.has_marker(Marker::ConsulOnSidePorts) {
-            self.host.run(Task::CheckSidePortStart(PortTarget::ConsulSidePort), state).await?;
+            self.host.run(HostTask::CheckSidePortStart(PortTarget::ConsulSidePort), state).await?;
             self.preserve_check_status(state).await;
         }
         self.host.set_drop_in(Marker::ConsulOnSidePorts, true).await?;
@@ -272,9 +274,9 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     }
 
     /// Restarts Konsul on other ports, if the cluster can spare this node now.
-    async fn switch_konsul_ports(&mut self, is_aside: bool, state: &MigrationState) -> anyhow::Result<bool> {
+    async fn try_switch_konsul_ports(&mut self, is_aside: bool, state: &MigrationState) -> anyhow::Result<bool> {
         if is_aside {
-            self.host.run(Task::CheckSidePortStart(PortTarget::KonsulSidePort), state).await?;
+            self.host.run(HostTask::CheckSidePortStart(PortTarget::KonsulSidePort), state).await?;
         }
         let may_restart = self.host.try_reserve_konsul_restart().await;
         if may_restart {
@@ -288,7 +290,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         self.host.apply(Relay(RelayAction::PauseHttpAndDisconnect)).await?;
         self.host.block_and_stop_consul(state.attempt).await?;
         self.host.apply(Relay(RelayAction::BindPorts)).await?;
-        self.report_losses(&[Task::CopyRegistrationsToKonsul], state).await
+        self.report_losses(&[HostTask::CopyRegistrationsToKonsul], state).await
     }
 
     async fn hand_over_to_konsul(&mut self, state: &MigrationState) -> anyhow::Result<()> {
@@ -299,14 +301,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         if self.host.has_marker(Marker::ConsulOnSidePorts) {
             self.host.block_and_stop_consul(state.attempt).await?;
         }
-        self.host.run(Task::RemoveInitialCheckStatus, state).await?;
+        self.host.run(HostTask::RemoveInitialCheckStatus, state).await?;
         self.host.apply_all(&[Systemd(UnitAction::DisableConsul), Systemd(UnitAction::StartWatches)]).await?;
         self.host.set_drop_in(Marker::ConsulAutoRestartOff, false).await
     }
 
     /// Gives Consul its ports again. Returns whether it has them.
     async fn restore_consul(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
-        if self.host.attempt_blocking_consul()?.is_some() {
+        if self.host.attempt_that_blocked_consul()?.is_some() {
             if !self.may_restart_consul(state).await? {
                 return Ok(false);
             }
@@ -347,7 +349,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         let timeout = if state.has_one_server {
             WAIT_FOR_CLIENTS_TIMEOUT
         } else {
-            RESTART_TURN_TIMEOUT * u32::try_from(before.len())?
+            PREDECESSOR_RESTART_TIMEOUT * u32::try_from(before.len())?
         };
         Ok(before.iter().all(|progress| **progress == StepProgress::Done) || self.entered_at.elapsed() > timeout)
     }
@@ -360,15 +362,16 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         }
         if step == Step::Comparing && was_done {
             // Other hosts may compare for minutes, in which TTL checks would expire. The report keeps the result of the comparison.
-            return self.host.run(Task::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
+            return self.host.run(HostTask::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
         }
         self.host.set_drop_in(Marker::ConsulAutoRestartOff, step == Step::Comparing).await?;
         if !was_done && !self.host.has_consul_started(PortTarget::PortOwner).await? {
             return Ok(false);
         }
-        for (marker, task) in
-            [(Marker::ConsulLacksTtlReports, Task::ResendTtlReports), (Marker::ConsulLacksTags, Task::RestoreTags)]
-        {
+        for (marker, task) in [
+            (Marker::ConsulLacksTtlReports, HostTask::ResendTtlReports),
+            (Marker::ConsulLacksTags, HostTask::RestoreTags),
+        ] {
             if self.host.has_marker(marker) {
                 if self.entered_at.elapsed() < TOKEN_ACCEPTANCE_TIMEOUT {
                     self.host.run(task, state).await?;
@@ -376,11 +379,11 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
                 self.host.apply(Clear(marker)).await?;
             }
         }
-        let mut tasks = vec![Task::CopyServiceFiles, Task::CopyRegistrationsToKonsul];
+        let mut tasks = vec![HostTask::CopyServiceFiles, HostTask::CopyRegistrationsToKonsul];
         if step == Step::Comparing {
-            tasks.extend([Task::CompareResponses, Task::CopyRegistrationsToKonsul]);
+            tasks.extend([HostTask::CompareResponses, HostTask::CopyRegistrationsToKonsul]);
         } else if step == Step::Copying && !was_done {
-            tasks.push(Task::CheckSetupUnchanged);
+            tasks.push(HostTask::CheckSetupUnchanged);
         }
         self.report_losses(&tasks, state).await?;
         if step == Step::Prepared {

@@ -5,8 +5,8 @@ use super::{
     coordinator::{Coordinator, update_attempt_state},
 };
 use crate::migration::{
+    effect_traits::ClusterEffects,
     record::{MigrationState, Step},
-    seam::ClusterEffects,
 };
 use anyhow::anyhow;
 use std::{convert::Infallible, time::Duration};

@@ -1,11 +1,11 @@
 //! The sequences of effects that start and end Consul and Konsul on one host. Markers let an interrupted sequence be completed.
 
-use crate::migration::seam::{
+use crate::migration::effect_traits::{
     Effect::{self, Clear, Relay, Set, Systemd},
     HostEffects, Marker, PortTarget, RelayAction, UnitAction,
 };
 
-pub(super) trait UnitSequences: HostEffects {
+pub(super) trait HostEffectsExt: HostEffects {
     async fn apply_all(&mut self, effects: &[Effect]) -> anyhow::Result<()> {
         for effect in effects {
             self.apply(*effect).await?;
@@ -83,4 +83,4 @@ pub(super) trait UnitSequences: HostEffects {
     }
 }
 
-impl<H: HostEffects> UnitSequences for H {}
+impl<H: HostEffects> HostEffectsExt for H {}

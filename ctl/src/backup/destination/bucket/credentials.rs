@@ -1,6 +1,6 @@
 //! The credentials file that all S3 programs read, used if the environment has no keys.
 
-use super::variables::BucketVariables;
+use super::variables::BucketEnvironment;
 use crate::file::read_any_encoding;
 use anyhow::Context as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, env, io, path::PathBuf};
 const SERVICE_CREDENTIALS_FILE: &str = "/etc/credstore/aws-credentials";
 
 /// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
-fn find_credentials_file(variables: &BucketVariables) -> Option<PathBuf> {
+fn find_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
     let of_services =
         Some(PathBuf::from(SERVICE_CREDENTIALS_FILE)).filter(|path| access(path, Access::READ_OK).is_ok());
     let of_user = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
@@ -28,7 +28,10 @@ fn user_file_with_profile() -> Option<PathBuf> {
 }
 
 /// Adds the keys of the file to the builder, unless it already has some.
-pub(super) fn add_keys(builder: AmazonS3Builder, variables: &BucketVariables) -> anyhow::Result<AmazonS3Builder> {
+pub(super) fn add_access_keys(
+    builder: AmazonS3Builder,
+    variables: &BucketEnvironment,
+) -> anyhow::Result<AmazonS3Builder> {
     let Some(path) = user_file_with_profile()
         .or_else(|| find_credentials_file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
     else {
@@ -79,7 +82,7 @@ mod tests {
     use super::parse_ini_section;
 
     #[test]
-    fn a_section_has_its_own_keys_only() {
+    fn parsing_an_ini_section_ignores_comments_and_other_sections() {
         let text = "[default]\naws_access_key_id = A1\n# aws_secret_access_key = no\naws_secret_access_key=S=1\n\n\
                     [ other ]\naws_access_key_id=A2\n";
         let keys = parse_ini_section(text, "default");

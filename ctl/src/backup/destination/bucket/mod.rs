@@ -29,7 +29,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use variables::BucketVariables;
+use variables::BucketEnvironment;
 
 /// Size of the parts of an upload or download. The minimum size that S3 allows is smaller.
 const PART_BYTES: u64 = 16 << 20;
@@ -44,13 +44,13 @@ const WRITE_ATTEMPTS_MAX: usize = 5;
 
 /// `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct BucketAddress {
     bucket: String,
     /// Without slashes at its ends. May be empty.
     prefix: String,
 }
 
-impl FromStr for Address {
+impl FromStr for BucketAddress {
     type Err = String;
 
     /// Parses the part after `s3://`.
@@ -63,7 +63,7 @@ impl FromStr for Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for BucketAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let slash = if self.prefix.is_empty() { "" } else { "/" };
         write!(f, "s3://{}{slash}{}", self.bucket, self.prefix)
@@ -82,7 +82,7 @@ pub(crate) struct Bucket {
     store: AmazonS3,
     /// For stores that do not support checksums.
     store_without_checksums: AmazonS3,
-    address: Address,
+    address: BucketAddress,
     progress: Arc<TransferProgress>,
 }
 
@@ -117,16 +117,17 @@ enum ObjectComparison {
 
 impl Bucket {
     /// Opens a bucket without sending a request.
-    pub(crate) async fn open(address: &Address, output: Output) -> anyhow::Result<Self> {
+    pub(crate) async fn open(address: &BucketAddress, output: Output) -> anyhow::Result<Self> {
         let backoff = BackoffConfig { init_backoff: INITIAL_BACKOFF, ..BackoffConfig::default() };
         // Only the time limits the retries, not their number.
         let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
-        let variables = BucketVariables::for_bucket(&address.bucket);
+        let variables = BucketEnvironment::for_bucket(&address.bucket);
         let builder = variables.builder();
         let progress = Arc::new(TransferProgress::new(output));
         let connector =
             http::Connector { progress: progress.clone(), metadata_url: region::metadata_url(&builder, &variables) };
-        let builder = region::add_region(credentials::add_keys(builder, &variables)?, &variables, &connector).await;
+        let builder =
+            region::add_region(credentials::add_access_keys(builder, &variables)?, &variables, &connector).await;
         let builder = builder
             .with_bucket_name(&address.bucket)
             .with_metadata_endpoint(&connector.metadata_url)
@@ -266,7 +267,7 @@ impl Bucket {
     }
 
     /// Returns whether the address itself names an object.
-    pub(crate) async fn address_names_object(&self) -> anyhow::Result<bool> {
+    pub(crate) async fn has_object_at_address(&self) -> anyhow::Result<bool> {
         if self.address.prefix.is_empty() {
             return Ok(false);
         }

@@ -1,6 +1,6 @@
 //! Finds the region of a bucket if none is configured: from the profile, or else from the EC2 instance.
 
-use super::{credentials::parse_ini_section, http::Connector, variables::BucketVariables};
+use super::{credentials::parse_ini_section, http::Connector, variables::BucketEnvironment};
 use crate::file::read_any_encoding;
 use hyper::Request;
 use object_store::{
@@ -20,7 +20,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 static INSTANCE_REGION: OnceCell<Option<String>> = OnceCell::const_new();
 
 /// Returns the address of the metadata service.
-pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &BucketVariables) -> String {
+pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &BucketEnvironment) -> String {
     let named = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
     let named = named.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT"));
     named.map_or_else(|| METADATA_URL.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
@@ -29,7 +29,7 @@ pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &BucketVariable
 /// Adds a region to the builder, if one can be found. A server that is named by its address needs no AWS region.
 pub(super) async fn add_region(
     builder: AmazonS3Builder,
-    variables: &BucketVariables,
+    variables: &BucketEnvironment,
     connector: &Connector,
 ) -> AmazonS3Builder {
     let has = |key| builder.get_config_value(&key).is_some();
@@ -52,7 +52,7 @@ pub(super) async fn add_region(
 }
 
 /// Reads the region from the configuration file that all AWS programs use.
-fn profile_region(variables: &BucketVariables) -> Option<String> {
+fn profile_region(variables: &BucketEnvironment) -> Option<String> {
     let home = || variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/config"));
     let path = variables.get("AWS_CONFIG_FILE").map(PathBuf::from).or_else(home)?;
     let text = read_any_encoding(&path).ok()?;
@@ -130,7 +130,7 @@ mod tests {
             progress: Arc::new(TransferProgress::new(Output::new(false))),
             metadata_url: "http://127.0.0.1:1".to_owned(),
         };
-        let variables = BucketVariables::for_bucket("bucket");
+        let variables = BucketEnvironment::for_bucket("bucket");
         let region = async |builder| {
             add_region(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region)
         };

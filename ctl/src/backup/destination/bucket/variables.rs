@@ -5,9 +5,9 @@ use object_store::aws::AmazonS3Builder;
 use std::env;
 
 /// The environment and, for the bucket that `backup.conf` names, that file. Its endpoint and keys would be wrong for other buckets.
-pub(super) struct BucketVariables(Option<BackupConf>);
+pub(super) struct BucketEnvironment(Option<BackupConf>);
 
-impl BucketVariables {
+impl BucketEnvironment {
     pub(super) fn for_bucket(bucket: &str) -> Self {
         let file = BackupConf::read_file_only();
         let named = file.value(ENV_BACKUP_TO).and_then(|to| to.strip_prefix("s3://")?.split('/').next());

@@ -25,7 +25,7 @@ const STALE_AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 const ORIGIN_CONSUL_DEFAULT: &str = "Consul's default";
 
 /// The properties of the running agent that its files do not show reliably.
-pub(crate) struct RuntimeSettings<'f> {
+pub(crate) struct RunningAgentSettings<'f> {
     pub(crate) name: &'f str,
     pub(crate) datacenter: &'f str,
     pub(crate) ports: &'f [ClientPort],
@@ -35,9 +35,9 @@ pub(crate) struct RuntimeSettings<'f> {
 
 /// Keys with their values and origins.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Config(BTreeMap<String, (Toml, String)>);
+pub(crate) struct KonsulToml(BTreeMap<String, (Toml, String)>);
 
-impl Config {
+impl KonsulToml {
     pub(crate) fn derive(documents: &[ConfigSource]) -> anyhow::Result<Self> {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
@@ -58,7 +58,7 @@ impl Config {
             let level = level.to_lowercase().replace("warning", "warn");
             config.set("log.level", if level == "err" { "error" } else { &level }, &format!("log_level in {origin}"));
         }
-        config.set_meta(documents);
+        config.set_node_meta(documents);
         config.set_advertised_address(documents);
         Ok(config)
     }
@@ -89,7 +89,7 @@ impl Config {
         }
     }
 
-    pub(crate) fn apply_runtime_settings(&mut self, facts: &RuntimeSettings<'_>) {
+    pub(crate) fn apply_agent_settings(&mut self, facts: &RunningAgentSettings<'_>) {
         self.set("node.name", facts.name, ORIGIN_RUNNING_CONSUL);
         self.set("http.datacenter", facts.datacenter, ORIGIN_RUNNING_CONSUL);
         for protocol in Protocol::ALL {
@@ -128,7 +128,7 @@ impl Config {
         }
     }
 
-    fn set_meta(&mut self, documents: &[ConfigSource]) {
+    fn set_node_meta(&mut self, documents: &[ConfigSource]) {
         let mut meta = BTreeMap::new();
         for (value, _) in setting_values(documents, "node_meta") {
             let pairs = value.objects().into_iter().flatten();
@@ -201,9 +201,10 @@ mod tests {
         let documents =
             documents.map(|(name, text)| ConfigSource { origin: name.to_owned(), settings: hcl::parse(text) });
         let ports = [ClientPort { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
-        let facts = RuntimeSettings { name: "n1", datacenter: "fra1", ports: &ports, peer_bind_and_advertise: None };
-        let mut config = Config::derive(&documents).unwrap();
-        config.apply_runtime_settings(&facts);
+        let facts =
+            RunningAgentSettings { name: "n1", datacenter: "fra1", ports: &ports, peer_bind_and_advertise: None };
+        let mut config = KonsulToml::derive(&documents).unwrap();
+        config.apply_agent_settings(&facts);
         let text = config.to_toml();
         for line in [
             r#"domain = "b" # from domain in b.json"#,
@@ -221,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn konsul_serves_the_clients_that_consul_served() {
+    fn the_derived_config_allows_the_same_dns_and_http_clients_as_consul() {
         let mut config =
-            Config::derive(&parse_config_texts(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#]))
+            KonsulToml::derive(&parse_config_texts(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#]))
                 .unwrap();
         let ports = [ClientPort { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
-        config.apply_runtime_settings(&RuntimeSettings {
+        config.apply_agent_settings(&RunningAgentSettings {
             name: "n1",
             datacenter: "dc1",
             ports: &ports,
@@ -258,7 +259,7 @@ mod tests {
             (r#"bind_addr = "10.0.0.1" advertise_addr = "{{ GetPublicIP }}""#, None),
             (r#"bind_addr = "[::]""#, None),
         ] {
-            let mut config = Config::default();
+            let mut config = KonsulToml::default();
             config.set_advertised_address(&[ConfigSource { origin: "a.hcl".to_owned(), settings: hcl::parse(text) }]);
             assert_eq!(config.0.get("node.address").and_then(|(value, _)| value.as_str()), expected, "{text}");
         }

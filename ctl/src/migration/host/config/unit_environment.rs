@@ -5,7 +5,7 @@ use crate::migration::{
         behavior,
         configuration::ConfigSource,
         finding::{Finding, MigrationImpact},
-        process::Process,
+        process::ConsulProcess,
     },
     host::system,
     loss::LossKind,
@@ -29,7 +29,7 @@ const TRANSIENT_PROCESS_LIFETIME: Duration = Duration::from_secs(1);
 pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Returns the variables that the operator has given to Consul.
-pub(crate) fn read_custom_variables(process: &Process) -> anyhow::Result<Variables> {
+pub(crate) fn read_custom_variables(process: &ConsulProcess) -> anyhow::Result<Variables> {
     Ok(custom_variables(&String::from_utf8_lossy(
         &fs::read(process.proc_dir.join("environ")).context("read the environment of Consul")?,
     )))
@@ -54,7 +54,7 @@ pub(crate) fn environment_file(variables: &Variables) -> String {
 }
 
 /// Returns the reason if the unit must not be stopped, because it runs more than Consul.
-async fn shared_unit_reason(process: &Process) -> anyhow::Result<Option<String>> {
+async fn reason_unit_must_not_stop(process: &ConsulProcess) -> anyhow::Result<Option<String>> {
     let before = process.other_processes_in_unit()?;
     if before.is_empty() {
         return Ok(None);
@@ -67,7 +67,7 @@ async fn shared_unit_reason(process: &Process) -> anyhow::Result<Option<String>>
 }
 
 pub(crate) async fn unit_findings(
-    process: &Process,
+    process: &ConsulProcess,
     unit: &str,
     documents: &[ConfigSource],
 ) -> anyhow::Result<Vec<Finding>> {
@@ -81,7 +81,9 @@ pub(crate) async fn unit_findings(
         }
     };
     let mut found: Vec<Finding> = read_custom_variables(process)?.into_keys().map(finding).collect();
-    found.extend(shared_unit_reason(process).await?.map(|why| MigrationImpact::BlocksPrepare.into_finding(unit, why)));
+    found.extend(
+        reason_unit_must_not_stop(process).await?.map(|why| MigrationImpact::BlocksPrepare.into_finding(unit, why)),
+    );
     let bound = "that unit cannot run without Consul; use Wants=konsul.service";
     for (property, setting, verdict, detail) in [
         ("BoundBy", "BindsTo", MigrationImpact::Lost(LossKind::Units), bound),
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_variables_of_the_operator_are_written() {
+    fn the_environment_file_omits_the_variables_that_systemd_sets_by_default() {
         let usual = "PATH=/usr/bin:/bin\0USER=consul\0SYSTEMD_EXEC_PID=7\0PIDFILE=/a\0a\nb=c\0";
         assert_eq!(
             environment_file(&custom_variables(&format!("{usual}SITE=a=\"$b\"\0"))),

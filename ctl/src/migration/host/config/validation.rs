@@ -1,6 +1,6 @@
 //! Lets konsuld judge the settings and services that are derived from Consul's, before any file of the host changes.
 
-use super::konsul_toml::Config;
+use super::konsul_toml::KonsulToml;
 use crate::migration::consul::{
     configuration::ConfigSource,
     definitions,
@@ -20,7 +20,7 @@ const FINDING_SUBJECT: &str = "the settings and services for Konsul";
 /// Returns the part of a setup's findings that needs no running agent.
 pub(crate) async fn config_file_findings(documents: &[ConfigSource]) -> anyhow::Result<Vec<Finding>> {
     let mut findings = settings::config_findings(documents);
-    findings.extend(match Config::derive(documents) {
+    findings.extend(match KonsulToml::derive(documents) {
         Ok(config) => invalid_config_finding(config, documents).await?,
         Err(error) => Some(MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, error.to_string())),
     });
@@ -29,7 +29,7 @@ pub(crate) async fn config_file_findings(documents: &[ConfigSource]) -> anyhow::
 
 /// Returns a finding unless konsuld accepts this configuration, and the services in these documents.
 pub(crate) async fn invalid_config_finding(
-    config: Config,
+    config: KonsulToml,
     documents: &[ConfigSource],
 ) -> anyhow::Result<Option<Finding>> {
     let services = definitions::services_file_content(documents);
@@ -44,7 +44,7 @@ pub(crate) async fn invalid_config_finding(
 }
 
 /// Returns the reasons why konsuld refuses this configuration, or a file with these services.
-pub(crate) fn config_errors(mut config: Config, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
+pub(crate) fn config_errors(mut config: KonsulToml, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
     // Checks may have secrets.
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;

@@ -8,15 +8,15 @@ use crate::{
         consul::{
             configuration::{self, ConfigSource, TEMPORARY_CONFIG_FILES},
             definitions,
+            initial_status_config::InitialStatusConfig,
             process::ADDED_CONFIG_DIRS,
-            restart::InitialStatusConfig,
-            stored::{AgentData, StoredCheck},
+            stored::{StoredCheck, StoredRegistrations},
         },
+        effect_traits::{PortTarget, UnitAction},
         host::{
-            installation::{ConsulUnit, Installation},
+            installation::{ConsulInstallation, ConsulUnit},
             system::{self, ReadableBy, exec_start_value, systemctl},
         },
-        seam::{PortTarget, UnitAction},
     },
     path::Path as ApiPath,
 };
@@ -72,7 +72,7 @@ impl ConsulUnit {
     }
 
     /// Writes a file of Consul's configuration, which may have tokens.
-    fn save_settings(&self, path: &Path, settings: &Fields) -> anyhow::Result<()> {
+    fn write_config_file(&self, path: &Path, settings: &Fields) -> anyhow::Result<()> {
         // The operator may own the data directory, but Consul has created this one.
         let own = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
         system::write_file_durably(
@@ -85,10 +85,10 @@ impl ConsulUnit {
     /// Returns the arguments of a Consul that runs aside. It has no watches, whose handlers would get its outdated data.
     pub(crate) fn side_port_arguments(&self) -> anyhow::Result<Vec<String>> {
         let mut count = 0;
-        with_added_dirs(configuration::args_without_watches(&self.arguments, &self.working_dir, |settings| {
+        add_config_dir_arguments(configuration::args_without_watches(&self.arguments, &self.working_dir, |settings| {
             count += 1;
             let path = format!("{CONFIG_COPIES_DIR}/{count}.hcl");
-            self.save_settings(Path::new(&path), settings).map(|()| path)
+            self.write_config_file(Path::new(&path), settings).map(|()| path)
         })?)
     }
 }
@@ -103,26 +103,30 @@ fn starts_without_wrapper(unit: &str) -> bool {
 }
 
 /// The directories stay until the next boot, because Consul lists them at each reload.
-fn with_added_dirs(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
+fn add_config_dir_arguments(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
     ADDED_CONFIG_DIRS.iter().try_for_each(|dir| system::create_dir(Path::new(dir)))?;
     let [first, last] = ADDED_CONFIG_DIRS.map(|dir| vec![format!("-config-dir={dir}")]);
     Ok([first, arguments, last].concat())
 }
 
 /// Prepares the next start of the ended Consul.
-pub(crate) async fn write_temporary_config(host: &Installation, konsul: &Client, is_aside: bool) -> anyhow::Result<()> {
+pub(crate) async fn write_temporary_config(
+    host: &ConsulInstallation,
+    konsul: &Client,
+    is_aside: bool,
+) -> anyhow::Result<()> {
     let service = &host.service;
     undo_start_preparation(host).await?;
     let rows = timeout(READ_TIMEOUT, konsul_definitions(konsul)).await.context("read the checks of Konsul")??;
     if rows.checks.is_empty() {
         return Ok(());
     }
-    let documents = service.configuration();
-    let initial = InitialStatusConfig::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
+    let documents = service.read_config_sources();
+    let initial = InitialStatusConfig::derive(&documents, &StoredRegistrations::read(&service.data_dir)?, &rows)?;
     let own_dirs = service.first_and_last_config_dir(&documents).filter(|_| !is_aside);
     if own_dirs.is_none() && !is_aside {
         anyhow::ensure!(service.is_started_directly().await?, NO_CONFIG_DIR_REASON);
-        let arguments = with_added_dirs(service.arguments.clone())?;
+        let arguments = add_config_dir_arguments(service.arguments.clone())?;
         let line = exec_start_value(
             [service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)),
         );
@@ -135,22 +139,22 @@ pub(crate) async fn write_temporary_config(host: &Installation, konsul: &Client,
     }
     saved_checks::save(&service.data_dir, &initial.data_dir_check_ids)?;
     let [first, last] = own_dirs.unwrap_or_else(|| ADDED_CONFIG_DIRS.map(PathBuf::from));
-    service.save_settings(
+    service.write_config_file(
         &first.join(TEMPORARY_CONFIG_FILES[0]),
         &vec![("checks".to_owned(), Value::List(initial.checks))],
     )?;
-    service.save_settings(
+    service.write_config_file(
         &last.join(TEMPORARY_CONFIG_FILES[1]),
         &vec![("services".to_owned(), Value::List(initial.services))],
     )
 }
 
 /// Describes the checks that cannot keep their status at the end of `back`.
-pub(crate) async fn predict_lost_statuses(host: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn predict_lost_statuses(host: &ConsulInstallation, konsul: &Client) -> anyhow::Result<Vec<String>> {
     let service = &host.service;
     let rows = konsul_definitions(konsul).await?;
-    let mut documents = service.configuration();
-    let initial = InitialStatusConfig::derive(&documents, &AgentData::read(&service.data_dir)?, &rows)?;
+    let mut documents = service.read_config_sources();
+    let initial = InitialStatusConfig::derive(&documents, &StoredRegistrations::read(&service.data_dir)?, &rows)?;
     let mut lost: Vec<String> = initial
         .check_ids_losing_status
         .iter()
@@ -182,7 +186,7 @@ async fn remove_temporary_config(service: &ConsulUnit) -> anyhow::Result<()> {
 }
 
 /// Removes all that was added for a start. Consul has ended, or has started completely.
-pub(crate) async fn undo_start_preparation(host: &Installation) -> anyhow::Result<()> {
+pub(crate) async fn undo_start_preparation(host: &ConsulInstallation) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
     remove_temporary_config(&host.service).await?;
     saved_checks::discard(data_dir, &saved_checks::list(data_dir)?)
@@ -197,11 +201,11 @@ pub(crate) fn remove_config_copies() -> anyhow::Result<()> {
 }
 
 /// Ends a start. A check that a client has deregistered during it does not get its file again.
-pub(crate) async fn clean_up_after_start(host: &Installation, target: PortTarget) -> anyhow::Result<()> {
+pub(crate) async fn clean_up_after_start(host: &ConsulInstallation, target: PortTarget) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
-    let documents = host.service.configuration();
+    let documents = host.service.read_config_sources();
     let mut services: BTreeSet<String> =
-        AgentData::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
+        StoredRegistrations::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
     services.extend(definitions::tokens_by_service_id(&documents).into_iter().map(|(id, _)| id.to_owned()));
     let mut visible = BTreeMap::new();
     let mut gone = Vec::new();
@@ -231,7 +235,7 @@ async fn may_read_check(consul: &Client, node: &str, row: &StoredCheck) -> bool 
 
 /// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
 /// Fails if Consul does not start without them either.
-pub(crate) async fn fall_back_to_plain_start(host: &Installation) -> anyhow::Result<()> {
+pub(crate) async fn fall_back_to_plain_start(host: &ConsulInstallation) -> anyhow::Result<()> {
     let written =
         host.service.temporary_config_paths().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
     if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
@@ -248,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrapper_script_is_not_bypassed() {
+    fn a_unit_that_starts_consul_through_a_wrapper_script_is_detected() {
         let direct = "ExecStart=/usr/bin/consul agent $OPTIONS\n";
         assert!(starts_without_wrapper(&format!("# /lib/consul.service\n{direct}")));
         assert!(!starts_without_wrapper(&format!(

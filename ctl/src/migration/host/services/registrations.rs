@@ -3,15 +3,15 @@
 use crate::{
     client::{ApiRequest, Client, ClientError},
     hcl,
-    import::transfer::{self, Report},
+    import::transfer::{self, OmissionReport},
     json::{select_fields, str_field, without_empty_fields},
     migration::{
         consul::{
             configuration::ConfigSource,
             definitions,
-            stored::{AgentData, SERVICE_FIELDS, TtlReport, UNSUPPORTED_FIELDS, check_definition_fields},
+            stored::{SERVICE_FIELDS, StoredRegistrations, TtlReport, UNSUPPORTED_FIELDS, check_definition_fields},
         },
-        host::installation::Installation,
+        host::installation::ConsulInstallation,
     },
     path::Path as ApiPath,
 };
@@ -139,7 +139,7 @@ impl Registrations {
         own
     }
 
-    pub(crate) fn from_consul(stored: AgentData) -> Self {
+    pub(crate) fn from_consul(stored: StoredRegistrations) -> Self {
         let mut own = Self { ttl_reports: stored.ttl_reports, ..Self::default() };
         for (id, row) in stored.services {
             let body = Registration::from_service(&row.service).body;
@@ -176,22 +176,22 @@ pub(crate) async fn send_with_token(
     agent: &Client,
 ) -> anyhow::Result<Option<String>> {
     if let Some(token) = token {
-        match transfer::try_write(request, &agent.recreate().with_token(Some(token.parse()?))).await {
+        match transfer::write_or_rejection_reason(request, &agent.recreate().with_token(Some(token.parse()?))).await {
             Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {}
             result => return result,
         }
     }
-    transfer::try_write(request, agent).await
+    transfer::write_or_rejection_reason(request, agent).await
 }
 
 impl RegistrationCopier {
     /// Gives Konsul what clients have registered in Consul. Returns what stays behind.
     pub(crate) async fn copy_to_konsul(
         &mut self,
-        installation: &Installation,
+        installation: &ConsulInstallation,
         konsul: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let mut wanted = Registrations::from_consul(AgentData::read(&installation.service.data_dir)?);
+        let mut wanted = Registrations::from_consul(StoredRegistrations::read(&installation.service.data_dir)?);
         let mut rows = konsul_definitions(konsul).await?;
         // `back` has registered these only for their tags.
         for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
@@ -229,7 +229,7 @@ impl RegistrationCopier {
         existing: &Registrations,
         agent: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let mut report = Report::default();
+        let mut report = OmissionReport::default();
         let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
             let refusal = send_with_token(token, &request, agent).await?;
             refusal.iter().for_each(|why| report.record_not_copied(&what, why));
@@ -287,7 +287,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn the_files_of_an_agent_become_requests() {
+    fn services_and_checks_in_consuls_data_directory_are_converted_to_registration_requests() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("checks/state")).unwrap();
         fs::create_dir_all(dir.path().join("services/configs")).unwrap();
@@ -303,7 +303,7 @@ mod tests {
         ] {
             fs::write(dir.path().join(name), row.to_string()).unwrap();
         }
-        let found = Registrations::from_consul(AgentData::read(dir.path()).unwrap());
+        let found = Registrations::from_consul(StoredRegistrations::read(dir.path()).unwrap());
         let expected = [
             json!({ "ID": "w", "Name": "web", "Port": 80 }),
             json!({ "ID": "c", "Name": "n", "ServiceID": "w", "TTL": "5ns" }),

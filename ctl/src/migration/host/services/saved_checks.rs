@@ -14,17 +14,17 @@ use std::{collections::BTreeSet, ffi::OsString, os::fd::OwnedFd, path::Path};
 fn open_check_dirs(data_dir: &Path) -> rustix::io::Result<[OwnedFd; 2]> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let checks = openat(CWD, data_dir.join("checks"), flags, Mode::empty())?;
-    ignore_existing(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
+    ignore_already_exists(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
     let saved = openat(&checks, SAVED_CHECKS_DIR, flags, Mode::empty())?;
     Ok([checks, saved])
 }
 
-fn ignore_existing(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
+fn ignore_already_exists(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
     if result == Err(Errno::EXIST) { Ok(()) } else { result }
 }
 
 /// Changes each of these files, given `checks` and the directory in it. Removes the latter if it is then empty.
-fn for_each_file(
+fn change_check_files(
     data_dir: &Path,
     files: &[(OsString, StoredCheck)],
     one: impl Fn(&[OwnedFd; 2], &OsString) -> rustix::io::Result<()>,
@@ -33,7 +33,7 @@ fn for_each_file(
         return Ok(());
     }
     let changed = open_check_dirs(data_dir).and_then(|dirs| {
-        files.iter().try_for_each(|(name, _)| ignore_existing(one(&dirs, name)))?;
+        files.iter().try_for_each(|(name, _)| ignore_already_exists(one(&dirs, name)))?;
         fsync(&dirs[1])?;
         // This fails while it has files.
         unlinkat(&dirs[0], SAVED_CHECKS_DIR, AtFlags::REMOVEDIR).ok();
@@ -49,24 +49,24 @@ pub(super) fn list(data_dir: &Path) -> anyhow::Result<Vec<(OsString, StoredCheck
 pub(super) fn save(data_dir: &Path, ids: &BTreeSet<String>) -> anyhow::Result<()> {
     let mut files = read_files::<StoredCheck>(&data_dir.join("checks"))?;
     files.retain(|(_, row)| ids.contains(&row.check.id));
-    for_each_file(data_dir, &files, |[checks, saved], name| linkat(checks, name, saved, name, AtFlags::empty()))
+    change_check_files(data_dir, &files, |[checks, saved], name| linkat(checks, name, saved, name, AtFlags::empty()))
 }
 
 /// Gives Consul the saved files again. They also stay saved.
 pub(super) fn restore(data_dir: &Path) -> anyhow::Result<()> {
-    for_each_file(data_dir, &list(data_dir)?, |[checks, saved], name| {
+    change_check_files(data_dir, &list(data_dir)?, |[checks, saved], name| {
         linkat(saved, name, checks, name, AtFlags::empty())
     })
 }
 
 pub(super) fn discard(data_dir: &Path, files: &[(OsString, StoredCheck)]) -> anyhow::Result<()> {
-    for_each_file(data_dir, files, |[_, saved], name| unlinkat(saved, name, AtFlags::empty()))
+    change_check_files(data_dir, files, |[_, saved], name| unlinkat(saved, name, AtFlags::empty()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::consul::stored::AgentData;
+    use crate::migration::consul::stored::StoredRegistrations;
     use serde_json::json;
     use std::fs;
 
@@ -77,8 +77,9 @@ mod tests {
         let register = |id: &str, token: &str| {
             fs::write(checks.join(id), json!({ "Check": { "CheckID": id }, "Token": token }).to_string()).unwrap();
         };
-        let tokens =
-            || AgentData::read(dir.path()).unwrap().checks.into_values().map(|it| it.token).collect::<Vec<_>>();
+        let tokens = || {
+            StoredRegistrations::read(dir.path()).unwrap().checks.into_values().map(|it| it.token).collect::<Vec<_>>()
+        };
         fs::create_dir(&checks).unwrap();
         for id in ["a", "b"] {
             register(id, "old");

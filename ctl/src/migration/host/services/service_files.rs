@@ -9,13 +9,13 @@ use crate::{
             configuration::{self, ConfigSource},
             definitions,
         },
+        effect_traits::Marker,
         host::{
-            config::{konsul_toml::Config, validation},
-            installation::Installation,
-            substitute,
+            config::{konsul_toml::KonsulToml, validation},
+            consul_placeholder,
+            installation::ConsulInstallation,
             system::{self, ReadableBy},
         },
-        seam::Marker,
     },
 };
 use anyhow::{Context as _, bail, ensure};
@@ -38,7 +38,7 @@ const DEFINITION_LIST_FIELDS: [&str; 2] = ["services", "checks"];
 
 /// The result of a conversion. The next one recognizes the operator's changes by it.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Conversion {
+struct ConversionRecord {
     written: Value,
     /// The other settings of Consul, by name.
     settings: BTreeMap<String, Vec<Value>>,
@@ -46,14 +46,14 @@ struct Conversion {
     omitted: BTreeSet<String>,
 }
 
-impl Conversion {
+impl ConversionRecord {
     fn from_config_sources(written: Value, documents: &[ConfigSource]) -> Self {
         let mut settings = BTreeMap::<_, Vec<_>>::new();
         for (name, value) in documents.iter().flat_map(|it| it.settings.iter().flatten()) {
             settings.entry(name.to_lowercase()).or_default().push(value.to_json());
         }
         settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
-        Self { written, settings, omitted: definitions::omitted_parts(documents).collect() }
+        Self { written, settings, omitted: definitions::services_file_losses(documents).collect() }
     }
 
     fn load_last() -> Option<Self> {
@@ -105,14 +105,14 @@ fn id(definition: &Value) -> &str {
 
 /// Returns the reason why the daemon would refuse a file with this content.
 fn daemon_rejection_reason(content: &Value) -> anyhow::Result<Option<String>> {
-    let mut config = Config::default();
+    let mut config = KonsulToml::default();
     // The name of the host need not be valid.
     config.set("node.name", "draft", "this check");
     Ok(validation::config_errors(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
 }
 
 /// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
-fn accepted_content(
+fn split_accepted_and_rejected(
     mut wanted: Value,
     previous: &Value,
     refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
@@ -145,8 +145,8 @@ fn accepted_content(
     Ok((kept, mistakes))
 }
 
-async fn validate_content(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
-    tokio::task::spawn_blocking(move || accepted_content(wanted, &previous, daemon_rejection_reason)).await?
+async fn split_by_daemon_validation(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
+    tokio::task::spawn_blocking(move || split_accepted_and_rejected(wanted, &previous, daemon_rejection_reason)).await?
 }
 
 /// Follows Consul's files before the switch.
@@ -160,25 +160,26 @@ pub(crate) struct ServiceFileSync {
 
 impl ServiceFileSync {
     /// Gives Konsul the definitions that Consul's files have now.
-    pub(crate) async fn copy(&mut self, host: &Installation, konsul: &Client) -> anyhow::Result<()> {
-        let documents = host.service.configuration();
+    pub(crate) async fn copy(&mut self, host: &ConsulInstallation, konsul: &Client) -> anyhow::Result<()> {
+        let documents = host.service.read_config_sources();
         if let Some(why) = config_read_errors(&documents).pop() {
             bail!(why);
         }
         let mut conversion =
-            Conversion::from_config_sources(definitions::services_file_content(&documents), &documents);
+            ConversionRecord::from_config_sources(definitions::services_file_content(&documents), &documents);
         let seen = Some(json!(conversion));
         if self.last_copied == seen {
             return Ok(());
         }
-        (conversion.written, self.rejected_definitions) = validate_content(conversion.written, Value::Null).await?;
+        (conversion.written, self.rejected_definitions) =
+            split_by_daemon_validation(conversion.written, Value::Null).await?;
         // Consul is in charge, so its files apply. `back` has named the edits as a loss.
-        if conversion.would_overwrite_edits(Conversion::load_last().as_ref()) {
+        if conversion.would_overwrite_edits(ConversionRecord::load_last().as_ref()) {
             fs::rename(CONVERTED_SERVICES_PATH, format!("{CONVERTED_SERVICES_PATH}.edited"))
                 .with_context(|| format!("rename {CONVERTED_SERVICES_PATH}"))?;
         }
         conversion.write_services_file()?;
-        let refusal = transfer::try_write(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
+        let refusal = transfer::write_or_rejection_reason(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
         self.rejected_definitions
             .extend(refusal.map(|why| format!("the definitions in {CONVERTED_SERVICES_PATH}: {why}")));
         self.last_copied = seen;
@@ -191,37 +192,37 @@ pub(crate) fn has_manual_edits(documents: &[ConfigSource]) -> anyhow::Result<boo
     if let Some(why) = config_read_errors(documents).pop() {
         bail!(why);
     }
-    Ok(Conversion::from_config_sources(definitions::services_file_content(documents), documents)
-        .would_overwrite_edits(Conversion::load_last().as_ref()))
+    Ok(ConversionRecord::from_config_sources(definitions::services_file_content(documents), documents)
+        .would_overwrite_edits(ConversionRecord::load_last().as_ref()))
 }
 
 /// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
-pub(crate) fn adopt_legacy_file(host: &Installation) -> anyhow::Result<()> {
-    let documents = host.service.configuration();
+pub(crate) fn adopt_legacy_file(host: &ConsulInstallation) -> anyhow::Result<()> {
+    let documents = host.service.read_config_sources();
     let unedited = read_json::<Value>(Path::new(CONVERTED_SERVICES_PATH))
         .filter(|found| *found == definitions::services_file_content(&documents));
-    let conversion = Conversion::from_config_sources(unedited.unwrap_or_default(), &documents);
-    if Conversion::load_last().is_none() { conversion.save_as_last() } else { Ok(()) }
+    let conversion = ConversionRecord::from_config_sources(unedited.unwrap_or_default(), &documents);
+    if ConversionRecord::load_last().is_none() { conversion.save_as_last() } else { Ok(()) }
 }
 
 /// Converts the files after the switch. Returns their mistakes.
-async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
-    let documents = host.service.configuration();
+async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
+    let documents = host.service.read_config_sources();
     let mut mistakes = config_read_errors(&documents);
     let is_complete = mistakes.is_empty();
     ensure!(
         !is_complete || configuration::effective_setting(&documents, "data_dir").is_some(),
         "the configuration of Consul was removed, so its services stay as they are; run `sudo konsulctl migrate finish`"
     );
-    let last = Conversion::load_last().unwrap_or_default();
+    let last = ConversionRecord::load_last().unwrap_or_default();
     let mut wanted = definitions::services_file_content(&documents);
     // A definition that is missing may be in the file that cannot be read.
     for list in DEFINITION_LIST_FIELDS.into_iter().filter(|_| !is_complete) {
         wanted[list] = array_field(&last.written, list).iter().chain(array_field(&wanted, list)).cloned().collect();
     }
-    let (written, refusals) = validate_content(wanted, last.written.clone()).await?;
+    let (written, refusals) = split_by_daemon_validation(wanted, last.written.clone()).await?;
     mistakes.extend(refusals);
-    let mut conversion = Conversion::from_config_sources(written, &documents);
+    let mut conversion = ConversionRecord::from_config_sources(written, &documents);
     if !is_complete {
         conversion.settings.clone_from(&last.settings);
         conversion.omitted.extend(last.omitted.clone());
@@ -244,7 +245,7 @@ async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
 }
 
 /// Responds to the daemon's requests for a conversion.
-pub(crate) async fn serve_reloads(host: &Installation) -> anyhow::Result<Infallible> {
+pub(crate) async fn serve_reloads(host: &ConsulInstallation) -> anyhow::Result<Infallible> {
     system::remove_file_durably(Path::new(RELOAD_SOCKET_PATH))?;
     let listener = UnixListener::bind(RELOAD_SOCKET_PATH).with_context(|| format!("listen at {RELOAD_SOCKET_PATH}"))?;
     chown(RELOAD_SOCKET_PATH, None, Some(system::konsul_group()?.gid.as_raw()))
@@ -252,7 +253,8 @@ pub(crate) async fn serve_reloads(host: &Installation) -> anyhow::Result<Infalli
         .with_context(|| format!("set the permissions of {RELOAD_SOCKET_PATH}"))?;
     loop {
         let (mut stream, _) = listener.accept().await.with_context(|| format!("accept at {RELOAD_SOCKET_PATH}"))?;
-        let is_due = host.has_marker(Marker::RegistrationsHandedOver) && !substitute::is_placeholder_permanent(host);
+        let is_due =
+            host.has_marker(Marker::RegistrationsHandedOver) && !consul_placeholder::is_placeholder_permanent(host);
         let mistakes = if is_due { reload(host).await } else { Ok(Vec::new()) };
         let mistakes = mistakes.unwrap_or_else(|error| vec![format!("{error:#}")]);
         // The daemon reports a response that it does not get.
@@ -265,12 +267,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_definition_keeps_its_previous_form_and_affects_no_other() {
+    fn a_refused_definition_keeps_its_previous_version_while_other_definitions_are_updated() {
         let service = |name: &str, port: i32| json!({ "name": name, "port": port });
         let previous = json!({ "services": [service("a", 1), service("deleted", 1)] });
         let wanted = json!({ "services": [service("a", -1), service("b", 1), service("b", 2), service("c", -1)] });
         let refusal = |content: &Value| Ok(content.to_string().contains("-1").then(|| "port".to_owned()));
-        let (kept, mistakes) = accepted_content(wanted, &previous, refusal).unwrap();
+        let (kept, mistakes) = split_accepted_and_rejected(wanted, &previous, refusal).unwrap();
         assert_eq!(kept, json!({ "services": [service("a", 1), service("b", 2)], "checks": [] }));
         assert_eq!(mistakes, ["service a in Consul's files: port", "service c in Consul's files: port"]);
     }

@@ -8,15 +8,15 @@ use super::{
 };
 use crate::{
     client::Client,
-    import::transfer::{self, Report},
+    import::transfer::{self, OmissionReport},
     json::{array_field, unknown_fields_message},
     migration::{
         consul::{
             configuration::{self, ConfigSource},
             definitions,
-            stored::AgentData,
+            stored::StoredRegistrations,
         },
-        host::installation::Installation,
+        host::installation::ConsulInstallation,
     },
 };
 use konsul_api::migration::HostDefinitions;
@@ -27,14 +27,15 @@ use std::collections::BTreeSet;
 struct WriteBackPlan {
     existing: Registrations,
     wanted: Registrations,
-    report: Report,
+    report: OmissionReport,
 }
 
 impl WriteBackPlan {
-    async fn read(installation: &Installation, konsul: &Client) -> anyhow::Result<Self> {
+    async fn read(installation: &ConsulInstallation, konsul: &Client) -> anyhow::Result<Self> {
         let service = &installation.service;
-        let documents = service.configuration();
-        let mut plan = Self::plan(&documents, AgentData::read(&service.data_dir)?, &konsul_definitions(konsul).await?);
+        let documents = service.read_config_sources();
+        let mut plan =
+            Self::plan(&documents, StoredRegistrations::read(&service.data_dir)?, &konsul_definitions(konsul).await?);
         if service_files::has_manual_edits(&documents)? {
             plan.report.record_not_copied(
                 &format!("the changes in {CONVERTED_SERVICES_PATH}"),
@@ -44,9 +45,9 @@ impl WriteBackPlan {
         Ok(plan)
     }
 
-    fn plan(documents: &[ConfigSource], stored: AgentData, rows: &HostDefinitions) -> Self {
+    fn plan(documents: &[ConfigSource], stored: StoredRegistrations, rows: &HostDefinitions) -> Self {
         let existing = Registrations::from_consul(stored);
-        let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: Report::default() };
+        let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: OmissionReport::default() };
         plan.omit_file_definitions(documents, rows);
         plan.keep_consul_only_data();
         let runs_scripts =
@@ -139,13 +140,13 @@ impl WriteBackPlan {
 }
 
 /// Returns what [`copy_to_consul`] is known to leave behind.
-pub(crate) async fn predict_losses(installation: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn predict_losses(installation: &ConsulInstallation, konsul: &Client) -> anyhow::Result<Vec<String>> {
     Ok(WriteBackPlan::read(installation, konsul).await?.report.left)
 }
 
 /// Gives Consul the services and checks that differ in Konsul. Returns what stays behind.
 pub(crate) async fn copy_to_consul(
-    installation: &Installation,
+    installation: &ConsulInstallation,
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Vec<String>> {
@@ -156,7 +157,8 @@ pub(crate) async fn copy_to_consul(
         // With a deleted token, the agent can neither update nor remove the entry in the catalog.
         if known.token.as_deref().is_some_and(|token| deleted.contains(token)) {
             if !wanted.by_id.contains_key(subject) || known.unknown_fields.is_empty() {
-                let refusal = transfer::try_write(&subject.register_request(&known.body)?, consul).await?;
+                let refusal =
+                    transfer::write_or_rejection_reason(&subject.register_request(&known.body)?, consul).await?;
                 refusal.iter().for_each(|why| report.record_not_copied(&subject.to_string(), why));
             } else {
                 report.record_not_copied(
@@ -174,7 +176,7 @@ pub(crate) async fn copy_to_consul(
     wanted.by_id.values_mut().for_each(|it| drop(it.token.take_if(|token| deleted.contains(token.as_str()))));
     report.left.extend(copier.apply(&wanted, &existing, consul).await?);
     // This changes nothing, but the agent responds only when it has written its state to the catalog.
-    consul.send_ok(&maintenance_request("", &wanted)).await?.bytes().await?;
+    consul.send_expecting_success(&maintenance_request("", &wanted)).await?.bytes().await?;
     Ok(report.left)
 }
 
@@ -194,13 +196,13 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn only_changes_are_written_and_they_keep_tokens_and_unknown_fields() {
+    fn write_back_sends_only_changed_registrations_and_keeps_tokens_and_unknown_fields() {
         let service = |id: &str, port: u16| json!({ "ID": id, "Service": "web", "Port": port, "Weights": { "Passing": 1, "Warning": 1 } });
         let check = |id: &str, interval: Value| {
             json!({ "Check": { "CheckID": id, "ServiceID": "same", "Status": "passing" }, "IsInFile": false,
                 "ChkType": { "TCP": "h:1", "Interval": interval } })
         };
-        let mut stored = AgentData::default();
+        let mut stored = StoredRegistrations::default();
         for (id, field) in
             [("same", "Novel"), ("moved", "ModifyIndex"), ("novel", "Novel"), ("gone", "Novel"), ("proxy", "Kind")]
         {

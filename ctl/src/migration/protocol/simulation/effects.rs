@@ -3,9 +3,11 @@
 use super::world::{ProcessState, System, World};
 use crate::migration::{
     consul::raft::RaftStatus,
+    effect_traits::{
+        ClusterCopier, ClusterEffects, Effect, HostEffects, HostTask, Marker, PortTarget, SetupEffects, SetupStep,
+    },
     loss::{LossKind, Losses},
-    record::{Dependencies, FinishPhase, HostReport, MigrationState, ReportsByHost, Step, StoredState},
-    seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, PortTarget, SetupEffects, SetupStep, Task},
+    record::{ConsulDependents, FinishPhase, HostReport, MigrationState, ReportsByHost, Step, StoredMigrationState},
 };
 use anyhow::{bail, ensure};
 use std::{
@@ -50,7 +52,7 @@ pub(super) enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Event {
     Host(Effect),
-    Task(Task),
+    Task(HostTask),
     Setup(SetupStep),
     WriteRecord(Step),
     WriteReport,
@@ -76,13 +78,13 @@ pub(super) struct Simulation {
 
 /// The simulation, as one host sees it.
 #[derive(Clone)]
-pub(super) struct HostHandle<'s> {
+pub(super) struct SimulatedHostEffects<'s> {
     pub(super) simulation: &'s Simulation,
     pub(super) id: usize,
     pub(super) name: String,
 }
 
-impl HostHandle<'_> {
+impl SimulatedHostEffects<'_> {
     fn read<T>(&self, query: impl FnOnce(&World) -> T) -> T {
         query(&self.simulation.world.borrow())
     }
@@ -140,28 +142,28 @@ impl HostHandle<'_> {
     }
 }
 
-impl HostEffects for HostHandle<'_> {
+impl HostEffects for SimulatedHostEffects<'_> {
     fn has_marker(&self, marker: Marker) -> bool {
         self.read(|world| world.hosts[self.id].disk.markers.contains(&marker))
     }
 
-    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>> {
-        Ok(self.read(|world| world.hosts[self.id].disk.attempt_blocking_consul))
+    fn attempt_that_blocked_consul(&self) -> anyhow::Result<Option<u64>> {
+        Ok(self.read(|world| world.hosts[self.id].disk.attempt_that_blocked_consul))
     }
 
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
         self.run_effect(Event::Host(effect), |world| world.hosts[self.id].apply(effect)).await
     }
 
-    async fn run(&mut self, task: Task, _state: &MigrationState) -> anyhow::Result<Losses> {
+    async fn run(&mut self, task: HostTask, _state: &MigrationState) -> anyhow::Result<Losses> {
         let run = |world: &mut World| {
-            if task == Task::CopyRegistrationsToKonsul {
+            if task == HostTask::CopyRegistrationsToKonsul {
                 self.require_konsul_reachable(world)?;
                 if world.hosts[self.id].disk.markers.contains(&Marker::KonsulServesOnSidePorts) {
                     world.record_violation("outdated registrations replace those of clients");
                 }
             }
-            if task == Task::CopyRegistrationsToConsul && world.hosts[self.id].disk.has_queued_registration {
+            if task == HostTask::CopyRegistrationsToConsul && world.hosts[self.id].disk.has_queued_registration {
                 world.record_violation("a queued registration is lost");
             }
             Ok(Losses::default())
@@ -169,8 +171,8 @@ impl HostEffects for HostHandle<'_> {
         self.run_effect(Event::Task(task), run).await
     }
 
-    async fn run_finish_phase(&mut self, _ending: FinishPhase) -> anyhow::Result<Dependencies> {
-        Ok(Dependencies::default())
+    async fn run_finish_phase(&mut self, _ending: FinishPhase) -> anyhow::Result<ConsulDependents> {
+        Ok(ConsulDependents::default())
     }
 
     async fn has_consul_started(&mut self, target: PortTarget) -> anyhow::Result<bool> {
@@ -194,14 +196,14 @@ impl HostEffects for HostHandle<'_> {
     }
 }
 
-impl ClusterEffects for HostHandle<'_> {
+impl ClusterEffects for SimulatedHostEffects<'_> {
     fn own_name(&self) -> &str {
         &self.name
     }
 
     fn warn(&self, _text: &str) {}
 
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState> {
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredMigrationState> {
         self.read(|world| self.require_konsul_reachable(world))?;
         if self.read(|world| world.record.index) == seen {
             timeout(wait, self.simulation.record_change_signal.notified()).await.ok();
@@ -209,12 +211,12 @@ impl ClusterEffects for HostHandle<'_> {
         self.read(|world| self.require_konsul_reachable(world).map(|()| world.record.clone()))
     }
 
-    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool> {
+    async fn write_record(&self, record: &StoredMigrationState) -> anyhow::Result<bool> {
         let write = |world: &mut World| {
             self.require_konsul_reachable(world)?;
             let is_current = world.record.index == record.index;
             if is_current {
-                world.record = StoredState { state: record.state.clone(), index: record.index + 1 };
+                world.record = StoredMigrationState { state: record.state.clone(), index: record.index + 1 };
                 self.simulation.record_change_signal.notify_waiters();
             }
             Ok(is_current)
@@ -261,24 +263,24 @@ impl ClusterEffects for HostHandle<'_> {
         pending().await
     }
 
-    async fn copy_to_konsul(
+    async fn copier_to_konsul(
         &self,
         _state: MigrationState,
         _hosts: BTreeSet<String>,
-    ) -> anyhow::Result<impl ClusterCopy> {
+    ) -> anyhow::Result<impl ClusterCopier> {
         Ok(SimulatedCopy(System::Konsul, self))
     }
 
-    async fn copy_to_consul(
+    async fn copier_to_consul(
         &self,
         _state: MigrationState,
         _hosts: BTreeSet<String>,
-    ) -> anyhow::Result<impl ClusterCopy> {
+    ) -> anyhow::Result<impl ClusterCopier> {
         Ok(SimulatedCopy(System::Consul, self))
     }
 }
 
-struct SimulatedCopy<'n>(System, &'n HostHandle<'n>);
+struct SimulatedCopy<'n>(System, &'n SimulatedHostEffects<'n>);
 
 impl SimulatedCopy<'_> {
     async fn run_pass(&self, event: Event) -> anyhow::Result<Losses> {
@@ -299,7 +301,7 @@ impl SimulatedCopy<'_> {
     }
 }
 
-impl ClusterCopy for SimulatedCopy<'_> {
+impl ClusterCopier for SimulatedCopy<'_> {
     async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
         Ok(Losses::default())
     }
@@ -312,14 +314,14 @@ impl ClusterCopy for SimulatedCopy<'_> {
         self.run_pass(Event::LastCopyPass).await
     }
 
-    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()> {
+    async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()> {
         Ok(())
     }
 }
 
-impl SetupEffects for HostHandle<'_> {
-    fn is_installed(&self) -> bool {
-        self.read(|world| world.hosts[self.id].disk.is_installed)
+impl SetupEffects for SimulatedHostEffects<'_> {
+    fn is_installation_recorded(&self) -> bool {
+        self.read(|world| world.hosts[self.id].disk.is_installation_recorded)
     }
 
     async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()> {
@@ -327,9 +329,9 @@ impl SetupEffects for HostHandle<'_> {
             let host = &mut world.hosts[self.id];
             match step {
                 SetupStep::WriteFiles => {}
-                SetupStep::WriteConfiguration => host.disk.is_configured = true,
+                SetupStep::WriteConfiguration => host.disk.has_konsul_config = true,
                 _ if host.konsul == ProcessState::Stopped => bail!("Konsul does not run"),
-                SetupStep::RecordInstallation => host.disk.is_installed = true,
+                SetupStep::RecordInstallation => host.disk.is_installation_recorded = true,
                 SetupStep::FormOrJoinCluster => host.disk.is_member = true,
                 SetupStep::BeginMigration => world.record.index = world.record.index.max(1),
             }

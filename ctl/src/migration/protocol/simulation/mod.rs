@@ -7,11 +7,11 @@ mod effects;
 mod world;
 
 use crate::migration::{
+    effect_traits::{Effect, Marker},
     loss::LossKind,
     record::{AcceptedLosses, HostReport, MigrationState, Step, StepProgress},
-    seam::{Effect, Marker},
 };
-use effects::{Event, Fault, HostHandle, Simulation};
+use effects::{Event, Fault, SimulatedHostEffects, Simulation};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -73,7 +73,7 @@ impl Simulation {
 
     /// Prepares the host after the one before it, and keeps its service running.
     async fn run_host(&self, id: usize, outage: Duration) {
-        let node = HostHandle { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
+        let node = SimulatedHostEffects { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
         let report = HostReport { is_server: self.world.borrow().hosts[id].is_server, ..HostReport::default() };
         let is_prepared = |id: usize| self.world.borrow().hosts[id].disk.is_migration_enabled;
         loop {
@@ -133,7 +133,7 @@ impl Simulation {
     }
 
     /// Returns the hosts as the commands before that of the scenario leave them.
-    fn world_before(scenario: Scenario) -> World {
+    fn initial_world_for(scenario: Scenario) -> World {
         let simulation = Self::new(World::new(scenario.server_count));
         simulation.omitted_effects.set(scenario.omitted_effects);
         simulation.run(Duration::ZERO, async {
@@ -165,7 +165,7 @@ impl Simulation {
 
 /// Returns the broken rules, each with the first run that broke it for one kind of fault.
 fn find_violations(scenario: Scenario) -> impl Iterator<Item = String> {
-    let world = Simulation::world_before(scenario);
+    let world = Simulation::initial_world_for(scenario);
     FAULTS.into_iter().filter_map(move |(fault, outage)| {
         let mut effects = 0;
         loop {
@@ -186,7 +186,7 @@ fn find_violations(scenario: Scenario) -> impl Iterator<Item = String> {
     })
 }
 
-fn assert_survives(command: Command, is_refused_at_end: bool) {
+fn assert_survives_all_faults(command: Command, is_refused_at_end: bool) {
     let scenarios =
         [1, 3].map(|server_count| Scenario { server_count, command, is_refused_at_end, omitted_effects: None });
     let broken: Vec<String> = scenarios.into_iter().flat_map(find_violations).collect();
@@ -195,27 +195,27 @@ fn assert_survives(command: Command, is_refused_at_end: bool) {
 
 #[test]
 fn prepare_survives_a_fault_at_each_effect() {
-    assert_survives(Command::Prepare, false);
+    assert_survives_all_faults(Command::Prepare, false);
 }
 
 #[test]
 fn the_switch_survives_a_fault_at_each_effect() {
-    assert_survives(Command::Switch, false);
+    assert_survives_all_faults(Command::Switch, false);
 }
 
 #[test]
 fn a_refused_switch_survives_a_fault_at_each_effect() {
-    assert_survives(Command::Switch, true);
+    assert_survives_all_faults(Command::Switch, true);
 }
 
 #[test]
-fn the_way_back_survives_a_fault_at_each_effect() {
-    assert_survives(Command::Back, false);
+fn migrate_back_survives_a_fault_at_each_effect() {
+    assert_survives_all_faults(Command::Back, false);
 }
 
 #[test]
-fn a_refused_way_back_survives_a_fault_at_each_effect() {
-    assert_survives(Command::Back, true);
+fn a_refused_migrate_back_survives_a_fault_at_each_effect() {
+    assert_survives_all_faults(Command::Back, true);
 }
 
 #[test]

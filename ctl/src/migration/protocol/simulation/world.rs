@@ -3,8 +3,8 @@
 //! It leaves out how the data is copied, and elections take no time. The tests on real hosts cover both.
 
 use crate::migration::{
-    record::{ReportsByHost, StoredState},
-    seam::{Effect, Marker, PortTarget, RelayAction, UnitAction},
+    effect_traits::{Effect, Marker, PortTarget, RelayAction, UnitAction},
+    record::{ReportsByHost, StoredMigrationState},
 };
 use anyhow::ensure;
 use std::collections::BTreeSet;
@@ -27,13 +27,13 @@ pub(super) enum ProcessState {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) markers: BTreeSet<Marker>,
-    pub(super) attempt_blocking_consul: Option<u64>,
+    pub(super) attempt_that_blocked_consul: Option<u64>,
     pub(super) is_consul_disabled: bool,
     pub(super) is_konsul_enabled: bool,
     pub(super) is_migration_enabled: bool,
     pub(super) are_watches_enabled: bool,
-    pub(super) is_configured: bool,
-    pub(super) is_installed: bool,
+    pub(super) has_konsul_config: bool,
+    pub(super) is_installation_recorded: bool,
     pub(super) is_member: bool,
     pub(super) has_queued_registration: bool,
 }
@@ -57,7 +57,7 @@ pub(super) struct Host {
 pub(super) struct World {
     /// The servers come first.
     pub(super) hosts: Vec<Host>,
-    pub(super) record: StoredState,
+    pub(super) record: StoredMigrationState,
     pub(super) reports: ReportsByHost,
     /// The leader of Consul. It keeps that role without a majority.
     pub(super) consul_leader: usize,
@@ -77,7 +77,7 @@ impl Host {
 
     fn start_consul(&mut self) {
         let is_blocked =
-            self.loaded_drop_ins.contains(&Marker::ConsulObeysBlock) && self.disk.attempt_blocking_consul.is_some();
+            self.loaded_drop_ins.contains(&Marker::ConsulObeysBlock) && self.disk.attempt_that_blocked_consul.is_some();
         if self.consul == ProcessState::Stopped && self.loaded_drop_ins.contains(&Marker::ConsulOnSidePorts) {
             self.consul = ProcessState::OnSidePorts;
         } else if self.consul == ProcessState::Stopped && !is_blocked && self.are_ports_free() {
@@ -109,7 +109,7 @@ impl Host {
     pub(super) fn boot(&mut self) {
         self.is_powered_off = false;
         self.loaded_drop_ins = self.disk.markers.clone();
-        if self.disk.is_konsul_enabled || self.disk.is_configured {
+        if self.disk.is_konsul_enabled || self.disk.has_konsul_config {
             self.start_konsul().unwrap();
         }
         if !self.disk.is_consul_disabled {
@@ -125,8 +125,8 @@ impl Host {
         match effect {
             Effect::Set(marker) => drop(self.disk.markers.insert(marker)),
             Effect::Clear(marker) => drop(self.disk.markers.remove(&marker)),
-            Effect::BlockConsul { attempt } => self.disk.attempt_blocking_consul = Some(attempt),
-            Effect::UnblockConsul => self.disk.attempt_blocking_consul = None,
+            Effect::BlockConsul { attempt } => self.disk.attempt_that_blocked_consul = Some(attempt),
+            Effect::UnblockConsul => self.disk.attempt_that_blocked_consul = None,
             Effect::Systemd(action) => self.run_unit_action(action)?,
             Effect::Relay(RelayAction::BindPorts) => {
                 ensure!(self.is_relay_open || self.are_ports_free(), "the ports are in use");
@@ -204,7 +204,7 @@ impl World {
         let is_konsul = system == System::Konsul;
         self.hosts.iter().all(|host| {
             let disk = &host.disk;
-            let lasts = [disk.is_consul_disabled, disk.attempt_blocking_consul.is_some(), disk.are_watches_enabled]
+            let lasts = [disk.is_consul_disabled, disk.attempt_that_blocked_consul.is_some(), disk.are_watches_enabled]
                 == [is_konsul; 3];
             let is_clean = !host.loaded_drop_ins.contains(&Marker::ConsulOnSidePorts)
                 && !host.loaded_drop_ins.contains(&Marker::ConsulAutoRestartOff);

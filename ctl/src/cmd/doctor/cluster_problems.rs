@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_cluster_comes_before_a_problem_of_the_host() {
+    fn the_headline_prefers_an_unresponsive_cluster_to_a_problem_of_the_host() {
         let full = super::super::finding::problem("free space", "the disk is full", "free some");
         assert_eq!(
             headline(None, std::slice::from_ref(&full)),

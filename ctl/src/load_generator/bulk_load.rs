@@ -2,7 +2,7 @@
 
 use super::{
     data::{Dataset, Random},
-    link::FailoverConnection,
+    failover_connection::FailoverConnection,
     wire::put_request,
 };
 use anyhow::{Context as _, bail};

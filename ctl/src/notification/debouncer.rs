@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_that_stays_worse_is_announced_again_and_a_better_one_is_not() {
+    fn a_problem_is_announced_again_after_a_lasting_rise_in_severity_but_not_after_a_drop() {
         let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut look = |at_s, now: Severity, known: Severity| {
             let of = |severity| {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn consequences_of_a_dead_host_are_announced_only_if_they_outlive_it() {
+    fn a_problem_caused_by_a_dead_host_is_announced_only_if_it_outlasts_the_host_failure() {
         let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut look = |at_s, explained_by: Option<&str>| {
             let mut found = problems(&["web"]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_fails_for_four_of_five_minutes_is_one_message_for_the_whole_night() {
+    fn a_service_that_flaps_for_hours_is_announced_once() {
         let (mut observer, began) = (ProblemDebouncer::default(), Instant::now());
         let mut known = BTreeMap::new();
         let mut messages = Vec::new();

@@ -1,6 +1,6 @@
 //! Describes the node of this host while it runs, from its status: the data of a running node cannot be read.
 
-use super::node::Node;
+use super::node::LocalNodeArgs;
 use crate::context::Context;
 use konsul_api::{
     archive::ArchivedMember,
@@ -10,7 +10,7 @@ use konsul_api::{
 
 /// Returns the node and the replies of the other members. Returns `None` if this client gets no status from the node of this host.
 pub(super) async fn inspect(
-    node: &Node,
+    node: &LocalNodeArgs,
     context: &Context,
 ) -> anyhow::Result<Option<(StoppedNode, PreRecoverySurvey)>> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await.unwrap_or_default();

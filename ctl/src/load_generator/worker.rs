@@ -3,9 +3,9 @@
 //! It uses only Consul's API, so that any server of this API can be measured.
 
 use super::{
-    data::{Dataset, Failure, Mode, Random},
+    data::{Dataset, OperationFailure, Random, ReadConsistency},
     discovery::{BenchService, run_session_lifecycle, send_expecting_ok},
-    link::FailoverConnection,
+    failover_connection::FailoverConnection,
 };
 use std::{
     io::Write as _,
@@ -20,16 +20,16 @@ use std::{
 pub(crate) enum Op {
     Put,
     /// Write the keys in order, each once.
-    PutOnce,
-    Get(Mode),
+    PutEachKeyOnce,
+    Get(ReadConsistency),
     Mixed {
-        mode: Mode,
+        mode: ReadConsistency,
         write_percent: u64,
     },
     /// Read a key, then write it if it has not changed.
     Cas,
     /// Read all instances of the service with their checks.
-    ReadHealth(Mode),
+    ReadHealth(ReadConsistency),
     /// Change the status of the check of one instance.
     SetCheckStatus,
     /// Create a session, renew it, and end it.
@@ -69,15 +69,15 @@ impl Worker {
     }
 
     /// Performs one operation.
-    pub(crate) async fn run_operation(&mut self, link: &mut FailoverConnection) -> Result<(), Failure> {
+    pub(crate) async fn run_operation(&mut self, link: &mut FailoverConnection) -> Result<(), OperationFailure> {
         let key = match self.op {
-            Op::PutOnce => self.next_key.fetch_add(1, Ordering::Relaxed),
+            Op::PutEachKeyOnce => self.next_key.fetch_add(1, Ordering::Relaxed),
             Op::Put | Op::Get(_) | Op::Mixed { .. } | Op::Cas => self.random.next() % self.data.key_count,
             Op::ReadHealth(_) | Op::SetCheckStatus | Op::SessionLifecycle => 0,
         };
         self.key = key;
         match self.op {
-            Op::Put | Op::PutOnce => self.put(link, key, None).await,
+            Op::Put | Op::PutEachKeyOnce => self.put(link, key, None).await,
             Op::Get(mode) => self.get(link, key, mode).await.map(|_| ()),
             Op::Mixed { mode, write_percent } => {
                 if self.random.next() % 100 < write_percent {
@@ -87,9 +87,9 @@ impl Worker {
                 }
             }
             Op::Cas => {
-                let index = match self.get(link, key, Mode::Leader).await {
+                let index = match self.get(link, key, ReadConsistency::Leader).await {
                     Ok(index) => index,
-                    Err(Failure::NotFound) => 0,
+                    Err(OperationFailure::NotFound) => 0,
                     Err(e) => return Err(e),
                 };
                 self.put(link, key, Some(index)).await
@@ -113,7 +113,7 @@ impl Worker {
         }
     }
 
-    async fn put(&mut self, link: &mut FailoverConnection, key: u64, cas: Option<u64>) -> Result<(), Failure> {
+    async fn put(&mut self, link: &mut FailoverConnection, key: u64, cas: Option<u64>) -> Result<(), OperationFailure> {
         // The value differs each time: writing the current value again changes nothing, and would not measure a real write.
         let fresh = self.random.next().to_le_bytes();
         let n = fresh.len().min(self.value.len());
@@ -130,14 +130,19 @@ impl Worker {
         let reply = link.exchange(&self.request_buffer).await?;
         match (reply.status, reply.body.starts_with(b"true")) {
             (200, true) => Ok(()),
-            (200, false) if cas.is_some() => Err(Failure::CasConflict),
-            (200, false) => Err(Failure::WriteRefused),
-            (status, _) => Err(Failure::Status(status)),
+            (200, false) if cas.is_some() => Err(OperationFailure::CasConflict),
+            (200, false) => Err(OperationFailure::WriteRefused),
+            (status, _) => Err(OperationFailure::Status(status)),
         }
     }
 
     /// Reads a key and returns its modify index.
-    async fn get(&mut self, link: &mut FailoverConnection, key: u64, mode: Mode) -> Result<u64, Failure> {
+    async fn get(
+        &mut self,
+        link: &mut FailoverConnection,
+        key: u64,
+        mode: ReadConsistency,
+    ) -> Result<u64, OperationFailure> {
         self.request_buffer.clear();
         let Dataset { prefix, .. } = &self.data;
         let query = mode.query_string();
@@ -147,8 +152,8 @@ impl Worker {
         match reply.status {
             // For a query of a single key, the index in the header is that of the key.
             200 => Ok(reply.index.unwrap_or(0)),
-            404 => Err(Failure::NotFound),
-            status => Err(Failure::Status(status)),
+            404 => Err(OperationFailure::NotFound),
+            status => Err(OperationFailure::Status(status)),
         }
     }
 }

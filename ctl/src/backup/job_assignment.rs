@@ -3,9 +3,9 @@
 use super::{
     archive::age::Recipients,
     destination::{
-        location::Location,
+        location::BackupLocation,
         log_end,
-        read_back::{EpochInventory, ExpectedLog},
+        read_back::{EpochInventory, ExpectedLogRange},
     },
     report,
 };
@@ -48,12 +48,12 @@ pub(crate) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
 /// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
 pub(crate) async fn report_settings(
     job: BackupOperation,
-    target: &Location,
+    target: &BackupLocation,
     recipients: &Recipients,
     context: &Context,
 ) -> bool {
     let conf = BackupConf::read();
-    if !Location::of_backup_services(&conf).is_some_and(|configured| target.is_same(&configured)) {
+    if !BackupLocation::scheduled_destination(&conf).is_some_and(|configured| target.is_same(&configured)) {
         return true;
     }
     // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
@@ -79,7 +79,7 @@ pub(crate) async fn report_settings(
 /// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
 pub(crate) async fn skip_reason(
     job: BackupOperation,
-    target: &Location,
+    target: &BackupLocation,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
@@ -151,15 +151,15 @@ fn skip_unless_leader(status: &ClusterStatus) -> anyhow::Result<Option<String>> 
 }
 
 /// The subject of the weekly test.
-pub(crate) struct RestoreTest {
+pub(crate) struct RestoreTestPlan {
     pub(crate) inventory: EpochInventory,
-    pub(crate) expected_log: ExpectedLog,
+    pub(crate) expected_log: ExpectedLogRange,
 }
 
-impl RestoreTest {
+impl RestoreTestPlan {
     /// Also expects the log that any server has archived in this directory. That may be newer than the inventory, which is listed again
     /// before the test fails.
-    fn with_log_end(mut self, target: &Location) -> anyhow::Result<Self> {
+    fn with_log_end(mut self, target: &BackupLocation) -> anyhow::Result<Self> {
         self.expected_log.last_index =
             self.expected_log.last_index.max(log_end::read(target, &self.inventory.newest_archive)?);
         Ok(self)
@@ -168,10 +168,10 @@ impl RestoreTest {
 
 /// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
 pub(crate) async fn plan_restore_test(
-    target: &Location,
+    target: &BackupLocation,
     has_identity: bool,
     context: &Context,
-) -> anyhow::Result<JobOutcome<RestoreTest>> {
+) -> anyhow::Result<JobOutcome<RestoreTestPlan>> {
     let status = status(context).await?;
     let name = &status.node.name;
     if status.cluster_id.is_empty() {
@@ -184,8 +184,8 @@ pub(crate) async fn plan_restore_test(
         )
     };
     let empty = || lost("has no backup of this cluster");
-    let of_newest = |inventory: EpochInventory| RestoreTest {
-        expected_log: ExpectedLog { gaps_reported_until: inventory.newest_archive.index, last_index: 0 },
+    let of_newest = |inventory: EpochInventory| RestoreTestPlan {
+        expected_log: ExpectedLogRange { gaps_reported_until: inventory.newest_archive.index, last_index: 0 },
         inventory,
     };
     let list = async || EpochInventory::list(target, &status.cluster_id, context).await;
@@ -202,7 +202,7 @@ pub(crate) async fn plan_restore_test(
     let saved =
         reports.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
     let is_only_one = target.is_shared_by_nodes() || status.members.len() == 1;
-    let Some(saved) = saved.filter(|_| !target.is_extra_copy()) else {
+    let Some(saved) = saved.filter(|_| !target.holds_only_extra_copies()) else {
         let is_of_cluster = reports.destination.as_ref().is_some_and(|at| at.location == location);
         return match list().await? {
             Some(inventory) => Ok(JobOutcome::Done(of_newest(inventory))),
@@ -223,7 +223,7 @@ pub(crate) async fn plan_restore_test(
     }
     match list().await? {
         Some(inventory) if inventory.newest_archive.index >= saved.index => {
-            RestoreTest { inventory, expected_log: expected_log(&reports, name, &location) }
+            RestoreTestPlan { inventory, expected_log: expected_log(&reports, name, &location) }
                 .with_log_end(target)
                 .map(JobOutcome::Done)
         }
@@ -233,7 +233,7 @@ pub(crate) async fn plan_restore_test(
     }
 }
 
-fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLog {
+fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLogRange {
     // Nothing brings a lost segment back. So a backup after the failed test ends the failure, and the period begins later.
     let renewed = reports
         .on_shelf
@@ -242,7 +242,7 @@ fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedL
     let after = renewed.map(|saved| saved.index).max(reports.restorable.as_ref().map(|period| period.from_index));
     let is_archiving =
         reports.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
-    ExpectedLog {
+    ExpectedLogRange {
         gaps_reported_until: after.unwrap_or(0),
         last_index: reports.log_index.filter(|_| is_archiving).unwrap_or(0),
     }

@@ -1,6 +1,6 @@
 //! An archive that is still incomplete or unverified. Afterwards it gets its name, or is copied to its destination.
 
-use super::{listing, location::Location};
+use super::{listing, location::BackupLocation};
 use crate::{
     backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
     checksum::Checksum,
@@ -25,7 +25,7 @@ pub(crate) enum PendingArchive {
     /// In a temporary file, for a pipe, a device or standard output.
     Stream { scratch: ScratchFile, destination: Stream },
     /// In a temporary file, for a bucket.
-    Bucket { scratch: ScratchFile, bucket: super::bucket::Bucket, destination: Location, name: String },
+    Bucket { scratch: ScratchFile, bucket: super::bucket::Bucket, destination: BackupLocation, name: String },
 }
 
 impl PendingArchive {
@@ -38,9 +38,13 @@ impl PendingArchive {
     }
 
     /// Creates a draft for a destination, under this name.
-    pub(crate) async fn for_destination(destination: &Location, name: String, output: Output) -> anyhow::Result<Self> {
+    pub(crate) async fn for_destination(
+        destination: &BackupLocation,
+        name: String,
+        output: Output,
+    ) -> anyhow::Result<Self> {
         Ok(match destination {
-            Location::Path(dir) => {
+            BackupLocation::Path(dir) => {
                 let path = listing::prepare_path(dir, &name)?;
                 let file = AtomicFile::create(path.clone())?;
                 if let Some((uid, gid)) = listing::owner_to_inherit(dir)? {
@@ -48,7 +52,7 @@ impl PendingArchive {
                 }
                 Self::File { file, path }
             }
-            Location::Bucket(address) => {
+            BackupLocation::Bucket(address) => {
                 let (scratch, bucket) = (ScratchFile::create()?, super::bucket::Bucket::open(address, output).await?);
                 Self::Bucket { scratch, bucket, destination: destination.clone(), name }
             }
@@ -153,7 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let owner = if geteuid().is_root() { NOBODY_UID } else { geteuid().as_raw() };
         chown(dir.path(), Some(owner), None).expect("hand over the folder");
-        let destination = Location::Path(dir.path().to_owned());
+        let destination = BackupLocation::Path(dir.path().to_owned());
         let mut draft = PendingArchive::for_destination(&destination, "c/e0/base/x".to_owned(), Output::new(false))
             .await
             .expect("a draft");

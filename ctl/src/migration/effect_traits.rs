@@ -5,7 +5,7 @@
 use super::{
     consul::raft::RaftStatus,
     loss::Losses,
-    record::{Dependencies, FinishPhase, HostReport, MigrationState, ReportsByHost, StoredState},
+    record::{ConsulDependents, FinishPhase, HostReport, MigrationState, ReportsByHost, StoredMigrationState},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -98,7 +98,7 @@ pub(crate) enum RelayAction {
 
 /// Work on the data of one host, which does not change who serves its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Task {
+pub(crate) enum HostTask {
     /// Fails if `prepare` would now give another result.
     CheckSetupUnchanged,
     /// Fails if this system could not start on its side ports.
@@ -126,12 +126,12 @@ pub(crate) enum Task {
 pub(crate) trait HostEffects {
     fn has_marker(&self, marker: Marker) -> bool;
     /// Returns the attempt that has blocked Consul; `None`: it may run.
-    fn attempt_blocking_consul(&self) -> anyhow::Result<Option<u64>>;
+    fn attempt_that_blocked_consul(&self) -> anyhow::Result<Option<u64>>;
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()>;
     /// Returns what stays behind, or differs.
-    async fn run(&mut self, task: Task, state: &MigrationState) -> anyhow::Result<Losses>;
+    async fn run(&mut self, task: HostTask, state: &MigrationState) -> anyhow::Result<Losses>;
     /// Returns what depends on Consul. Takes it over if the end is decided.
-    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<Dependencies>;
+    async fn run_finish_phase(&mut self, ending: FinishPhase) -> anyhow::Result<ConsulDependents>;
     /// Returns whether Consul responds there, and knows a leader.
     async fn has_consul_started(&mut self, target: PortTarget) -> anyhow::Result<bool>;
     /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
@@ -149,9 +149,9 @@ pub(crate) trait ClusterEffects {
     fn own_name(&self) -> &str;
     fn warn(&self, text: &str);
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
-    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredState>;
+    async fn read_record(&self, seen: u64, wait: Duration) -> anyhow::Result<StoredMigrationState>;
     /// Returns `false` if the stored state has changed since it was read.
-    async fn write_record(&self, record: &StoredState) -> anyhow::Result<bool>;
+    async fn write_record(&self, record: &StoredMigrationState) -> anyhow::Result<bool>;
     /// Returns the reports of all hosts that were ever prepared.
     async fn reports(&self) -> anyhow::Result<ReportsByHost>;
     /// Returns the reports of the hosts that still belong to the cluster.
@@ -163,12 +163,20 @@ pub(crate) trait ClusterEffects {
     async fn mirror_acl_continuously(&self, state: &MigrationState) -> anyhow::Result<()>;
     /// Deletes the tokens that `back` has given to hosts that are no longer in the cluster.
     async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()>;
-    async fn copy_to_konsul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
-    async fn copy_to_consul(&self, state: MigrationState, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
+    async fn copier_to_konsul(
+        &self,
+        state: MigrationState,
+        hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopier>;
+    async fn copier_to_consul(
+        &self,
+        state: MigrationState,
+        hosts: BTreeSet<String>,
+    ) -> anyhow::Result<impl ClusterCopier>;
 }
 
 /// The copy of one attempt: everything but the registrations of the hosts. The methods are called in this order.
-pub(crate) trait ClusterCopy {
+pub(crate) trait ClusterCopier {
     /// Checks the preconditions, and finds the losses that copying does not.
     async fn check_preconditions(&mut self, reports: &ReportsByHost) -> anyhow::Result<Losses>;
     /// Copies while clients use the source, which finds every obstacle.
@@ -176,7 +184,7 @@ pub(crate) trait ClusterCopy {
     /// Copies while clients wait.
     async fn last_pass(&mut self) -> anyhow::Result<Losses>;
     /// Takes the steps that have to wait until all losses are accepted.
-    async fn finish_accepted_copy(&mut self) -> anyhow::Result<()>;
+    async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()>;
 }
 
 /// A step that only `prepare` takes.
@@ -195,6 +203,6 @@ pub(crate) enum SetupStep {
 
 pub(crate) trait SetupEffects {
     /// Returns whether an earlier run has written the same files.
-    fn is_installed(&self) -> bool;
+    fn is_installation_recorded(&self) -> bool;
     async fn run_step(&mut self, step: SetupStep) -> anyhow::Result<()>;
 }

@@ -12,7 +12,7 @@ pub(super) struct ResponseSummary {
     /// The entries of the response, each with a description. They contain no secret.
     pub(super) description_by_item: BTreeMap<String, String>,
     /// Content that is compared, but never shown.
-    pub(super) hidden_content: Option<String>,
+    pub(super) sensitive_content: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +50,8 @@ pub(super) fn differences(consul: &ResponseSummary, konsul: &ResponseSummary) ->
     if consul.status != konsul.status || consul.status.is_none() {
         return vec![Difference::new(None, both.map(|it| it.status.as_deref().unwrap_or(NO_RESPONSE_LABEL)))];
     }
-    if consul.description_by_item == konsul.description_by_item && consul.hidden_content != konsul.hidden_content {
+    if consul.description_by_item == konsul.description_by_item && consul.sensitive_content != konsul.sensitive_content
+    {
         return vec![Difference::new(Some("the content"), ["one value", "another"])];
     }
     let items: BTreeSet<&String> = consul.description_by_item.keys().chain(konsul.description_by_item.keys()).collect();
@@ -73,7 +74,7 @@ mod tests {
 
     fn response(items: &[&str], secret: &str) -> ResponseSummary {
         let mut observation =
-            ResponseSummary { hidden_content: Some(secret.to_owned()), ..ResponseSummary::with_status("200") };
+            ResponseSummary { sensitive_content: Some(secret.to_owned()), ..ResponseSummary::with_status("200") };
         observation.add_items(items.iter().map(|item| (*item).to_owned()));
         observation
     }

@@ -18,7 +18,7 @@ const SSH_OPTIONS: [&str; 5] =
 
 /// How hosts are reached.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Login {
+pub(crate) struct SshLoginArgs {
     /// With packages: user for the login without a password: root, or a user who can run sudo without a password
     #[arg(long, value_name = "USER", default_value = "root")]
     user: String,
@@ -33,13 +33,13 @@ pub(crate) struct Login {
 /// The hosts of a cluster.
 #[derive(Debug)]
 pub(super) struct SshRunner {
-    login: Login,
+    login: SshLoginArgs,
     /// The directory with the control sockets of the open connections.
     control_socket_dir: TempDir,
 }
 
 impl SshRunner {
-    pub(super) fn new(login: Login) -> anyhow::Result<Self> {
+    pub(super) fn new(login: SshLoginArgs) -> anyhow::Result<Self> {
         if login.ssh == SSH_BINARY {
             precondition::require_program(SSH_BINARY, "openssh-client", "reaches the hosts")?;
         }
@@ -75,7 +75,7 @@ impl SshRunner {
         if run_for_status(self.root_command(host, &["true"])).await?.success() {
             return Ok(());
         }
-        let Login { user, .. } = &self.login;
+        let SshLoginArgs { user, .. } = &self.login;
         let sudo = if user == "root" { "" } else { " with sudo -n" };
         Err(precondition_error(format!(
             "no command can be run on {host} as {user}{sudo}: try ssh {user}@{host}, and specify another user with \
@@ -122,9 +122,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_command_arrives_on_the_host_word_by_word() {
+    async fn arguments_of_an_ssh_command_pass_through_the_remote_shell_unchanged() {
         // The fake ssh prints the command line that the shell of the host would run.
-        let login = Login {
+        let login = SshLoginArgs {
             user: "admin".to_owned(),
             ssh_config: None,
             ssh: "sh -c 'for last; do :; done; eval \"$last\"'".to_owned(),

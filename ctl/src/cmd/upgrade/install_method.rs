@@ -1,8 +1,8 @@
 //! The change that an upgrade makes on each node, and its rollback.
 
 use super::{
-    hosts,
-    nodes::{Node, QueryRunner},
+    nodes::{Node, NodeQueryRunner},
+    ssh_runner,
 };
 use crate::{
     checksum::Checksum,
@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Exit codes of `install.sh`.
-const EXIT_OTHER_BINARY: i32 = 90;
+const EXIT_OLD_BINARY_RUNNING: i32 = 90;
 const EXIT_NOT_RUNNING: i32 = 91;
 /// The script that runs on the host. Its standard input is the package.
 const INSTALL_SCRIPT: &str = include_str!("install.sh");
@@ -93,7 +93,7 @@ impl InstallMethod {
         &self,
         binary: TargetBinary,
         node: &Node,
-        nodes: &QueryRunner,
+        nodes: &NodeQueryRunner,
         output: Output,
     ) -> anyhow::Result<()> {
         let mut command = match self {
@@ -115,9 +115,9 @@ impl InstallMethod {
             }
         };
         output.redirect_child_output(&mut command)?;
-        match hosts::run_for_status(command).await?.code() {
+        match ssh_runner::run_for_status(command).await?.code() {
             Some(0) => Ok(()),
-            Some(EXIT_OTHER_BINARY) => {
+            Some(EXIT_OLD_BINARY_RUNNING) => {
                 anyhow::bail!("the old version is still running after the installation; see the output above")
             }
             Some(EXIT_NOT_RUNNING) => {
@@ -138,7 +138,7 @@ pub(super) async fn package_version(file: &Path) -> anyhow::Result<String> {
     precondition::require_program("dpkg-deb", "dpkg", "reads the packages")?;
     let mut command = Command::new("dpkg-deb");
     command.arg("--field").arg(file).arg("Version");
-    let text = hosts::run_for_output(command).await?;
+    let text = ssh_runner::run_for_output(command).await?;
     if !text.status.success() {
         return Err(precondition_error(format!("{} is not a readable package", file.display())));
     }

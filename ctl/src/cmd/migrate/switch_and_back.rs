@@ -9,13 +9,13 @@ use crate::{
     migration::{
         consul::raft,
         copy,
+        effect_traits::PortTarget,
         loss::{LossKind, Losses},
-        record::{MigrationState, Step, StoredState},
+        record::{MigrationState, Step, StoredMigrationState},
         request::{
-            AttemptOutcome, Options, PROGRESS_TIMEOUT, check_hosts, check_switch_back, read_state, request_attempt,
-            wait_for_hosts, wait_for_leader,
+            AttemptOptions, AttemptOutcome, PROGRESS_TIMEOUT, check_hosts, check_switch_back, read_state,
+            request_attempt, wait_for_hosts, wait_for_leader,
         },
-        seam::PortTarget,
     },
 };
 use serde_json::json;
@@ -34,9 +34,9 @@ use std::time::Duration;
                   clients but a host has not finished.\n\n\
                   Examples:\n  sudo konsulctl migrate switch\n  sudo konsulctl migrate switch --without web7 --accept-losses=datacenters"
 )]
-pub(crate) struct Switch {
+pub(crate) struct SwitchArgs {
     #[command(flatten)]
-    options: AttemptArgs,
+    options: SwitchAttemptArgs,
 }
 
 /// `konsulctl migrate back`.
@@ -52,16 +52,16 @@ pub(crate) struct Switch {
                   ended, and name the host in --without. The exit codes are those of `migrate switch`.\n\n\
                   Examples:\n  sudo konsulctl migrate back"
 )]
-pub(crate) struct Back {
+pub(crate) struct SwitchBackArgs {
     #[command(flatten)]
-    options: AttemptArgs,
+    options: SwitchAttemptArgs,
     /// File with a management token that Consul had at the switch, if that of `migrate prepare` was deleted
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
-struct AttemptArgs {
+struct SwitchAttemptArgs {
     /// Go on without this client of Consul; may be repeated, or separated by commas
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     without: Vec<String>,
@@ -70,13 +70,13 @@ struct AttemptArgs {
     accept_losses: Option<Vec<LossKind>>,
 }
 
-impl AttemptArgs {
-    fn options(&self) -> Options {
-        Options { excluded_hosts: self.without.clone(), accept_losses: self.accept_losses.clone() }
+impl SwitchAttemptArgs {
+    fn options(&self) -> AttemptOptions {
+        AttemptOptions { excluded_hosts: self.without.clone(), accept_losses: self.accept_losses.clone() }
     }
 }
 
-pub(super) async fn switch_to_konsul(args: &Switch, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
     let mut record = read_state(konsul).await?;
@@ -100,7 +100,7 @@ pub(super) async fn switch_to_konsul(args: &Switch, context: &Context) -> anyhow
     watch_attempt(record.state, Step::Switched, context).await
 }
 
-pub(super) async fn switch_back_to_consul(args: &Back, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (server_installation()?, &context.client);
     let options = args.options.options();
     let mut record = read_state(konsul).await?;
@@ -130,10 +130,12 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
     while state.step.is_transient() {
         if shown.replace(state.step) != Some(state.step) {
             let name = json!(state.step);
-            output.print_step(name.as_str().unwrap_or_default(), &json!({}), || state.step.describe().to_owned())?;
+            output.print_step_result(name.as_str().unwrap_or_default(), &json!({}), || {
+                state.step.describe().to_owned()
+            })?;
         }
         has_paused |= state.step.pauses_clients();
-        let record = match StoredState::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
+        let record = match StoredMigrationState::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
             Ok(record) => record,
             Err(_restarting) => read_state(konsul).await?,
         };
@@ -142,7 +144,7 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
     let losses = if was_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
         let heading = if state.step == goal { "Stayed behind, or differs" } else { "Would stay behind, or differs" };
-        output.print_step(
+        output.print_step_result(
             "losses",
             &json!({ "stays_behind": losses.lines(), "by_kind": losses.lines_by_kind() }),
             || format!("{heading}:\n{losses}"),
@@ -153,11 +155,11 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
         let exit = if has_paused { Exit::Failed } else { Exit::UnmetPrecondition };
         return Err(ExitError::with_code(exit, format!("{why}\n{}, as before.", state.step.describe())));
     }
-    output.print_step("decided", &json!({}), || goal.describe().to_owned())?;
+    output.print_step_result("decided", &json!({}), || goal.describe().to_owned())?;
     let outcome = AttemptOutcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
     let pause = outcome.pause_ms.filter(|_| !was_over).map(Duration::from_millis);
     let pause = pause.map(|pause| format!("; writes paused for up to {pause:.1?}")).unwrap_or_default();
-    output.print_step("done", &outcome, || match outcome.unfinished.as_slice() {
+    output.print_step_result("done", &outcome, || match outcome.unfinished.as_slice() {
         [] => format!("all hosts have finished{pause}"),
         names => format!("{} will finish when possible; see `sudo konsulctl migrate status`", names.join(", ")),
     })?;

@@ -1,6 +1,6 @@
 //! Archives of one cluster in a destination, and the log that continues them, identified by the names of the files.
 
-use super::listing::{self, Segment, StoredArchive};
+use super::listing::{self, StoredArchive, StoredSegment};
 use konsul_api::{epoch::are_conflicting, time::rfc3339};
 use std::collections::BTreeSet;
 
@@ -23,11 +23,11 @@ pub(crate) enum RestoreTarget {
 
 /// Archives and log segments of one cluster.
 #[derive(Debug)]
-pub(crate) struct BackupIndex {
+pub(crate) struct ClusterBackups {
     /// Sorted from newest to oldest.
     archives: Vec<StoredArchive>,
     /// In the order of the log.
-    segments: Vec<Segment>,
+    segments: Vec<StoredSegment>,
     /// The time of this host. Files with a later time are from a host whose clock was ahead.
     now_ms: u64,
 }
@@ -35,7 +35,7 @@ pub(crate) struct BackupIndex {
 /// The segments that continue an archive up to the point in time.
 #[derive(Debug)]
 pub(crate) struct SegmentChain<'k> {
-    pub(crate) segments: Vec<&'k Segment>,
+    pub(crate) segments: Vec<&'k StoredSegment>,
     /// The last entry that follows without a gap.
     last_contiguous_index: u64,
 }
@@ -59,10 +59,10 @@ pub(crate) fn cluster_ids(archives: &[StoredArchive]) -> Vec<&str> {
     clusters
 }
 
-impl BackupIndex {
+impl ClusterBackups {
     /// Selects the files of one cluster from those of a destination.
     pub(crate) fn for_cluster(
-        (mut archives, mut segments): (Vec<StoredArchive>, Vec<Segment>),
+        (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
         cluster: &str,
         now_ms: u64,
     ) -> Self {
@@ -72,14 +72,14 @@ impl BackupIndex {
     }
 
     /// Keeps only the files of this epoch. Returns whether it has an archive.
-    pub(crate) fn keep_epoch(&mut self, epoch: u32) -> bool {
+    pub(crate) fn retain_epoch(&mut self, epoch: u32) -> bool {
         self.archives.retain(|archive| archive.epoch == epoch);
         self.segments.retain(|segment| segment.epoch == epoch);
         !self.archives.is_empty()
     }
 
     /// Keeps only one history of the cluster. If the cluster had several at that point in time, the error describes them.
-    pub(crate) fn keep_one_history(&mut self, wanted: RestoreTarget) -> Result<(), String> {
+    pub(crate) fn retain_history_for(&mut self, wanted: RestoreTarget) -> Result<(), String> {
         let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
         let times = listing::newest_ms_by_epoch(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
@@ -124,7 +124,7 @@ impl BackupIndex {
     }
 
     /// Returns the first archive after the point in time.
-    pub(crate) fn next_archive(&self, wanted: RestoreTarget) -> Option<&StoredArchive> {
+    pub(crate) fn first_archive_after(&self, wanted: RestoreTarget) -> Option<&StoredArchive> {
         self.archives.iter().rev().find(|archive| match wanted {
             RestoreTarget::Latest => false,
             RestoreTarget::Index(index) => archive.index > index,
@@ -136,7 +136,7 @@ impl BackupIndex {
     pub(crate) fn log_after<'k>(&'k self, base: &StoredArchive, wanted: RestoreTarget) -> SegmentChain<'k> {
         let mut log = SegmentChain { segments: Vec::new(), last_contiguous_index: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
-        let is_early = |segment: &Segment, ms: u64| {
+        let is_early = |segment: &StoredSegment, ms: u64| {
             segment.epoch == base.epoch && (base.created_ms()..=ms).contains(&segment.until_ms)
         };
         let last_early = match wanted {
@@ -196,13 +196,13 @@ impl BackupIndex {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::location::Location, *};
+    use super::{super::location::BackupLocation, *};
 
     const CLUSTER_ID: &str = "8d2c9f0e-0000-4000-8000-000000000000";
 
     /// Creates archives (epoch, index, time) and segments (epoch, first, last, time). Times are seconds after 14:00.
-    fn backup_index(archives: &[(u32, u64, u64)], segments: &[(u32, u64, u64, u64)]) -> BackupIndex {
-        let place: Location = "backups".parse().expect("a place");
+    fn cluster_backups(archives: &[(u32, u64, u64)], segments: &[(u32, u64, u64, u64)]) -> ClusterBackups {
+        let place: BackupLocation = "backups".parse().expect("a place");
         let archive = |(epoch, index, s): &(u32, u64, u64)| {
             format!("{CLUSTER_ID}/e{epoch}/base/{index:020}-20261220T1400{s:02}Z-1b2c3d4e.kbs")
         };
@@ -210,7 +210,7 @@ mod tests {
             format!("{CLUSTER_ID}/e{epoch}/log/{first:020}-{last:020}-20261220T1400{s:02}Z-{last}.kls")
         };
         let names = archives.iter().map(archive).chain(segments.iter().map(segment));
-        BackupIndex::for_cluster(
+        ClusterBackups::for_cluster(
             listing::parse_and_sort(&place, names.map(|name| (name, 1)).collect()),
             CLUSTER_ID,
             unix_ms_at(60),
@@ -223,8 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn a_point_in_time_needs_the_preceding_archive_and_the_log_past_it() {
-        let backups = backup_index(
+    fn a_restore_target_selects_the_preceding_archive_and_the_contiguous_log_after_it() {
+        let backups = cluster_backups(
             &[(0, 10, 0), (0, 30, 30), (1, 1_000, 50)],
             &[(0, 11, 15, 5), (0, 14, 20, 10), (0, 25, 40, 35), (1, 1_001, 1_010, 55)],
         );
@@ -241,8 +241,11 @@ mod tests {
         // The epoch ends before the recovery.
         assert_eq!(found(45), Some((30, 1, 40)));
         assert_eq!(found(52), Some((1_000, 1, 1_010)));
-        assert_eq!(backups.next_archive(RestoreTarget::Time(unix_ms_at(12))).map(|archive| archive.index), Some(30));
-        assert_eq!(backups.next_archive(RestoreTarget::Time(unix_ms_at(60))), None);
+        assert_eq!(
+            backups.first_archive_after(RestoreTarget::Time(unix_ms_at(12))).map(|archive| archive.index),
+            Some(30)
+        );
+        assert_eq!(backups.first_archive_after(RestoreTarget::Time(unix_ms_at(60))), None);
         let ends = backups.log_after(
             backups.base_archives(RestoreTarget::Index(20)).next().expect("an archive"),
             RestoreTarget::Index(20),
@@ -256,37 +259,42 @@ mod tests {
         const OTHER_EPOCH: u32 = 1_000_002;
         let split = || {
             let archives = [(0, 10, 0), (FIRST_EPOCH, 1_000, 20), (OTHER_EPOCH, 1_000, 30)];
-            backup_index(&archives, &[(0, 11, 15, 5), (FIRST_EPOCH, 1_001, 1_010, 50), (OTHER_EPOCH, 1_001, 1_020, 40)])
+            cluster_backups(
+                &archives,
+                &[(0, 11, 15, 5), (FIRST_EPOCH, 1_001, 1_010, 50), (OTHER_EPOCH, 1_001, 1_020, 40)],
+            )
         };
-        let epoch = |mut backups: BackupIndex, wanted| {
-            backups.keep_one_history(wanted).map(|()| backups.base_archives(wanted).next().map(|archive| archive.epoch))
+        let epoch = |mut backups: ClusterBackups, wanted| {
+            backups
+                .retain_history_for(wanted)
+                .map(|()| backups.base_archives(wanted).next().map(|archive| archive.epoch))
         };
         for wanted in [RestoreTarget::Latest, RestoreTarget::Index(1_005), RestoreTarget::Time(unix_ms_at(35))] {
             let why = epoch(split(), wanted).expect_err("two histories");
             assert!(why.contains("epoch 1000001 (until 2026-12-20T14:00:50") && why.contains("epoch 1000002"), "{why}");
             let mut chosen = split();
-            assert!(chosen.keep_epoch(OTHER_EPOCH));
+            assert!(chosen.retain_epoch(OTHER_EPOCH));
             assert_eq!(epoch(chosen, wanted), Ok(Some(OTHER_EPOCH)));
         }
         assert_eq!(epoch(split(), RestoreTarget::Time(unix_ms_at(10))), Ok(Some(0)));
         assert_eq!(epoch(split(), RestoreTarget::Time(unix_ms_at(25))), Ok(Some(FIRST_EPOCH)));
         // The lost majority has returned, and has archived its log.
-        let returned = || backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 20)], &[(0, 11, 15, 40)]);
+        let returned = || cluster_backups(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 20)], &[(0, 11, 15, 40)]);
         assert!(epoch(returned(), RestoreTarget::Time(unix_ms_at(30))).is_err());
         assert!(epoch(returned(), RestoreTarget::Latest).is_err());
-        let ended = backup_index(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 50)], &[(0, 11, 15, 40)]);
+        let ended = cluster_backups(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 50)], &[(0, 11, 15, 40)]);
         assert_eq!(epoch(ended, RestoreTarget::Latest), Ok(Some(FIRST_EPOCH)));
     }
 
     #[test]
-    fn an_abandoned_epoch_is_ignored_after_a_day_even_if_it_is_greater() {
+    fn an_abandoned_epoch_is_ignored_after_a_day_even_if_its_number_is_higher() {
         let name =
             |epoch: u32, day: u32| format!("{CLUSTER_ID}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
-        let place: Location = "backups".parse().expect("a place");
+        let place: BackupLocation = "backups".parse().expect("a place");
         let files = [name(1_000_002, 18), name(1_000_001, 20)].map(|name| (name, 1));
         let mut backups =
-            BackupIndex::for_cluster(listing::parse_and_sort(&place, files.into()), CLUSTER_ID, unix_ms_at(60));
-        assert_eq!(backups.keep_one_history(RestoreTarget::Latest), Ok(()));
+            ClusterBackups::for_cluster(listing::parse_and_sort(&place, files.into()), CLUSTER_ID, unix_ms_at(60));
+        assert_eq!(backups.retain_history_for(RestoreTarget::Latest), Ok(()));
         assert_eq!(
             backups.base_archives(RestoreTarget::Latest).map(|archive| archive.epoch).collect::<Vec<_>>(),
             [1_000_001]
@@ -294,16 +302,19 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_counts_as_newer_than_files_with_lower_indexes() {
+    fn an_archive_counts_as_newer_than_files_with_lower_indexes_despite_a_wrong_clock() {
         // The host that made the second archive has a clock that is 30 s behind.
-        let behind = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 20), (0, 21, 29, 4), (0, 30, 40, 50)]);
-        let base = |backups: &BackupIndex, s| {
+        let behind = cluster_backups(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 20), (0, 21, 29, 4), (0, 30, 40, 50)]);
+        let base = |backups: &ClusterBackups, s| {
             backups.base_archives(RestoreTarget::Time(unix_ms_at(s))).next().map(|archive| archive.index)
         };
         assert_eq!((base(&behind, 10), base(&behind, 20)), (Some(10), Some(30)));
-        assert_eq!(behind.next_archive(RestoreTarget::Time(unix_ms_at(10))).map(|archive| archive.index), Some(30));
+        assert_eq!(
+            behind.first_archive_after(RestoreTarget::Time(unix_ms_at(10))).map(|archive| archive.index),
+            Some(30)
+        );
         // A time in the future is wrong, and says nothing about the archives after it.
-        let ahead = backup_index(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 61)]);
+        let ahead = cluster_backups(&[(0, 10, 0), (0, 30, 5)], &[(0, 11, 20, 61)]);
         assert_eq!(base(&ahead, 10), Some(30));
     }
 
@@ -312,22 +323,22 @@ mod tests {
         let name = |first: u64, last: u64, time: &str| {
             format!("{CLUSTER_ID}/e0/log/{first:020}-{last:020}-20261220T{time}Z-{last}.kls")
         };
-        let place: Location = "backups".parse().expect("a place");
+        let place: BackupLocation = "backups".parse().expect("a place");
         let archive = format!("{CLUSTER_ID}/e0/base/{:020}-20261220T140000Z-1b2c3d4e.kbs", 10);
         // The clock is five hours ahead for one segment, and more than a year behind for another.
         let old = name(41, 50, "150000").replace("20261220", "20250101");
         let files = [archive, name(11, 20, "190000"), name(21, 30, "140010"), name(31, 40, "180000"), old];
         let all = listing::parse_and_sort(&place, files.map(|name| (name, 1)).into());
-        let backups = BackupIndex::for_cluster(all, CLUSTER_ID, unix_ms_at(8 * 3600));
+        let backups = ClusterBackups::for_cluster(all, CLUSTER_ID, unix_ms_at(8 * 3600));
         let wanted = RestoreTarget::Time(unix_ms_at(20));
         let log = backups.log_after(backups.base_archives(wanted).next().expect("an archive"), wanted);
         assert_eq!((log.segments.len(), log.last_contiguous_index), (3, 40));
     }
 
     #[test]
-    fn the_span_begins_with_the_oldest_archive_without_a_gap_behind_it() {
+    fn the_restorable_span_begins_at_the_oldest_archive_with_no_later_gap_in_the_log() {
         let span = |archives: &[_], segments: &[_]| {
-            let span = backup_index(archives, segments).restorable_span()?;
+            let span = cluster_backups(archives, segments).restorable_span()?;
             Some((span.from_ms - unix_ms_at(0), span.until_ms - unix_ms_at(0)))
         };
         let archives = [(0, 10, 0), (0, 20, 20), (0, 30, 30)];

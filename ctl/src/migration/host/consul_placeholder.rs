@@ -3,7 +3,7 @@
 //! Until `finish`, the drop-in lasts only until the next boot. Without it, the unit is blocked.
 
 use super::{
-    installation::Installation,
+    installation::ConsulInstallation,
     system::{self, ReadableBy, systemctl},
 };
 use std::path::{Path, PathBuf};
@@ -19,27 +19,27 @@ const NO_PROCESS_DROP_IN_TEXT: &str = "# By `konsulctl migrate`: Konsul has repl
 const UNBLOCK_DROP_IN_TEXT: &str = "[Unit]\nDescription=Substitute for Consul, which Konsul has replaced\nConditionPathExists=\n\
                          AssertPathExists=\nStartLimitIntervalSec=0\n";
 /// Marks a start by the move itself, which is not a reload.
-const MIGRATION_START_MARKER_PATH: &str = "/run/konsul/substitute-starts";
+const STARTED_BY_MIGRATION_MARKER: &str = "/run/konsul/substitute-starts";
 /// The variables of the unit are meant for Consul.
 const RELOAD_COMMAND: &str = "/usr/bin/env -i /usr/bin/konsulctl migrate reload";
 
-fn drop_in_path(root: &str, host: &Installation) -> PathBuf {
+fn drop_in_path(root: &str, host: &ConsulInstallation) -> PathBuf {
     format!("{root}/systemd/system/{}.d/{DROP_IN_FILE_NAME}", host.service.unit).into()
 }
 
 /// Returns whether this host has taken the last step of the switch.
-pub(crate) fn has_consul_placeholder(host: &Installation) -> bool {
+pub(crate) fn has_consul_placeholder(host: &ConsulInstallation) -> bool {
     drop_in_path("/run", host).exists()
 }
 
-pub(super) fn is_placeholder_permanent(host: &Installation) -> bool {
+pub(super) fn is_placeholder_permanent(host: &ConsulInstallation) -> bool {
     drop_in_path("/etc", host).exists()
 }
 
 /// Makes a reload or a restart of the unit reload Konsul.
-pub(super) async fn start_consul_placeholder(host: &Installation) -> anyhow::Result<()> {
+pub(super) async fn start_consul_placeholder(host: &ConsulInstallation) -> anyhow::Result<()> {
     let commands = format!(
-        "ExecStart=+/bin/sh -c 'test -e {MIGRATION_START_MARKER_PATH} || exec {RELOAD_COMMAND}'\nExecReload=+{RELOAD_COMMAND}\n"
+        "ExecStart=+/bin/sh -c 'test -e {STARTED_BY_MIGRATION_MARKER} || exec {RELOAD_COMMAND}'\nExecReload=+{RELOAD_COMMAND}\n"
     );
     system::write_file_durably(
         &drop_in_path("/run", host),
@@ -47,13 +47,13 @@ pub(super) async fn start_consul_placeholder(host: &Installation) -> anyhow::Res
         ReadableBy::All,
     )?;
     systemctl(&["daemon-reload"]).await?;
-    system::write_file_durably(Path::new(MIGRATION_START_MARKER_PATH), "", ReadableBy::Root)?;
+    system::write_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER), "", ReadableBy::Root)?;
     let started = systemctl(&["start", "--job-mode=ignore-dependencies", &host.service.unit]).await;
-    system::remove_file_durably(Path::new(MIGRATION_START_MARKER_PATH)).and(started)
+    system::remove_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER)).and(started)
 }
 
 /// Leaves the unit stopped and blocked. Its own `ExecStop=` must not run, because `consul leave` would now reach Konsul.
-pub(super) async fn stop_consul_placeholder(host: &Installation) -> anyhow::Result<()> {
+pub(super) async fn stop_consul_placeholder(host: &ConsulInstallation) -> anyhow::Result<()> {
     let path = drop_in_path("/run", host);
     if !path.exists() {
         return Ok(());
@@ -66,7 +66,7 @@ pub(super) async fn stop_consul_placeholder(host: &Installation) -> anyhow::Resu
 }
 
 /// Lets the unit outlast the removal of Consul, and override a new installation.
-pub(super) async fn make_placeholder_permanent(host: &Installation) -> anyhow::Result<()> {
+pub(super) async fn make_placeholder_permanent(host: &ConsulInstallation) -> anyhow::Result<()> {
     // The removal of Consul's package would otherwise stop the units that require this one.
     let settings = format!(
         "{NO_PROCESS_DROP_IN_TEXT}{UNBLOCK_DROP_IN_TEXT}Wants=konsul.service\nAfter=konsul.service\nRefuseManualStop=yes\n"

@@ -7,7 +7,7 @@
 use super::{
     configuration::ConfigSource,
     definitions::{definition_blocks, is_in_container, name},
-    stored::AgentData,
+    stored::StoredRegistrations,
 };
 use crate::hcl::{self, Fields, Value, field_text};
 use konsul_api::migration::HostDefinitions;
@@ -49,7 +49,7 @@ fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
 impl InitialStatusConfig {
     pub(crate) fn derive(
         documents: &[ConfigSource],
-        stored: &AgentData,
+        stored: &StoredRegistrations,
         konsul_definitions: &HostDefinitions,
     ) -> anyhow::Result<Self> {
         let status_by_check_id =
@@ -145,7 +145,11 @@ mod tests {
     use super::*;
     use serde_json::{from_value, json};
 
-    fn derive_initial_status(text: &str, stored: &AgentData, statuses: &[(&str, &str)]) -> InitialStatusConfig {
+    fn derive_initial_status(
+        text: &str,
+        stored: &StoredRegistrations,
+        statuses: &[(&str, &str)],
+    ) -> InitialStatusConfig {
         let check = |(id, status): &(&str, &str)| json!({ "Check": { "CheckID": id, "Status": status, "ServiceID": "a" }, "IsInFile": false });
         let konsul = json!({ "Services": [], "Checks": statuses.iter().map(check).collect::<Vec<_>>() });
         let documents = [ConfigSource { origin: String::new(), settings: hcl::parse(text) }];
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_repeated_whole_and_each_check_has_its_own_status() {
+    fn the_restart_config_copies_whole_definitions_and_sets_the_initial_status_of_each_check() {
         let service = |first: &str, second: &str| {
             format!(
                 r#"name = "a" token = "s" novel = [{{ b = 1 }}, {{}}] check {{ tcp = "h:1" {second} }} checks = [{{ ttl = "1s" {first} }}]"#
@@ -164,7 +168,7 @@ mod tests {
             service("", r#"Status = "passing""#)
         );
         let statuses = [("service:a:1", "passing"), ("service:a:2", "critical"), ("disk", "warning")];
-        let found = derive_initial_status(&text, &AgentData::default(), &statuses);
+        let found = derive_initial_status(&text, &StoredRegistrations::default(), &statuses);
         let expected = service(r#"status = "passing""#, r#"status = "critical""#);
         assert_eq!(found.services, [Value::Object(hcl::parse(&expected).unwrap())]);
         assert_eq!(found.checks[0].to_json(), json!({ "name": "disk", "status": "warning" }));
@@ -172,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn a_registered_check_is_redefined_with_its_token_or_reported() {
-        let mut stored = AgentData::default();
+    fn an_api_registered_check_is_redefined_with_its_token_or_reported_as_losing_its_status() {
+        let mut stored = StoredRegistrations::default();
         for (id, service, novel) in
             [("up", "", 0), ("down", "", 0), ("gone", "", 0), ("orphan", "x", 0), ("novel", "", 1)]
         {

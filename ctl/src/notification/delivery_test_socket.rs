@@ -26,14 +26,14 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
-struct Request {
+struct DeliveryTestRequest {
     cluster: String,
     /// The checksum of the settings in the file.
     settings: String,
 }
 
 /// The response of the receiver, or the reason of the failure.
-type TestResponse = Result<String, String>;
+type DeliveryTestResponse = Result<String, String>;
 
 /// Returns the directory that systemd has created for this service.
 fn runtime_directory() -> Option<PathBuf> {
@@ -60,8 +60,8 @@ pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -
 
 async fn handle_request(listener: &UnixListener, settings: &Settings) -> anyhow::Result<()> {
     let (mut stream, _) = listener.accept().await?;
-    let request: Request = timeout(SOCKET_TIMEOUT, receive(&mut stream)).await??;
-    let response: TestResponse = if request.settings == settings.checksum {
+    let request: DeliveryTestRequest = timeout(SOCKET_TIMEOUT, receive(&mut stream)).await??;
+    let response: DeliveryTestResponse = if request.settings == settings.checksum {
         settings
             .send(&Message::for_delivery_test(&request.cluster, now_ms()))
             .await
@@ -75,8 +75,9 @@ async fn handle_request(listener: &UnixListener, settings: &Settings) -> anyhow:
 /// Lets the service send a test message, and returns the response of the receiver. `None`: this host has no such service.
 pub(super) async fn request_test(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(mut stream) = connect().await? else { return Ok(None) };
-    send(&mut stream, &Request { cluster: cluster.to_owned(), settings: settings.checksum.clone() }).await?;
-    let response: TestResponse = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
+    send(&mut stream, &DeliveryTestRequest { cluster: cluster.to_owned(), settings: settings.checksum.clone() })
+        .await?;
+    let response: DeliveryTestResponse = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
     response.map(Some).map_err(|error| anyhow!(error))
 }
 

@@ -1,10 +1,10 @@
 //! The connection of a client. If it breaks, the client connects to the next server.
 
 use super::{
-    data::Failure,
+    data::OperationFailure,
     wire::{HttpConnection, Reply},
 };
-use crate::server::Server;
+use crate::server::ServerAddress;
 use anyhow::bail;
 use std::{sync::Arc, time::Duration};
 use tokio::time;
@@ -17,7 +17,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Sends requests to one of several servers.
 pub(crate) struct FailoverConnection {
-    servers: Arc<[Server]>,
+    servers: Arc<[ServerAddress]>,
     /// Position of the current server.
     server_index: usize,
     timeout: Duration,
@@ -26,13 +26,13 @@ pub(crate) struct FailoverConnection {
 
 impl FailoverConnection {
     /// Starts with the server `first`, modulo the number of servers.
-    pub(crate) fn new(servers: Arc<[Server]>, first: usize, timeout: Duration) -> Self {
+    pub(crate) fn new(servers: Arc<[ServerAddress]>, first: usize, timeout: Duration) -> Self {
         let server_index = first % servers.len();
         Self { servers, server_index, timeout, connection: None }
     }
 
     /// Connects, unless there is a connection.
-    pub(crate) async fn ensure_connected(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn ensure_connected(&mut self) -> Result<(), OperationFailure> {
         if self.connection.is_some() {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl FailoverConnection {
     }
 
     /// Sends a request and waits for its reply.
-    pub(crate) async fn exchange(&mut self, request: &[u8]) -> Result<Reply<'_>, Failure> {
+    pub(crate) async fn exchange(&mut self, request: &[u8]) -> Result<Reply<'_>, OperationFailure> {
         self.send(request).await?;
         self.receive(Duration::ZERO).await
     }
@@ -79,15 +79,15 @@ impl FailoverConnection {
         }
     }
 
-    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), OperationFailure> {
         if self.connection.as_ref().is_some_and(|w| !w.is_reusable) {
             self.connection = None;
         }
         self.ensure_connected().await?;
-        self.connection.as_mut().ok_or(Failure::ConnectionClosed)?.send(request).await
+        self.connection.as_mut().ok_or(OperationFailure::ConnectionClosed)?.send(request).await
     }
 
-    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
-        self.connection.as_mut().ok_or(Failure::ConnectionClosed)?.receive(extra).await
+    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, OperationFailure> {
+        self.connection.as_mut().ok_or(OperationFailure::ConnectionClosed)?.receive(extra).await
     }
 }

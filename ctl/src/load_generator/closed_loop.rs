@@ -2,12 +2,12 @@
 
 use super::{
     acked::AckLog,
-    data::{Failure, Mode},
-    link::FailoverConnection,
+    data::{OperationFailure, ReadConsistency},
+    failover_connection::FailoverConnection,
     report::{LatencyRecorder, Report, RunParameters},
-    work::Worker,
+    worker::Worker,
 };
-use crate::server::Server;
+use crate::server::ServerAddress;
 use anyhow::{Context as _, bail};
 use konsul_api::{sync::lock, time::millis};
 use std::{
@@ -31,7 +31,7 @@ pub(crate) enum StopCondition {
 
 /// The parameters of a run.
 pub(crate) struct RunPlan {
-    pub(crate) servers: Arc<[Server]>,
+    pub(crate) servers: Arc<[ServerAddress]>,
     /// Whether client n starts with server n, instead of all clients with the first one.
     pub(crate) spreads_over_servers: bool,
     pub(crate) timeout: Duration,
@@ -68,7 +68,7 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &RunParameters) -> Report {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<ReadConsistency>, run: &RunParameters) -> Report {
         let mut report = self.recorder.report(op, mode, run);
         report.longest_gap_ms = Some(millis(self.longest_success_gap));
         report
@@ -99,7 +99,7 @@ impl RunState {
     }
 
     /// Records an operation that took from `begun` to `now`.
-    fn record(&self, begun: Instant, now: Instant, outcome: Result<(), Failure>) {
+    fn record(&self, begun: Instant, now: Instant, outcome: Result<(), OperationFailure>) {
         let mut tally = lock(&self.results);
         tally.recorder.record(now - begun, outcome);
         if outcome.is_ok() {

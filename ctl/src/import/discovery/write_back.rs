@@ -1,8 +1,8 @@
 //! Finds what `migrate back` has to write to the external hosts and prepared queries that Consul still has.
 
-use super::{host::Host, plan::is_same_query};
+use super::{host::CatalogHost, plan::is_same_query};
 use crate::{
-    import::transfer::Report,
+    import::transfer::OmissionReport,
     json::{array_field, str_field, unknown_fields_message, unknown_row_fields, without_empty_fields},
 };
 use serde_json::{Value, json};
@@ -39,14 +39,20 @@ fn take_unknown_fields(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String
 }
 
 /// Returns whether an object is written: it has changed, and Consul loses no field by that.
-fn should_write(what: &str, is_same: bool, unknown: &[String], report: &mut Report) -> bool {
+fn should_write(what: &str, is_same: bool, unknown: &[String], report: &mut OmissionReport) -> bool {
     if !is_same && !unknown.is_empty() {
         report.record_not_copied(&format!("the changes of the {what}"), &unknown_fields_message(unknown));
     }
     !is_same && unknown.is_empty()
 }
 
-fn should_write_row(what: &str, fields: &str, before: Option<&Value>, now: &Value, report: &mut Report) -> bool {
+fn should_write_row(
+    what: &str,
+    fields: &str,
+    before: Option<&Value>,
+    now: &Value,
+    report: &mut OmissionReport,
+) -> bool {
     let Some(mut before) = before.cloned() else { return true };
     let unknown = take_unknown_fields(
         &mut before,
@@ -59,7 +65,11 @@ fn should_write_row(what: &str, fields: &str, before: Option<&Value>, now: &Valu
 }
 
 /// Reduces the registrations of a host to the rows that differ from those that Consul has.
-pub(super) fn changed_registrations(before: &Host, mut registrations: Vec<Value>, report: &mut Report) -> Vec<Value> {
+pub(super) fn changed_registrations(
+    before: &CatalogHost,
+    mut registrations: Vec<Value>,
+    report: &mut OmissionReport,
+) -> Vec<Value> {
     let name = before.name();
     registrations.retain_mut(|body| {
         let checks = array_field(body, "Checks").iter().filter(|check| {
@@ -98,7 +108,7 @@ pub(super) fn changed_registrations(before: &Host, mut registrations: Vec<Value>
     registrations
 }
 
-pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut Report) -> bool {
+pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut OmissionReport) -> bool {
     let mut before = before.clone();
     let unknown = take_unknown_fields(&mut before, &QUERY_FIELDS);
     let name = str_field(now, if str_field(now, "Name").is_empty() { "ID" } else { "Name" });
@@ -112,7 +122,7 @@ mod tests {
 
     #[test]
     fn only_changed_rows_without_unknown_fields_are_written() {
-        let host = |port: u16, status: &str, novel: &str| Host {
+        let host = |port: u16, status: &str, novel: &str| CatalogHost {
             node: json!({ "Node": "db", "Address": "10.0.0.1", "ID": novel, "Locality": novel }),
             services: vec![
                 json!({ "ID": "same", "Port": 1, "Novel": novel }),
@@ -122,7 +132,7 @@ mod tests {
             checks: vec![json!({ "CheckID": "up", "ServiceID": "same", "Status": status })],
         };
         let before = host(1, "passing", "x");
-        let mut report = Report::default();
+        let mut report = OmissionReport::default();
         assert!(changed_registrations(&before, host(1, "passing", "").registrations(None), &mut report).is_empty());
         let written = changed_registrations(&before, host(2, "critical", "").registrations(None), &mut report);
         let written: Value = written.iter().map(|it| json!([it["Service"]["ID"], it["Checks"][0]["Status"]])).collect();
@@ -131,13 +141,13 @@ mod tests {
     }
 
     #[test]
-    fn a_query_is_not_written_without_its_unknown_fields() {
+    fn a_changed_prepared_query_with_unknown_fields_is_reported_instead_of_written_back() {
         let query =
             |service: &str, novel: u8| json!({ "Name": "q", "Service": { "Service": service, "Novel": novel } });
         for (novel, service, expected) in
             [(0, "a", (false, 0)), (1, "a", (false, 0)), (0, "b", (true, 0)), (1, "b", (false, 1))]
         {
-            let mut report = Report::default();
+            let mut report = OmissionReport::default();
             let is_written = should_write_query(&query("a", novel), &query(service, 0), &mut report);
             assert_eq!((is_written, report.left.len()), expected);
         }
