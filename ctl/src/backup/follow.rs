@@ -367,7 +367,7 @@ impl LogArchiver<'_> {
         let old_log = self.args.log_limits.eviction_policy();
         log_retention::ensure_space(&self.args.destination, waiting.info.bytes, old_log, self.context.output).await?;
         let name = listing::segment_name(&waiting.info, !self.args.recipients.is_empty())?;
-        let name = if waiting.has_previous_segment { listing::mark_continuation(&name) } else { name };
+        let name = if waiting.has_previous_segment { listing::name_with_continuation_marker(&name) } else { name };
         let mut draft = PendingArchive::for_destination(&self.args.destination, name, self.context.output).await?;
         let bytes = std::fs::read(waiting.file.path()).context("read a temporary file")?;
         if self.args.recipients.is_empty() {

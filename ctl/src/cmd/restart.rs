@@ -78,7 +78,7 @@ struct RestartDecision {
 
 pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
     let end = Instant::now() + args.wait;
-    let mut verdict = decide_and_prepare(args, context).await?;
+    let mut verdict = decide_restart_and_hand_over(args, context).await?;
     if !verdict.can_restart && !args.wait.is_zero() {
         context
             .output
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     }
     while !verdict.can_restart && Instant::now() < end {
         tokio::time::sleep(POLL_INTERVAL).await;
-        verdict = decide_and_prepare(args, context).await?;
+        verdict = decide_restart_and_hand_over(args, context).await?;
     }
     context.output.print_result(&verdict, || format!("{}: {}", yes_no(verdict.can_restart), verdict.reason))?;
     Ok(match (verdict.can_restart, verdict.is_leaderless) {
@@ -97,7 +97,7 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
-async fn decide_and_prepare(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
+async fn decide_restart_and_hand_over(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide(args, context).await?;
     if verdict.can_restart && verdict.leads_others && args.hand_over {
         return hand_over_leadership(verdict, context).await;

@@ -144,7 +144,7 @@ pub(crate) fn mark_before_rollback(name: &str) -> String {
 }
 
 /// Marks this name as that of a segment which continues another one.
-pub(crate) fn mark_continuation(name: &str) -> String {
+pub(crate) fn name_with_continuation_marker(name: &str) -> String {
     name.replacen(SEGMENT_SUFFIX, &format!("{CONTINUATION_MARKER}{SEGMENT_SUFFIX}"), 1)
 }
 
@@ -373,7 +373,7 @@ mod tests {
         let stamp = IntegrityStamp::from_file_name("9xab").expect("a stamp");
         let archive = name_with_stamp(&mark_before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
         assert_eq!(archive, "c/e0/base/7-20261220T140000Z-1b-9xab-before-rollback.kbs.age");
-        let segment = name_with_stamp(&mark_continuation("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
+        let segment = name_with_stamp(&name_with_continuation_marker("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
         let (archives, segments) = parse_and_sort(&BackupLocation::Path("b".into()), vec![(archive, 9), (segment, 9)]);
         assert_eq!((archives[0].id.as_str(), segments[0].id.as_str()), ("1b", "2c"));
         assert_eq!(IntegrityStamp::from_file_name(&segments[0].name), Some(stamp));

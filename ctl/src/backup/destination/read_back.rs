@@ -249,7 +249,7 @@ mod tests {
         ] {
             let segment = |range: &str| {
                 let name = format!("c/e0/log/{}-20261220T140000Z-1b.kls", range.trim_end_matches('+'));
-                if range.ends_with('+') { listing::mark_continuation(&name) } else { name }
+                if range.ends_with('+') { listing::name_with_continuation_marker(&name) } else { name }
             };
             let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
             let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();

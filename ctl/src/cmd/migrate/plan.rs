@@ -92,7 +92,7 @@ pub(super) async fn run(args: &PlanArgs, context: &Context) -> anyhow::Result<Ex
             findings.extend(validation::config_file_findings(&documents).await?.into_iter().chain([obstacle]))
         }
     }
-    let findings = objects::resolve_conditional_losses(findings);
+    let findings = objects::classify_by_feature_use(findings);
     let verdicts = GroupedFindings::from_findings(&findings);
     context.output.print_result(&verdicts, || describe(&findings))?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::PartlyDone })
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_settings_of_an_unsupported_feature_are_a_loss_only_if_the_cluster_uses_the_feature() {
-        let findings = objects::resolve_conditional_losses(vec![
+        let findings = objects::classify_by_feature_use(vec![
             MigrationImpact::LostIfFeatureUsed(LossKind::Mesh).into_finding("connect", "a"),
             MigrationImpact::LostIfFeatureUsed(LossKind::Datacenters).into_finding("retry_join_wan", "b"),
             MigrationImpact::Lost(LossKind::Datacenters).into_finding("dc2", "c"),

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn dns_gets_only_node_and_service_reads_and_differing_hosts_are_reported() {
+    fn the_dns_role_may_only_read_nodes_and_services_and_hosts_with_other_permissions_are_reported() {
         let rules =
             r#"service_prefix "" { policy = "write" } service "Vault" { policy = "deny" } key "a" { policy = "read" }"#;
         let inventory = || AclInventory {

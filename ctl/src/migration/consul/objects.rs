@@ -144,11 +144,11 @@ pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<F
             }
         }
     }
-    Ok(resolve_conditional_losses(items))
+    Ok(classify_by_feature_use(items))
 }
 
 /// Decides on everything that only serves a feature: it stays behind if the other findings show that the feature is in use.
-pub(crate) fn resolve_conditional_losses(mut findings: Vec<Finding>) -> Vec<Finding> {
+pub(crate) fn classify_by_feature_use(mut findings: Vec<Finding>) -> Vec<Finding> {
     let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss_kind).collect();
     for finding in &mut findings {
         let LostIfFeatureUsed(kind) = finding.impact else { continue };

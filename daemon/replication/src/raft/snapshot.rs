@@ -23,8 +23,8 @@ const BUILD_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which the newest snapshot is verified. In a quiet cluster, nothing else reads it for months.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a verification is this many times as long as it took, because a member with a full disk refuses every transfer.
-const VERIFY_DELAY_FACTOR: u32 = 20;
-const VERIFY_DELAY_MIN: Duration = Duration::from_secs(1);
+const WAIT_AFTER_VERIFY_FACTOR: u32 = 20;
+const WAIT_AFTER_VERIFY_MIN: Duration = Duration::from_secs(1);
 
 /// Builds a snapshot of this node's state now.
 pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> {
@@ -55,7 +55,7 @@ pub(super) async fn verify_periodically(replica: Arc<Replica>) {
     loop {
         let began = Instant::now();
         let is_intact = is_intact(&replica).await;
-        let pause = (began.elapsed() * VERIFY_DELAY_FACTOR).max(VERIFY_DELAY_MIN);
+        let pause = (began.elapsed() * WAIT_AFTER_VERIFY_FACTOR).max(WAIT_AFTER_VERIFY_MIN);
         // The state of a fenced node must not get into a snapshot.
         if !is_intact && !replica.is_fenced() && replica.raft.trigger().snapshot().await.is_err() {
             return;

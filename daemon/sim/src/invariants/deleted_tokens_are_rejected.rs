@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct DeletedTokensAreRejected {
     deleted_tokens: BTreeSet<u64>,
     /// Uses that began after the deletion of their token, with that token.
-    deleted_token_by_use: BTreeMap<u64, u64>,
+    deleted_token_by_request: BTreeMap<u64, u64>,
 }
 
 impl Invariant for DeletedTokensAreRejected {
@@ -19,10 +19,10 @@ impl Invariant for DeletedTokensAreRejected {
         match event {
             Event::TokenDeleted { token } => drop(self.deleted_tokens.insert(*token)),
             Event::TokenShown { token, number } if self.deleted_tokens.contains(token) => {
-                self.deleted_token_by_use.insert(*number, *token);
+                self.deleted_token_by_request.insert(*number, *token);
             }
             Event::TokenAccepted { number, .. } => {
-                if let Some(token) = self.deleted_token_by_use.get(number) {
+                if let Some(token) = self.deleted_token_by_request.get(number) {
                     return Err(format!("token {token} was accepted after its deletion was acknowledged"));
                 }
             }
