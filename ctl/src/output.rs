@@ -84,7 +84,7 @@ impl Output {
         Ok(Exit::Done)
     }
 
-    /// Prints a list like `result`, with the text `nothing` if the list is empty.
+    /// Prints a list like `print_result`, with the text `nothing` if the list is empty.
     pub(crate) fn print_list<T: Serialize>(
         self,
         items: &[T],

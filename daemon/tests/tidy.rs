@@ -201,7 +201,7 @@ fn words<'c>(code: &'c str, word: &'c str) -> impl Iterator<Item = usize> + 'c {
     })
 }
 
-/// `raft/read.rs` → [raft, read]; `raft/mod.rs` → [raft]; `main.rs` → [main]; `lib.rs` → [].
+/// `raft/timer.rs` → [raft, timer]; `raft/mod.rs` → [raft]; `main.rs` → [main]; `lib.rs` → [].
 fn module_path(in_src: &str) -> Vec<String> {
     let mut parts: Vec<String> = in_src.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
     if parts.last().is_some_and(|last| last == "mod" || last == "lib") {
@@ -427,7 +427,7 @@ fn every_alert_has_a_runbook_and_a_test_that_fires_and_one_that_does_not() {
             "{alert} is not tried both ways in grafana/alerts/tests"
         );
     }
-    // A unit test of `Reason` checks the values of this label.
+    // A unit test of `ProblemReason` checks the values of this label.
     for page in runbooks.iter().filter(|page| *page != "{{ $labels.runbook }}") {
         assert!(root().join("runbooks").join(page).is_file(), "no runbooks/{page}");
     }

@@ -32,8 +32,8 @@ impl LogCursor {
         Self { index: facts.last, epoch: facts.epoch, previous_segment_id: facts.id.clone() }
     }
 
-    /// Requests the segment after this position. `archived_index` is the last entry that was written to the destination, for the metrics; 0 reports
-    /// none.
+    /// Requests the segment after this position. `archived_index` is the last entry that was written to the destination, for the metrics; 0
+    /// reports none.
     pub(crate) async fn fetch_next(
         &self,
         archived_index: u64,

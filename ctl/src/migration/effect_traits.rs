@@ -31,7 +31,7 @@ pub(crate) enum Marker {
     KonsulOnSidePorts,
     /// systemd may not have read the current drop-ins.
     DaemonReloadPending,
-    /// Konsul serves clients although it runs aside.
+    /// Konsul serves clients although it runs on side ports.
     KonsulServesOnSidePorts,
     /// A start of Consul is incomplete.
     ConsulStarting,

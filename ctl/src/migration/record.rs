@@ -179,7 +179,7 @@ pub(crate) struct HostReport {
     pub(crate) losses: Losses,
     /// The accessor of the token with which its agent of Consul answers DNS queries.
     pub(super) dns_token: Option<String>,
-    /// Its [`proof_of_token`].
+    /// Its [`proof_of_dns_token`].
     pub(super) dns_token_proof: Option<String>,
     /// The Raft term that its server of Consul had when it was ended.
     pub(super) term: Option<u64>,

@@ -54,7 +54,8 @@ impl AclGuard {
     /// Allows everything, without any check.
     pub const ALLOW_ALL: AclGuard = AclGuard(None);
 
-    /// Creates a guard that refuses requests for which the holder has no permission. With `watch_mode`, it allows them and only records them.
+    /// Creates a guard that refuses requests for which the holder has no permission. With `watch_mode`, it allows them and only records
+    /// them.
     pub(super) fn for_token(
         token: Arc<ResolvedToken>,
         index: Index,

@@ -129,8 +129,8 @@ pub async fn join_again(
     JoiningAgent::with_key(token, &identity.name, key)?.try_contacts(&contacts).await.map_err(JoinFailures::into_error)
 }
 
-/// Asks the addresses in `preferred_contacts`, those of the token and those that discovery finds, until one admits this host. If an operator waits, a refusal
-/// or a long silence is reported instead of retried. The caller stores the identity.
+/// Asks the addresses in `preferred_contacts`, those of the token and those that discovery finds, until one admits this host. If an
+/// operator waits, a refusal or a long silence is reported instead of retried. The caller stores the identity.
 pub async fn join(
     parameters: &JoinParameters<'_>,
     name: &str,

@@ -134,7 +134,7 @@ mod tests {
         assert!(!seen.is_lowest_of_majority(high, 3));
     }
 
-    /// A node that acts like `entry::describe_token`, one request at a time.
+    /// A node that acts like `entry::join_with_token`, one request at a time.
     struct SimulatedNode {
         address: SocketAddr,
         founding_promise: FoundingPromise,

@@ -36,7 +36,7 @@ pub enum JoinResponse {
     },
     /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
     NotMember { allows_founding: bool },
-    /// The node is a member, but not the leader. `rpc` is the leader's address; empty: it is unknown.
+    /// The node is a member, but not the leader. `leader_address` is the leader's address; empty: it is unknown.
     NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { why: String },

@@ -14,7 +14,7 @@ use konsul_state::{CheckStatus, Index, StateError, View};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// Size of all answers and digests. When it is reached, they are removed: followed questions soon bring theirs back.
+/// Size of all answers and digests. When it is reached, they are removed: subscribed questions soon bring theirs back.
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The approximate size of an entry without its content.
 const ENTRY_OVERHEAD_BYTES: usize = 256;

@@ -3,8 +3,8 @@
 //! The host sends its queries, each preceded by its length, as over TCP. The response is a stream of frames, each preceded by its length. The
 //! first one has the limits for replies over UDP. Each of the others has the number of a query and the answer to it.
 //!
-//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`ServerFreshness`], and a frame with the number after the last
-//! query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
+//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`ServerFreshness`], and a frame with the number
+//! after the last query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
 
 use super::config::{DnsOverrides, UdpLimits};
 use super::message::{self, TransportLimits};

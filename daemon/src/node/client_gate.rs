@@ -39,7 +39,7 @@ pub(super) struct ClientGate {
     pub(super) init_or_join_handle: InitOrJoinHandle,
     /// The request of the client that made this node join.
     pub(super) join_request: Option<InitOrJoinRequest>,
-    /// The latch that opens when the node has caught up with its leader.
+    /// The condition that is met when the node has caught up with its leader.
     pub(super) caught_up: ReadyCondition,
 }
 

@@ -1,9 +1,9 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, and `split_brain` a second cluster after a recovery. `summary` says which one
-//! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions,
-//! except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
+//! of space or speed, `settings` hosts with a wrong configuration, and `split_brain` a second cluster after a recovery. `summary` says
+//! which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure
+//! functions, except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
 
 mod backups;
 mod catalog;

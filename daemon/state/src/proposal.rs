@@ -113,8 +113,8 @@ pub(crate) fn expect_none_or_written(outcome: Outcome) -> Result<bool, NotApplie
     if outcome == Outcome::None { Ok(true) } else { expect_written(outcome) }
 }
 
-/// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`expect_no_result`] or [`expect_written`] converts:
-/// `proposal!(Command: 1, "name", since VERSION, expect_written -> bool)`.
+/// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`expect_no_result`] or [`expect_written`]
+/// converts: `proposal!(Command: 1, "name", since VERSION, expect_written -> bool)`.
 macro_rules! proposal {
     ($type:ty: $number:literal, $label:literal, since $since:ident, $convert:ident -> $outcome:ty) => {
         impl $crate::Proposal for $type {

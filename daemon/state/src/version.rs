@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | everything that the first release wrote |
 //! | 2 | check points ([`crate::Command::CheckPoint`]), and a cluster version ([`crate::Command::Upgrade`]) |
-//! | 3 | the times of each command ([`crate::Times`]), locks, sessions, hosts, services and checks |
+//! | 3 | the times of each command ([`crate::CommandTimes`]), locks, sessions, hosts, services and checks |
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster

@@ -59,7 +59,7 @@ fn the_dns_settings_of_an_agent_apply_to_its_clients() {
         let check = json!({ "TTL": "1h", "Status": status });
         register(agent, &json!({ "ID": status, "Name": "web", "Address": address, "Check": check }));
     }
-    // First from a forwarded query, then from the followed answer.
+    // First from a forwarded query, then from the subscribed answer.
     assert_eq!(addresses(agent, "web.service.corp."), Ok(vec!["10.7.7.7".to_owned()]));
     wait_cached(agent, server);
     assert_eq!(addresses(agent, NAME), Ok(vec!["10.7.7.7".to_owned()]));

@@ -72,7 +72,7 @@ async fn a_pin_of_the_old_ca_is_verified_through_the_bridge_certificate() {
     for pin in [old.public_key_pin(), new.public_key_pin()] {
         enrol(&server.info.peer_address, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG_TIMEOUT).await.unwrap();
     }
-    // Members do not use the bridge, because they trust only the CAs in the cluster's record.
+    // Members do not use the cross-certificate, because they trust only the CAs in the cluster's record.
     let pool = connect_as(transport(&material(&old, 2, "beta")), member(2, "beta"));
     assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG_TIMEOUT).await.is_err());
 }

@@ -51,7 +51,8 @@ pub(crate) fn form_and_join(nodes: &[Node]) {
     }
 }
 
-/// Starts nodes that wait for commands, and lets them form and join a cluster. `Formation::Custom` has further lines of their configuration.
+/// Starts nodes that wait for commands, and lets them form and join a cluster. `Formation::Custom` has further lines of their
+/// configuration.
 pub(crate) fn joined_cluster(options: Options) -> Cluster {
     let more = if let Formation::Custom(lines) = &options.formation { lines.as_str() } else { "" };
     let formation = Formation::Custom(format!("form = \"init\"\n{more}"));

@@ -21,7 +21,7 @@ fn is_test(path: &str) -> bool {
     path.rsplit('/').any(|part| matches!(part, "tests" | "tests.rs" | "plan_tests.rs"))
 }
 
-/// `daemon/state/src/kv.rs` → (`daemon/state`, [kv]).
+/// `daemon/state/src/lock.rs` → (`daemon/state`, [lock]).
 fn crate_and_module(path: &str) -> (&str, Vec<String>) {
     let (package, in_src) = path.split_once("src/").unwrap();
     (package.trim_end_matches('/'), module_path(in_src))

@@ -103,7 +103,7 @@ pub(super) async fn run_for_output(command: Command) -> anyhow::Result<Output> {
     run_to_completion(command, Command::output).await
 }
 
-/// Like `output`, but the command keeps its own streams.
+/// Like `run_for_output`, but the command keeps its own streams.
 pub(super) async fn run_for_status(command: Command) -> anyhow::Result<ExitStatus> {
     run_to_completion(command, Command::status).await
 }

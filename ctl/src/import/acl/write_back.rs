@@ -90,7 +90,7 @@ fn reason_to_keep(&ObjectToDelete { object_type, object, .. }: &ObjectToDelete<'
     let unknown = unknown_fields(object, |name| object_type.knows_field(name) || name == TEMPLATES_FIELD).pop();
     match object_type {
         ObjectType::Token => None,
-        // No forecast knows whether the servers could reach its issuer.
+        // No prediction knows whether the servers could reach its issuer.
         ObjectType::AuthMethod => {
             Some("Konsul has refused or deleted it; Consul keeps it until you delete it there".to_owned())
         }

@@ -140,7 +140,7 @@ impl ConsulInstallation {
         }
     }
 
-    /// Returns a client for Consul, which has its own ports or runs aside.
+    /// Returns a client for Consul, which has its own ports or runs on side ports.
     pub(crate) fn consul_client(&self, target: PortTarget, token: HeaderValue) -> Client {
         client_pinned_to_unit(self.service.unit.clone(), self.api, target, token)
     }

@@ -64,7 +64,7 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
     coordinator.run_step(Step::EndingClients, STEP_TIMEOUT).await.map(drop)
 }
 
-/// Gives the clients back to Consul. Both systems run aside meanwhile, and the relays decide which one gets requests.
+/// Gives the clients back to Consul. Both systems run on side ports meanwhile, and the relays decide which one gets requests.
 pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
     let mut copy = cluster.copier_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;

@@ -36,13 +36,13 @@ enum DesiredState {
     ConsulServes,
     /// Consul has ended. The relay lets HTTP requests wait.
     PausedConsulStopped,
-    /// The same, but Consul runs aside. This freezes a single server, which has no majority to lose.
+    /// The same, but Consul runs on side ports. This freezes a single server, which has no majority to lose.
     PausedConsulOnSidePorts,
     /// Konsul has the ports, or gets the requests from the relay.
     KonsulServes,
-    /// Both run aside, and the relay passes requests to Konsul.
+    /// Both run on side ports, and the relay passes requests to Konsul.
     RelayingToKonsul,
-    /// Both run aside, and the relay lets HTTP requests wait.
+    /// Both run on side ports, and the relay lets HTTP requests wait.
     PausedBothOnSidePorts,
 }
 

@@ -71,8 +71,8 @@ impl MemberAddress {
 }
 
 impl Pool {
-    /// Creates a pool that connects as `local_identity`. Its tasks run on the current runtime, whichever runtime uses the pool, and those that send
-    /// requests to other members on `request_runtime`.
+    /// Creates a pool that connects as `local_identity`. Its tasks run on the current runtime, whichever runtime uses the pool, and those
+    /// that send requests to other members on `request_runtime`.
     pub fn new(
         transport: Transport,
         local_identity: LocalIdentity,

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The client's first frame is `Hello`, and the server's first is `Welcome` or `Refused`. These have at most 4 KiB and must
-//! arrive within 5 s. The purpose in `Hello` decides what follows. A request is answered by an `Response` or `Failed` frame with its id.
+//! arrive within 5 s. The purpose in `Hello` decides what follows. A request is answered by a `Response` or `Failed` frame with its id.
 //!
 //! | purpose  | requests                                 | order                                                      |
 //! |----------|------------------------------------------|------------------------------------------------------------|

@@ -51,8 +51,8 @@ impl ServedConnections {
         self.lock().served_by_number.values().map(|(node_id, _)| *node_id).collect()
     }
 
-    /// Reports that this node was removed. Closes all its connections once [`REMOVED_NODE_CLOSE_DELAY`] has passed since the first report, so the caller
-    /// has to repeat the report.
+    /// Reports that this node was removed. Closes all its connections once [`REMOVED_NODE_CLOSE_DELAY`] has passed since the first report,
+    /// so the caller has to repeat the report.
     pub(super) fn close_removed_when_due(&self, node_id: u64, now: Instant) {
         let mut connections = self.lock();
         let since = *connections.removed_at_by_node.entry(node_id).or_insert(now);

@@ -89,7 +89,7 @@ impl Transport {
         }
     }
 
-    /// Accepts a connection on the server's side. The functions decide about clients that are no members, as in [`Tls::accept`].
+    /// Accepts a connection on the server's side. The functions decide about clients that are no members, as in [`PeerTls::accept`].
     pub(super) async fn accept(
         &self,
         stream: TcpStream,

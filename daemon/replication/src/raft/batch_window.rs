@@ -32,7 +32,8 @@ struct LastBatch {
 }
 
 impl BatchWindow {
-    /// Notes that a round ends. `expected_requests`: those that it answers, and those that came meanwhile. The next round waits for as many.
+    /// Notes that a round ends. `expected_requests`: those that it answers, and those that came meanwhile. The next round waits for as
+    /// many.
     pub(super) fn end_batch(&self, expected_requests: usize, began: Instant) {
         let wait_deadline = Instant::now() + began.elapsed().min(BATCH_WAIT_MAX);
         *lock(&self.last_batch) = Some(LastBatch { expected_requests, wait_deadline });

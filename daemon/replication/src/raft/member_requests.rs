@@ -1,4 +1,4 @@
-//! Requests between members that are not about consensus. This module transports them, and a `MemberService` interprets them.
+//! Requests between members that are not about consensus. This module transports them, and a `MemberRequestHandler` interprets them.
 
 use super::messages::{MemberServiceResponse, PeerRefusal, Request};
 use super::replica::{CallFailed, Peer, Replica};
@@ -30,7 +30,7 @@ pub enum MemberCallError {
     UnsupportedRequest { name: String, why: String },
 }
 
-/// Sends a request to another member. Returns the response of its [`MemberService`].
+/// Sends a request to another member. Returns the response of its [`MemberRequestHandler`].
 pub(super) async fn call_member(
     replica: &Replica,
     peer: &Peer,

@@ -28,7 +28,7 @@ struct LastApplied {
 /// Continues the cluster clock from the newest entry by the time that has passed on this host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClusterTime {
-    /// The cluster clock at `cluster_ms_at`.
+    /// The cluster clock at `observed_at`.
     cluster_ms: u64,
     observed_at: Timestamp,
 }

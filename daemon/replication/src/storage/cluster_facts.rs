@@ -10,8 +10,8 @@ use std::sync::Mutex;
 pub enum AclEnforcement {
     /// The cluster version has no access control.
     Unsupported,
-    /// Access control is off. `revocation_index` is the index of the newest change that revoked permissions. If access control was enabled since, the
-    /// state machine refuses a change that carries this index.
+    /// Access control is off. `revocation_index` is the index of the newest change that revoked permissions. If access control was enabled
+    /// since, the state machine refuses a change that carries this index.
     Off { revocation_index: Index },
     /// Access control is on or in watch mode, or this node has no state yet.
     On,

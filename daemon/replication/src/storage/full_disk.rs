@@ -113,7 +113,8 @@ impl FullDiskRetrier {
         done
     }
 
-    /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDiskRetrier::clear_waiting`], the node reports it.
+    /// Returns whether an error means that the disk is full or read-only. From the first such error until
+    /// [`FullDiskRetrier::clear_waiting`], the node reports it.
     pub(super) fn record_if_unwritable(&self, error: &(dyn Error + 'static)) -> bool {
         // LMDB reports a write that fitted only partly as an I/O error.
         let is_full = is_disk_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_space());

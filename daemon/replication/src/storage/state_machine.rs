@@ -56,7 +56,7 @@ pub struct StateStore {
     apply_times: EntryTimes,
     cluster_facts: ClusterFactsCache,
     session_expiry: SessionExpiryTracker,
-    /// The pulse of the apply thread.
+    /// The progress counters of the apply thread.
     apply_progress: Arc<ProgressCounters>,
 }
 

@@ -1,4 +1,4 @@
-//! Judges a series of samples of one pulse: the thread is alive, slow or stalled.
+//! Judges a series of samples of one thread's progress: the thread is alive, slow or stalled.
 //!
 //! Flushing a disk may take many seconds, and a restart would not make it faster. A thread that waits for a disk is therefore slow,
 //! not stalled. A thread is stalled if it has work, does not wait for a disk and does not run. Only a restart helps then.
@@ -25,7 +25,7 @@ pub enum ThreadHealth {
     },
 }
 
-/// Judges one pulse over time.
+/// Judges one thread's progress over time.
 #[derive(Debug)]
 pub(super) struct ProgressMonitor {
     /// How long a thread with work may make no progress.
@@ -47,7 +47,7 @@ impl ProgressMonitor {
         }
     }
 
-    /// Judges a new sample. `disk_waits` returns whether any thread of this process waits for a disk. It is called only for a pulse
+    /// Judges a new sample. `disk_waits` returns whether any thread of this process waits for a disk. It is called only for a thread
     /// that does not belong to a single thread.
     pub(super) fn check(
         &mut self,
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::systemd::thread_progress::KernelThreadStatus;
 
-    /// Takes one sample each second of a pulse with one pending task. Returns the last verdict.
+    /// Takes one sample each second of a thread with one pending task. Returns the last verdict.
     fn health_after(seconds: u64, seen: impl Fn(u64) -> ThreadProgress, disk_waits: bool) -> ThreadHealth {
         let began = Instant::now();
         let mut judge = ProgressMonitor::new(Duration::from_secs(5), began);

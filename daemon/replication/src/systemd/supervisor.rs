@@ -263,7 +263,7 @@ impl SupervisorThread {
         self.feed_watchdog(alive, now);
     }
 
-    /// Checks all pulses. Returns whether all threads are alive, and a description of the trouble.
+    /// Checks the progress of all threads. Returns whether they are all alive, and a description of the trouble.
     fn check_threads(&self, now: Instant) -> (bool, Option<String>) {
         let (mut alive, mut trouble) = (true, None);
         let mut watched = self.shared.watched_threads();

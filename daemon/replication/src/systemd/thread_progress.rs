@@ -17,7 +17,7 @@ const CURRENT_SPEED_WINDOW: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct ProgressCounters {
     name: &'static str,
-    /// The thread id in the kernel; 0: the pulse does not belong to a single thread.
+    /// The thread id in the kernel; 0: the counters do not belong to a single thread.
     thread_id: AtomicI32,
     received_requests: AtomicU64,
     completed_requests: AtomicU64,
@@ -71,14 +71,14 @@ impl WriteTimes {
     }
 }
 
-/// A pulse, with a function that gives its thread a request without an effect.
+/// Progress counters, with a function that gives their thread a request without an effect.
 pub struct WatchedThread {
     pub progress: Arc<ProgressCounters>,
     /// Called when there is no pending request. It must not block.
     pub send_probe: Box<dyn Fn() + Send + Sync>,
 }
 
-/// The values of a pulse at one point in time.
+/// The values of the progress counters at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ThreadProgress {
     pub(super) received_requests: u64,
@@ -113,7 +113,7 @@ impl ProgressCounters {
         self.name
     }
 
-    /// Declares the calling thread as the owner of this pulse.
+    /// Declares the calling thread as the owner of these counters.
     pub fn bind_thread(&self) {
         self.thread_id.store(gettid().as_raw_nonzero().get(), Ordering::Relaxed);
     }

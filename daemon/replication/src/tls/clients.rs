@@ -56,7 +56,7 @@ pub struct ApiServerTls {
 
 #[derive(Debug, Default)]
 struct ActiveConfig {
-    /// The certificate that `server` shows.
+    /// The certificate that `server_config` shows.
     leaf: Option<CertificateDer<'static>>,
     server_config: Option<Arc<ServerConfig>>,
     /// The CAs that sign the certificates of clients, from the last usable version of the file: the certificate of this
@@ -118,7 +118,7 @@ impl ApiServerTls {
         if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
             return Ok(Arc::clone(server));
         }
-        // A client that was given an older CA finds the way to the newest by the bridges.
+        // A client that was given an older CA finds the way to the newest by the cross-certificates.
         let leaf = material.chain.first().cloned();
         let chain = material.chain.into_iter().chain(material.cross_signed).collect();
         let client_cas = loaded.client_cas.clone();

@@ -86,7 +86,8 @@ impl IndexWaiters {
 
     pub(super) fn advance(&self, applied: Index) {
         self.applied_index.fetch_max(applied.get(), Ordering::SeqCst);
-        // Pairs with `enqueue`, which lowers `lowest_awaited_index` and then reads `applied`; here `applied` moves, then `lowest_awaited_index` is read.
+        // Pairs with `enqueue`, which lowers `lowest_awaited_index` and then reads `applied_index`; here `applied_index` moves, then
+        // `lowest_awaited_index` is read.
         if self.lowest_awaited_index.load(Ordering::SeqCst) > applied.get() {
             return;
         }

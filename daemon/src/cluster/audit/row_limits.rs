@@ -10,7 +10,8 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Number of attempts of one client that get their own rows. After that, one row per [`SUMMARY_INTERVAL`] contains the number of the others.
+/// Number of attempts of one client that get their own rows. After that, one row per [`SUMMARY_INTERVAL`] contains the number of the
+/// others.
 const ROWS_PER_CLIENT: u64 = 3;
 /// Number of clients that are counted separately. All others share one count.
 const TRACKED_CLIENTS_MAX: usize = 32;

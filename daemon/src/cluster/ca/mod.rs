@@ -123,7 +123,7 @@ impl Ca {
         Ca::of(generation.certificate.clone(), key.map_err(crypto_error("read the CA key"))?)
     }
 
-    /// Seals the CA for its record. `predecessor` signs a bridge to it, for nodes that trust only the old one.
+    /// Seals the CA for its record. `predecessor` signs a cross-certificate for it, for nodes that trust only the old one.
     pub fn seal(
         &self,
         cluster_id: [u8; 16],
@@ -143,7 +143,7 @@ impl Ca {
         let validity = successor.cert_info.validity;
         let until_ms = validity.not_after_ms.min(self.cert_info.validity.not_after_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
-        // The successor may sign a bridge itself, and so on.
+        // The successor may sign a cross-certificate itself, and so on.
         let mut params =
             ca_params(cluster_id, IssueTimeAndLifetime { now_ms: validity.not_before_ms, lifetime }, CROSS_CERTS_MAX)?;
         params.use_authority_key_identifier_extension = true;

@@ -9,10 +9,10 @@ use rustls::pki_types::CertificateDer;
 
 /// The record's key in the replicated state.
 pub const CA_RECORD_KEY: &str = "ca";
-/// The key of the record with the bridges from earlier CAs.
+/// The key of the record with the cross-certificates from earlier CAs.
 pub const CROSS_CERTS_KEY: &str = "ca-bridges";
 const RECORD_VERSION: u8 = 1;
-/// The number of earlier CAs from which bridges lead to the present one. A host whose token or agent is older needs a new token.
+/// The number of earlier CAs from which cross-certificates lead to the present one. A host whose token or agent is older needs a new token.
 /// Programs accept at most six certificates between a CA and a node.
 pub(super) const CROSS_CERTS_MAX: u8 = 5;
 
@@ -53,7 +53,7 @@ pub struct CrossCert {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaRecord {
     generations: Vec<CaGeneration>,
-    /// The bridges between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
+    /// The cross-certificates between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
     older_cross_certs: Vec<CrossCert>,
 }
 
@@ -101,19 +101,19 @@ impl CaRecord {
         self.all_cross_certs().flat_map(|bridge| [bridge.cross_signed.clone(), bridge.predecessor.clone()]).collect()
     }
 
-    /// Returns the bridges to the active CA and to earlier ones, newest first.
+    /// Returns the cross-certificates for the active CA and for earlier ones, newest first.
     fn all_cross_certs(&self) -> impl Iterator<Item = &CrossCert> {
         let newest = self.active().cross_cert.as_ref();
         let older = self.older_cross_certs.iter().filter(move |bridge| Some(*bridge) != newest);
         newest.into_iter().chain(older).take(CROSS_CERTS_MAX.into())
     }
 
-    /// Encodes the bridges for the record that outlives the next rotation.
+    /// Encodes the cross-certificates for the record that outlives the next rotation.
     pub fn encode_cross_certs(&self) -> Vec<u8> {
         encode_versioned(RECORD_VERSION, &self.all_cross_certs().cloned().collect::<Vec<CrossCert>>())
     }
 
-    /// Adds the bridges between earlier CAs, which [`CaRecord::encode_cross_certs`] has encoded.
+    /// Adds the cross-certificates between earlier CAs, which [`CaRecord::encode_cross_certs`] has encoded.
     pub fn with_cross_certs(self, bytes: &[u8]) -> Result<CaRecord, DecodeError> {
         Ok(CaRecord {
             older_cross_certs: decode_versioned(RECORD_VERSION, "record of the bridges between CAs", bytes)?,
@@ -284,7 +284,7 @@ mod tests {
                 .with_active_only()
                 .with_cross_certs(&kept)
                 .unwrap();
-            // The record of the bridges is written before the rotation begins, and also read while the same CA is active.
+            // The record of the cross-certificates is written before the rotation begins, and also read while the same CA is active.
             let again = record.clone().with_cross_certs(&record.encode_cross_certs()).unwrap();
             assert_eq!(again.cross_cert_chain(), record.cross_cert_chain());
         }

@@ -50,7 +50,7 @@ pub enum JoinOutcome {
     },
     /// The node is in no cluster itself. `allows_founding`: it lets the applicant form one.
     NotMember { allows_founding: bool },
-    /// The node is a member, but not the leader. `rpc` is the leader's address, if it is known.
+    /// The node is a member, but not the leader. `leader_address` is the leader's address, if it is known.
     NotLeader { leader_address: Option<String> },
     /// This node or host is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },

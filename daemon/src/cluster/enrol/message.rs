@@ -86,7 +86,7 @@ pub struct JoinGrant {
     pub node_id: u64,
     /// The role of the node once it has caught up.
     pub role: JoinRole,
-    /// Its certificate. The bridges may begin at an older CA, which the token pins.
+    /// Its certificate. The cross-certificates may begin at an older CA, which the token pins.
     pub certificates: SignedChain,
     /// Addresses of the members, `host:port`.
     pub member_addresses: Vec<String>,
@@ -103,7 +103,7 @@ pub enum EnrolResponse {
     Granted(JoinGrant),
     /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
     NotMember { allows_founding: bool },
-    /// The node is a member, but not the leader. `rpc` is the leader's address; empty: it is unknown.
+    /// The node is a member, but not the leader. `leader_address` is the leader's address; empty: it is unknown.
     NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },

@@ -418,7 +418,7 @@ impl ClusterCa {
     }
 
     /// Keeps the way from earlier CAs, which tokens and agents that are off may still know. The next CA replaces the record that
-    /// has the newest bridge.
+    /// has the newest cross-certificate.
     async fn store_cross_certs(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
         let (key, value) = (CROSS_CERTS_KEY.as_bytes(), record.encode_cross_certs());
         let index = self.inner.consensus.state().view()?.cluster_record(key)?.map_or(0, |(_, index)| index.get());

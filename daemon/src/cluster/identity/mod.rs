@@ -3,17 +3,18 @@
 //! The order in which the node uses this module:
 //!
 //! 1. **Open.** [`IdentityFiles::load`] returns the stored identity, whose certificate may have expired. With an identity:
-//!    `Tls::of(&material, min_version)`. Without one: `Tls::newcomer(min_version)`, whose port only accepts requests about joining.
-//!    This single `Tls` (in one `Transport`) serves the port, the pool and everything below, for the life of the process.
-//!    If `tls.cert_file` is set, none of this applies: `Tls::open`.
-//! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`create_ca`] with `SealingKeys`, `tls.replace(&material)`,
-//!    and the storage's `become_member`. The [`CertificateRenewer`] writes the CA's record once this node leads.
-//! 3. **Joining**: an `enrol::Applicant` with the key of [`IdentityFiles::load_or_create_joining_key`], and `enrol::join` at each contact
-//!    point. Once admitted: [`IdentityFiles::store`], `tls.replace`, the storage's `become_member`, then
+//!    `PeerTls::from_credentials(&material, min_version)`. Without one: `PeerTls::without_certificate(min_version)`, whose port only
+//!    accepts requests about joining. This single `PeerTls` (in one `Transport`) serves the port, the pool and everything below, for the
+//!    life of the process. If `tls.cert_file` is set, none of this applies: `PeerTls::open`.
+//! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`create_ca`] with `SealingKeys`,
+//!    `tls.replace_credentials(&material)`, and the storage's `become_member`. The [`CertificateRenewer`] writes the CA's record once this
+//!    node leads.
+//! 3. **Joining**: an `enrol::JoiningNode` with the key of [`IdentityFiles::load_or_create_joining_key`], and `enrol::join` at each contact
+//!    point. Once admitted: [`IdentityFiles::store`], `tls.replace_credentials`, the storage's `become_member`, then
 //!    [`IdentityFiles::remove_joining_key`]. After a crash in between, the same key with the same token gets the same id.
 //! 4. **Member**: one [`ClusterCa`] (for the peer handler, which passes it to `PeerServer::respond`, for the leader's
-//!    duties, and for HTTP), one [`CertificateRenewer`] task, and one `enrol::Enroller` (for the peer handler's `enrol` and `may_enrol`). A node
-//!    that is not a member answers `enrol` with `enrol::respond_as_non_member`.
+//!    duties, and for HTTP), one [`CertificateRenewer`] task, and one `enrol::Enroller` (for the peer handler's `handle_enrol` and
+//!    `may_enrol`). A node that is not a member answers `handle_enrol` with `enrol::respond_as_non_member`.
 //! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinPrerequisites`].
 //! 6. **Damaged storage set aside**: the identity is lost with it; [`IdentityFiles::remove`], then joining as in 3.
 

@@ -1,7 +1,7 @@
 //! The newest answer to each question that clients of an agent have asked.
 //!
-//! A server sends each change of the answers to repeated questions (see `subscription`), so most queries need no server. The replies to forwarded
-//! queries are stored in the same entries, and replace the servers in an outage.
+//! A server sends each change of the answers to repeated questions (see `subscription`), so most queries need no server. The replies to
+//! forwarded queries are stored in the same entries, and replace the servers in an outage.
 
 mod reply_parser;
 #[cfg(test)]
@@ -19,9 +19,9 @@ use reply_parser::{is_truncated, parse_reply};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The most entries. Half of them remain for questions that are not followed, so that these can be asked a second time.
+/// The most entries. Half of them remain for questions that are not subscribed to, so that these can be asked a second time.
 const ENTRIES_MAX: usize = 2 * QUESTIONS_MAX;
-/// A question is no longer followed if no client has asked it for this time.
+/// A question is no longer subscribed to if no client has asked it for this time.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an answer is still used while the questions are sent again. Otherwise a server that restarts would make all its hosts forward
 /// all their queries, just when the other servers have to accept them.
@@ -55,7 +55,7 @@ pub(super) struct AnswerStore {
     udp_limits: TransportLimits,
     /// No older answer is used.
     max_stale: Option<Duration>,
-    /// [`UpstreamStatus::acl_version`] when the followed questions were sent.
+    /// [`UpstreamStatus::acl_version`] when the subscribed questions were sent.
     acl_version: u64,
     random: SmallRng,
 }
@@ -79,7 +79,7 @@ struct StoredAnswer {
 }
 
 enum AnswerContent {
-    /// An answer that a server has sent because it is followed, with a permutation of its entries.
+    /// An answer that a server has sent for a subscription, with a permutation of its entries.
     Subscribed(Reply, Vec<u32>),
     /// The reply to a forwarded query. It is only parsed if no server answers the next one.
     UnparsedForwarded(Vec<u8>),
@@ -99,7 +99,7 @@ enum SubscriptionState {
     Ended(Instant),
 }
 
-/// Returns whether this may name a prepared query, which can have the permissions of a token. Such questions are not followed.
+/// Returns whether this may name a prepared query, which can have the permissions of a token. Such questions are not subscribed to.
 pub(super) fn may_be_prepared_query(question: &Query) -> bool {
     question.name().iter().any(|label| label.eq_ignore_ascii_case(b"query"))
 }
@@ -168,7 +168,7 @@ impl AnswerStore {
         AnswerStore { entries: HashMap::new(), udp_limits, max_stale, acl_version: 0, random }
     }
 
-    /// Counts a query. Returns whether the followed questions should now be sent again.
+    /// Counts a query. Returns whether the subscribed questions should now be sent again.
     pub(super) fn record_query(&mut self, request: &Request, query: &[u8], status: &UpstreamStatus) -> bool {
         let Some(entry) = self.entries.get_mut(&request.question) else {
             self.add(request.question.clone(), query, status.now);
@@ -274,7 +274,7 @@ impl AnswerStore {
         let Some(entry) = self.entries.get_mut(&request.question).filter(|_| acl_version == status.acl_version) else {
             return Some(message);
         };
-        // A followed answer is not replaced: the server only sends one that differs from the last one that it has sent.
+        // A subscribed answer is not replaced: the server only sends one that differs from the last one that it has sent.
         let is_followed = entry.is_subscribed();
         if let Some(known) = entry.answer(acl_version) {
             let is_known = !matches!(known.content, AnswerContent::Outdated);

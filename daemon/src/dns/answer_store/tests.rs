@@ -216,7 +216,7 @@ fn max_stale_is_measured_from_the_last_contact_with_a_leader() {
     agent.wait(Connectivity::NoServer, 3 * SECOND);
     assert_eq!(agent.ask(), None);
 
-    // A followed answer is as old as the last sign of a leader.
+    // A subscribed answer is as old as the last sign of a leader.
     let mut agent = Agent::new();
     agent.learn(limited);
     agent.status.now += 100 * SECOND;

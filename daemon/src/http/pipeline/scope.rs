@@ -2,7 +2,7 @@
 //! each other. Konsul has one of each, called `default`. A request that names another one is refused, because its client would otherwise
 //! read, overwrite or delete the data of other clients.
 //!
-//! Bodies name such parts as well; see [`read_default_scope_name`](crate::go_format::object::only_default).
+//! Bodies name such parts as well; see [`read_default_scope_name`](crate::go_format::object::read_default_scope_name).
 
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::{QueryString, quoted};

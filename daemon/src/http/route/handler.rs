@@ -32,8 +32,8 @@ pub(crate) enum Handler {
     OnMember(MemberHandler),
     /// Handles requests about a host that belongs to a cluster. Cannot access the log, except through the catalog of the agent.
     AgentApi(AgentApiHandler),
-    /// Makes the [`QueueableChange`](crate::http::change::Change) that the request describes. An agent stores it while no server can
-    /// take it.
+    /// Makes the [`RequestedChange`](crate::http::change::RequestedChange) that the request describes. An agent stores it while no server
+    /// can take it.
     QueueableChange,
     /// Handles requests about this process on any host, at once.
     AboutProcess(ProcessHandler),

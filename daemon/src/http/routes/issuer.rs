@@ -50,7 +50,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const DOCUMENT_PATH: Param = Param::new("path", "The name of the tenant, and the document.");
 const TENANT: Param = Param::new("tenant", "The name of the tenant.");
 
-/// The fields of the form. [`grant`] reads them.
+/// The fields of the form. [`parse_token_request`] reads them.
 const FORM_FIELDS: [Param; 5] = [
     Param::new("grant_type", "Always `client_credentials`."),
     Param::new("client_id", "The client, unless the header Authorization names it."),

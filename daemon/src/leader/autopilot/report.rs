@@ -62,7 +62,7 @@ impl Report {
         encode_versioned(FORMAT_VERSION, self)
     }
 
-    /// Decodes the report that [`crate::raft::Membership::report`] returns.
+    /// Decodes the report that [`crate::raft::Membership::fetch_autopilot_report`] returns.
     pub fn decode(bytes: &[u8]) -> Result<Report, DecodeError> {
         decode_versioned(FORMAT_VERSION, "report of the autopilot", bytes)
     }

@@ -1,7 +1,8 @@
 //! Lists of entries and keys. A small list is read at once, and a large one in pieces.
 //!
 //! The index of a list is that of its newest entry or tombstone, so all of them have to be read. A reader that cannot afford this at
-//! once reads the index in steps ([`ListIndexScan`]), and the entries in pieces, each after the last entry it has ([`View::kv_entries_after`]).
+//! once reads the index in steps ([`ListIndexScan`]), and the entries in pieces, each after the last entry it has
+//! ([`View::kv_entries_after`]).
 
 use super::record::{Entry, decode_entry, entries_under, list_index};
 use super::tombstone;

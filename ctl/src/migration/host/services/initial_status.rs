@@ -1,4 +1,5 @@
-//! Adds two files to Consul's configuration for one start, so that its checks keep their status. `consul::restart` derives their content.
+//! Adds two files to Consul's configuration for one start, so that its checks keep their status. `consul::initial_status_config` derives
+//! their content.
 
 use super::{registrations::konsul_definitions, saved_checks};
 use crate::{
@@ -35,7 +36,7 @@ use tokio::time::timeout;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Consul has read its configuration after this time, or has refused it.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// The files of a Consul that runs aside, without their watches.
+/// The files of a Consul that runs on side ports, without their watches.
 const CONFIG_COPIES_DIR: &str = "/run/konsul-migrate-copies";
 const NO_CONFIG_DIR_REASON: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
 
@@ -82,7 +83,7 @@ impl ConsulUnit {
         )
     }
 
-    /// Returns the arguments of a Consul that runs aside. It has no watches, whose handlers would get its outdated data.
+    /// Returns the arguments of a Consul that runs on side ports. It has no watches, whose handlers would get its outdated data.
     pub(crate) fn side_port_arguments(&self) -> anyhow::Result<Vec<String>> {
         let mut count = 0;
         add_config_dir_arguments(configuration::args_without_watches(&self.arguments, &self.working_dir, |settings| {
@@ -192,7 +193,7 @@ pub(crate) async fn undo_start_preparation(host: &ConsulInstallation) -> anyhow:
     saved_checks::discard(data_dir, &saved_checks::list(data_dir)?)
 }
 
-/// Removes the copies of Consul's files, when it no longer runs aside.
+/// Removes the copies of Consul's files, when it no longer runs on side ports.
 pub(crate) fn remove_config_copies() -> anyhow::Result<()> {
     if Path::new(CONFIG_COPIES_DIR).exists() {
         fs::remove_dir_all(CONFIG_COPIES_DIR).with_context(|| format!("remove {CONFIG_COPIES_DIR}"))?;

@@ -1,4 +1,4 @@
-//! Implements the seam on the model, counts the effects, and injects a fault at one of them.
+//! Implements the effect traits on the model, counts the effects, and injects a fault at one of them.
 
 use super::world::{ProcessState, System, World};
 use crate::migration::{

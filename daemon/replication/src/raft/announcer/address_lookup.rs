@@ -1,5 +1,5 @@
-//! Two members that moved at the same time cannot greet each other. Each of them learns the address of the other from a member that both
-//! have greeted. That address is only a hint: the handshake proves which member answers there.
+//! Two members that moved at the same time cannot announce themselves to each other. Each of them learns the address of the other from a
+//! member that both have reached. That address is only a hint: the handshake proves which member answers there.
 
 use super::super::messages::{PeerAddresses, Request};
 use super::super::replica::{CallFailed, Peer, Replica};

@@ -17,7 +17,8 @@ const RECORD_VERSION: u8 = 1;
 pub struct AutopilotConfig {
     /// Whether dead servers lose their votes, and are removed if they do not return.
     pub cleanup_dead_servers: bool,
-    /// A server that was silent for longer is not healthy. The effective limit is at least two leases, see [`Membership::silence_threshold`].
+    /// A server that was silent for longer is not healthy. The effective limit is at least two leases, see
+    /// [`Membership::silence_threshold`].
     pub last_contact_threshold: Duration,
     /// A server that is further behind than this many entries is not healthy.
     pub max_trailing_logs: u64,

@@ -1,7 +1,7 @@
 //! Changes of the membership that an operator requests on any node: leave, remove, promote, demote.
 //!
-//! The leader makes the change if the rules of `removal_guard` and the configuration of autopilot allow it. Each request names the desired state,
-//! not the change, so it can be repeated when a response was lost or the leader changed. A leader that is about to lose its own vote
+//! The leader makes the change if the rules of `removal_guard` and the configuration of autopilot allow it. Each request names the desired
+//! state, not the change, so it can be repeated when a response was lost or the leader changed. A leader that is about to lose its own vote
 //! transfers leadership first, and the next leader completes the request.
 
 use super::super::messages::{

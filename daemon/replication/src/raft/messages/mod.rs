@@ -76,7 +76,7 @@ pub(super) enum Request<'a> {
     RevocationIndex,
     /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     PeerAddresses,
-    /// Carries a request for the [`super::MemberService`], which is not about consensus.
+    /// Carries a request for the [`super::MemberRequestHandler`], which is not about consensus.
     MemberService { request: &'a [u8] },
 }
 

@@ -114,7 +114,7 @@ pub(in crate::raft) struct RemainingTtls(pub(in crate::raft) Vec<Option<Duration
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct PeerAddresses(pub(in crate::raft) Vec<(u64, String)>);
 
-/// The response of the [`crate::raft::MemberService`].
+/// The response of the [`crate::raft::MemberRequestHandler`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct MemberServiceResponse(pub(in crate::raft) Bytes);
 

@@ -34,7 +34,7 @@ const GROUP_COMMANDS_MAX: usize = 512;
 /// Upper bound of the bytes in one group. A single command that is larger is sent alone.
 const GROUP_BYTES_MAX: usize = 256 << 10;
 
-/// Commands that wait for a lane.
+/// Commands that wait for a writer.
 #[derive(Debug, Default)]
 pub(super) struct CommandGrouper {
     state: Mutex<GrouperState>,
@@ -46,7 +46,7 @@ struct GrouperState {
     active_writers: usize,
     /// The time at which the newest group began.
     last_group_began_at: Option<Instant>,
-    /// Whether a lane waits for the clients of the last group, and will take every command that joins.
+    /// Whether a writer waits for the clients of the last group, and will take every command that joins.
     is_gathering: bool,
     /// Whether the newest group left commands behind.
     last_group_was_full: bool,
@@ -125,7 +125,7 @@ impl Submission {
 }
 
 impl CommandGrouper {
-    /// Queues a command. Returns `true` if the caller has to start a lane.
+    /// Queues a command. Returns `true` if the caller has to start a writer.
     pub(super) fn enqueue(&self, member: Submission, leads: bool) -> bool {
         let mut state = lock(&self.state);
         state.waiting.push_back(member);
@@ -141,7 +141,7 @@ impl CommandGrouper {
         lock(&self.state).waiting.front().map_or(Duration::ZERO, |member| member.proposed_at.elapsed())
     }
 
-    /// Whether commands wait although there may be another lane. The caller then has to start it.
+    /// Whether commands wait although there may be another writer. The caller then has to start it.
     pub(super) fn try_add_writer(&self) -> bool {
         let mut state = lock(&self.state);
         let start = !state.waiting.is_empty() && !state.is_gathering && state.active_writers < GROUP_WRITERS_MAX;
@@ -149,13 +149,13 @@ impl CommandGrouper {
         start
     }
 
-    /// Counts a lane again that had left its slot to another one. A surplus lane ends as soon as it finds no group.
+    /// Counts a writer again that had left its slot to another one. A surplus writer ends as soon as it finds no group.
     pub(super) fn resume_writer(&self) {
         lock(&self.state).active_writers += 1;
     }
 
-    /// Returns the next group, after it waited for the clients of the last one. `None` ends the lane, because no command waits, or because
-    /// another lane gathers them.
+    /// Returns the next group, after it waited for the clients of the last one. `None` ends the writer, because no command waits, or
+    /// because another writer gathers them.
     pub(super) async fn gather_next_group(&self) -> Option<Vec<Submission>> {
         {
             let mut state = lock(&self.state);
@@ -179,7 +179,7 @@ impl CommandGrouper {
         }
     }
 
-    /// Returns what waits, as the next group. `None` ends the lane.
+    /// Returns what waits, as the next group. `None` ends the writer.
     fn take_next_group(&self) -> Option<Vec<Submission>> {
         let mut state = lock(&self.state);
         let (mut bytes, mut commands, mut count) = (0, 0, 0);

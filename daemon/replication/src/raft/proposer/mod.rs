@@ -419,7 +419,7 @@ impl Proposer {
         self.enqueue(member);
         match answered.await {
             Ok(AttemptResult::Done(result)) => result,
-            // A lane answers every command, unless the runtime stops.
+            // A group writer answers every command, unless the runtime stops.
             Ok(AttemptResult::NotAppended) | Err(_) => Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }),
         }
     }
@@ -463,7 +463,8 @@ impl Proposer {
             tried = &mut tried => return tried,
             () = self.until_leader_changes(leader) => {}
         }
-        // The former leader may never answer. A new lane takes the place of this one, so that other commands reach the new leader at once.
+        // The former leader may never answer. A new group writer takes the place of this one, so that other commands reach the new leader
+        // at once.
         self.spawn_group_writer();
         let tried = tried.await;
         self.queue.grouper.resume_writer();

@@ -278,7 +278,8 @@ impl ReadGate {
         }
     }
 
-    /// Returns the read index as the leader, based on the lease or on the votes of a majority. `asker` is the same as in [`confirm`].
+    /// Returns the read index as the leader, based on the lease or on the votes of a majority. `asker` is the same as in
+    /// [`confirm_leadership`].
     pub(super) async fn read_index_as_leader(
         &self,
         consistency: Consistency,

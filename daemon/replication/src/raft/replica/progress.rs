@@ -79,7 +79,7 @@ pub(in crate::raft) struct ProgressMeter {
 #[derive(Debug, Default)]
 struct ProgressHistory {
     commits: LogEndHistory,
-    /// The time at which this node last took office as the leader.
+    /// The time at which this node last became the leader.
     leader_since: Timestamp,
     /// The last time at which this node did not lead.
     last_follower_at: Timestamp,

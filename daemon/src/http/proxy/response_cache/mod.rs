@@ -125,7 +125,8 @@ impl CacheEntry {
 }
 
 impl ResponseCache {
-    /// Compares the response of a server with the cached one. Keeps and returns the newer of them. `revoked`: as for [`ResponseCache::find`].
+    /// Compares the response of a server with the cached one. Keeps and returns the newer of them. `revoked`: as for
+    /// [`ResponseCache::find`].
     pub(crate) fn store_and_return_newer(
         &self,
         read: ReadDigest,

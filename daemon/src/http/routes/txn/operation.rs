@@ -34,8 +34,8 @@ pub(super) struct KvOp<'b> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PlannedOp<'o> {
     Executable(TxnOp<'o>),
-    /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it; [`resolve_get_or_empty`]
-    /// replaces it.
+    /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it;
+    /// [`resolve_get_or_empty`] replaces it.
     GetOrEmpty(&'o [u8]),
     /// Fails for this reason when it is executed. The other operations are executed as well, so that the client gets all errors at once.
     AlwaysFails {
