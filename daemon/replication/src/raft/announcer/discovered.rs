@@ -11,8 +11,8 @@ impl Announcer {
         self.replica.is_leaderless()
     }
 
-    /// Greets the nodes that answer at these addresses. Afterwards this node knows the address of each member among them, and they know the
-    /// address of this node.
+    /// Announces this node to the nodes that answer at these addresses. Afterwards this node knows the address of each member among them,
+    /// and they know the address of this node.
     pub async fn announce_at_addresses(&self, addresses: &[String]) {
         join_all(addresses.iter().map(|address| self.announce_to_unknown_node(address))).await;
     }

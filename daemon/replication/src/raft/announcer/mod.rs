@@ -34,15 +34,15 @@ use tokio::task::JoinSet;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether its new address is in the membership, which takes one log entry.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The pause between two rounds of greetings, which doubles from the minimum to the maximum.
+/// The pause between two rounds of announcements, which doubles from the minimum to the maximum.
 const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum pause of a node that is leaving, because that change takes only a few round trips.
 const LEAVING_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Time limit of one greeting. The receiver may first have to check whether this node also runs elsewhere.
+/// Time limit of one announcement. The receiver may first have to check whether this node also runs elsewhere.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The reason for greeting the other members.
+/// The reason for announcing this node to the other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AnnounceReason {
     Moved,
@@ -85,12 +85,12 @@ impl Announcer {
         self.replica.depart(why);
     }
 
-    /// Greets every other member once.
+    /// Announces this node to every other member once.
     pub(super) async fn announce_to_all_once(&self) {
         self.announce_to_all(AnnounceReason::Leaderless).await;
     }
 
-    /// Greets the other members whenever there is a reason, as long as the node runs.
+    /// Announces this node to the other members whenever there is a reason, as long as the node runs.
     pub(super) async fn run(self) {
         let mut state = self.replica.watches().subscribe_cluster();
         let mut pause = ANNOUNCE_BACKOFF_MIN;
@@ -115,7 +115,7 @@ impl Announcer {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
-                // The change may be the retirement of this node, so the next greeting is sent without a long pause.
+                // The change may be the retirement of this node, so the next announcement is sent without a long pause.
                 _ = state.changed() => pause = ANNOUNCE_BACKOFF_MIN,
             }
         }
@@ -207,7 +207,7 @@ impl Announcer {
         }
     }
 
-    /// Greets the members that do not answer, at the addresses that the others use for them.
+    /// Announces this node to the members that do not answer, at the addresses that the others use for them.
     async fn announce_to_silent_members(&self) {
         let lost = address_lookup::look_up_silent_members(&self.replica).await;
         let greetings = lost.into_iter().map(|(member, address)| self.announce_to(member, Some(address)));
@@ -229,12 +229,12 @@ impl Announcer {
         true
     }
 
-    /// Returns the greeting, which names this node, its process and its address.
+    /// Returns the announcement, which names this node, its process and its address.
     pub(super) fn encode_announcement(&self) -> Bytes {
         Bytes::from(Request::Announce { info: self.replica.info(), run_id: Some(self.own_process_id()) }.encode())
     }
 
-    /// Greets one member. `at` is an address other than the known one, which is tried over a separate connection.
+    /// Announces this node to one member. `at` is an address other than the known one, which is tried over a separate connection.
     async fn announce_to(&self, other: Peer, at: Option<String>) -> Option<(String, MembershipStatus)> {
         let request = self.encode_announcement();
         let response = match &at {
@@ -287,7 +287,7 @@ impl Announcer {
         if !has_seat {
             return Ok(MembershipStatus::Duplicate);
         }
-        // Every released version decodes this refusal, and repeats its greeting after it.
+        // Every released version decodes this refusal, and repeats its announcement after it.
         reached.map_err(PeerRefusal::UnreadableRequest)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.
@@ -344,7 +344,7 @@ impl Announcer {
     }
 }
 
-/// Returns the standing from the response to a greeting.
+/// Returns the standing from the response to an announcement.
 fn decode_reported_status(response: &[u8]) -> Option<MembershipStatus> {
     PeerResult::decode(response).ok()?.ok()
 }

@@ -10,7 +10,7 @@ use konsul_api::error::root_cause_text;
 use konsul_api::sync::lock;
 use std::time::Duration;
 
-/// Time limit for reaching a member at its new address. It is shorter than the time limit of the greeting.
+/// Time limit for reaching a member at its new address. It is shorter than the time limit of the announcement.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Announcer {
@@ -41,7 +41,7 @@ impl Announcer {
         })
     }
 
-    /// Logs that a member has refused the greeting of this node, once for each address.
+    /// Logs that a member has refused the announcement of this node, once for each address.
     pub(super) fn log_address_refusal(&self, by: &str, why: &str) {
         let rpc = self.replica.info().peer_address;
         if std::mem::replace(&mut *lock(&self.last_refused_address), rpc.clone()) != rpc {

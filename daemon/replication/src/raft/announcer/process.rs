@@ -1,10 +1,10 @@
 //! Allows only one process for each member. A copied disk creates a second one: both have the member's id, its name and its key, and two
 //! nodes with one id could vote twice in one term.
 //!
-//! Each process draws a random number when it starts, and sends it when it greets other members, which is before it may campaign. A member
-//! that receives an unknown number asks the node at the address where it knows that member. If another process answers there, that one
-//! stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and the new process
-//! is accepted.
+//! Each process draws a random number when it starts, and sends it when it announces itself to other members, which is before it may
+//! campaign. A member that receives an unknown number asks the node at the address where it knows that member. If another process answers
+//! there, that one stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and
+//! the new process is accepted.
 
 use super::super::messages::{PeerRefusal, ProcessRunId, Request};
 use super::super::replica::{CallFailed, Peer};
