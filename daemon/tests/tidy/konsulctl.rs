@@ -1,6 +1,6 @@
 //! Checks the floors of konsulctl, and the border between its commands and the modules below them.
 
-use super::shape::paths;
+use super::shape::{paths, paths_through_imports};
 use super::{Source, check_floors, line_of, modules_in, words};
 
 /// The modules from the lowest to the highest layer. A module may only use modules of lower layers.
@@ -34,6 +34,18 @@ const FLOORS: [&[&str]; 12] = [
 ];
 /// The modules that do the work of the large commands.
 const ENGINES: [&str; 6] = ["apply", "backup", "import", "load_generator", "migration", "notification"];
+/// The names by which code parses arguments, prompts, or prints results.
+const COMMAND_WORDS: [&str; 9] = [
+    "Args",
+    "Parser",
+    "Subcommand",
+    "prompt",
+    "print_json",
+    "print_line",
+    "print_list",
+    "print_result",
+    "send_and_print",
+];
 
 fn modules() -> Vec<(Vec<String>, Source)> {
     modules_in(&["ctl/src/"])
@@ -49,7 +61,8 @@ fn a_command_uses_no_submodule_of_another_command() {
     let modules = modules();
     let mut wrong = Vec::new();
     for (module, source) in modules.iter().filter(|(module, _)| module[0] == "cmd" && module.len() > 1) {
-        for (import, line) in paths(&source.non_test_code, module) {
+        let code = &source.non_test_code;
+        for (import, line) in paths(code, module).into_iter().chain(paths_through_imports(code, module)) {
             let Some(used) = import.path.get(..3) else { continue };
             if used[0] == "cmd" && used[1] != module[1] && modules.iter().any(|(known, _)| known == used) {
                 wrong.push(format!("{}:{line}: {}", source.path, used.join("::")));
@@ -61,9 +74,14 @@ fn a_command_uses_no_submodule_of_another_command() {
 
 #[test]
 fn engine_modules_do_not_parse_arguments_prompt_or_print_results() {
+    let modules = modules();
+    for word in COMMAND_WORDS {
+        let is_used = modules.iter().any(|(_, source)| words(&source.non_test_code, word).next().is_some());
+        assert!(is_used, "`{word}` does not occur in ctl/src; put its new name into COMMAND_WORDS");
+    }
     let mut wrong = Vec::new();
-    for (_, source) in modules().iter().filter(|(module, _)| ENGINES.contains(&module[0].as_str())) {
-        for word in ["Args", "Subcommand", "prompt", "output.result", "context.show"] {
+    for (_, source) in modules.iter().filter(|(module, _)| ENGINES.contains(&module[0].as_str())) {
+        for word in COMMAND_WORDS.into_iter().chain(["println"]) {
             let lines = words(&source.non_test_code, word).map(|at| line_of(&source.non_test_code, at));
             wrong.extend(lines.map(|line| format!("{}:{line}: {word}", source.path)));
         }

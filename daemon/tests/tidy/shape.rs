@@ -233,6 +233,20 @@ pub(super) fn paths(code: &str, module: &[String]) -> Vec<(Import, usize)> {
     found
 }
 
+/// Returns every path that begins with an imported name, such as `kv::undo` after `use super::kv`, with its line.
+pub(super) fn paths_through_imports(code: &str, module: &[String]) -> Vec<(Import, usize)> {
+    let mut found = Vec::new();
+    for import in imports(code, module).iter().filter(|import| !import.name.is_empty()) {
+        for start in words(code, &import.name).filter(|start| !code[..*start].ends_with("::")) {
+            let Some(rest) = code[start + import.name.len()..].strip_prefix("::") else { continue };
+            let mut paths = Vec::new();
+            expand(rest, &import.path, &mut paths);
+            found.extend(paths.into_iter().map(|path| (path, line_of(code, start))));
+        }
+    }
+    found
+}
+
 /// Returns what the `use` declarations of a module import, also from its own parts.
 fn imports(code: &str, module: &[String]) -> Vec<Import> {
     let mut found = Vec::new();
@@ -278,7 +292,9 @@ fn expand<'c>(code: &'c str, base: &[String], found: &mut Vec<Import>) -> &'c st
     }
     let name = name_at(code);
     let mut path = base.to_vec();
-    if name != "self" && !name.is_empty() {
+    if name == "super" {
+        path.pop();
+    } else if name != "self" && !name.is_empty() {
         path.push(name.to_owned());
     }
     let rest = &code[name.len()..];
