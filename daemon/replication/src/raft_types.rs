@@ -102,7 +102,7 @@ impl fmt::Display for EncodedCommand {
 }
 
 /// A node in the membership.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default)]
 pub struct NodeInfo {
     /// The configured name.
     pub name: String,
@@ -110,6 +110,14 @@ pub struct NodeInfo {
     pub peer_address: String,
     /// The URL of its HTTP API, for redirects.
     pub http_url: String,
+}
+
+/// Log lines contain this form, so it has the field names of the API.
+impl fmt::Debug for NodeInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let NodeInfo { name, peer_address, http_url } = self;
+        f.debug_struct("NodeInfo").field("name", name).field("rpc", peer_address).field("http", http_url).finish()
+    }
 }
 
 impl NodeInfo {
@@ -147,6 +155,11 @@ pub type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_is_logged_with_the_field_names_of_the_api() {
+        assert_eq!(format!("{:?}", NodeInfo::default()), r#"NodeInfo { name: "", rpc: "", http: "" }"#);
+    }
 
     #[test]
     fn the_address_of_a_node_without_a_peer_port_falls_back_to_its_http_address() {

@@ -66,10 +66,10 @@ impl FullDiskRetrier {
 
     /// Writes to the state. While the disk is full, repeats the write until it succeeds or the state is closed. `write` receives the number of
     /// failed attempts, and should write half as much after each one. An attempt that fails must leave the state unchanged. `trim` returns the
-    /// space that the attempt took. `pulse` belongs to the calling thread.
+    /// space that the attempt took. `progress` belongs to the calling thread.
     pub(super) fn write_with_retry<T>(
         &self,
-        pulse: &ProgressCounters,
+        progress: &ProgressCounters,
         trim: impl Fn(),
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
@@ -87,7 +87,7 @@ impl FullDiskRetrier {
             if failed > SHRINK_ATTEMPTS_MAX {
                 std::thread::sleep(RETRY_DELAY);
             }
-            pulse.record_retry();
+            progress.record_retry();
             match self.write_unless_closed(|| write(failed)) {
                 // LMDB refuses all transactions after it could not write its first pages, which needs space on some file systems. The
                 // state is not damaged, so the error about the disk is returned.

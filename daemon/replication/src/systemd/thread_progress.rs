@@ -228,16 +228,16 @@ mod tests {
 
     #[test]
     fn the_state_of_the_thread_comes_from_the_kernel() {
-        let pulse = ProgressCounters::new("test");
-        assert_eq!(pulse.sample().kernel_status, None);
-        pulse.bind_thread();
-        pulse.count_request();
-        let sample = pulse.sample();
+        let progress = ProgressCounters::new("test");
+        assert_eq!(progress.sample().kernel_status, None);
+        progress.bind_thread();
+        progress.count_request();
+        let sample = progress.sample();
         assert_eq!((sample.received_requests, sample.completed_requests, sample.waits_for_disk), (1, 0, false));
         assert_eq!(sample.kernel_status.unwrap().state, 'R');
-        assert!(pulse.track_disk_io(|| pulse.sample().waits_for_disk) && !pulse.sample().waits_for_disk);
-        pulse.count_completed(1);
-        assert!(pulse.is_idle());
+        assert!(progress.track_disk_io(|| progress.sample().waits_for_disk) && !progress.sample().waits_for_disk);
+        progress.count_completed(1);
+        assert!(progress.is_idle());
     }
 
     #[test]

@@ -2,11 +2,8 @@
 
 use super::super::messages::{Committed, NotCommitted};
 use crate::metrics::ProposalFailure;
-use crate::raft_types::{LogId, TypeConfig};
-use konsul_api::time::millis;
+use crate::raft_types::LogId;
 use konsul_state::{Index, Outcome};
-use openraft::error::{ClientWriteError, RaftError};
-use tokio::time::Instant;
 
 /// The result of one attempt.
 #[derive(Debug, Clone)]
@@ -31,21 +28,6 @@ impl AttemptResult {
 /// Returns the result for a command that was applied at this position in the log.
 pub(super) fn committed_result(log_id: LogId, outcome: Outcome) -> AttemptResult {
     AttemptResult::Done(Ok(Committed { index: Index::new(log_id.index), outcome }))
-}
-
-/// Converts an error of the raft core. The outcome is unknown, unless the entry was certainly not appended.
-pub(super) fn result_of_raft_error(
-    error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
-    started: Instant,
-) -> AttemptResult {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => return AttemptResult::NotAppended,
-        RaftError::APIError(error) => {
-            tracing::warn!(%error, "a write was interrupted by a change of leader; its outcome is unknown");
-        }
-        RaftError::Fatal(error) => tracing::error!(%error, "the raft core has stopped"),
-    }
-    AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }))
 }
 
 pub(super) fn failure_label(error: &NotCommitted) -> ProposalFailure {

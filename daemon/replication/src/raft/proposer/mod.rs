@@ -17,14 +17,14 @@ use crate::peer::CallError;
 use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
 use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
-use attempt::{committed_result, failure_label, result_of_raft_error};
+use attempt::{committed_result, failure_label};
 use budget::{BudgetReservation, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use group::{CommandGrouper, GROUP_OVERLAP_DELAY, Submission};
 use konsul_api::time::millis;
 use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
-use openraft::error::RaftError;
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
 use std::sync::Arc;
 use std::time::Duration;
@@ -552,4 +552,19 @@ impl Proposer {
         }
         None
     }
+}
+
+/// Converts an error of the raft core. The outcome is unknown, unless the entry was certainly not appended.
+fn result_of_raft_error(
+    error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+    started: Instant,
+) -> AttemptResult {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => return AttemptResult::NotAppended,
+        RaftError::APIError(error) => {
+            tracing::warn!(%error, "a write was interrupted by a change of leader; its outcome is unknown");
+        }
+        RaftError::Fatal(error) => tracing::error!(%error, "the raft core has stopped"),
+    }
+    AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }))
 }

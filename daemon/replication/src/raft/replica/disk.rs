@@ -46,9 +46,10 @@ impl DiskSpeedMeter {
 
     fn stall_longer_than(&self, waited_min: Duration) -> Option<StalledWrite> {
         [("the raft log", &self.log_writer), ("the state", &self.apply_thread)].into_iter().find_map(
-            |(write_target, pulse)| {
-                let waited = pulse.current_write_time();
-                (waited >= waited_min && !pulse.is_thread_runnable()).then_some(StalledWrite { write_target, waited })
+            |(write_target, progress)| {
+                let waited = progress.current_write_time();
+                (waited >= waited_min && !progress.is_thread_runnable())
+                    .then_some(StalledWrite { write_target, waited })
             },
         )
     }

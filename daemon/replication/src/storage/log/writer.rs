@@ -79,11 +79,11 @@ impl LogWriter {
     /// Runs until the log is closed or a write fails. After a failure nothing more is acknowledged: the content of the page cache
     /// cannot be trusted after a failed flush, so the process must end.
     pub(super) fn run(self) {
-        let pulse = Arc::clone(&self.shared.writer_status.progress);
-        pulse.bind_thread();
+        let progress = Arc::clone(&self.shared.writer_status.progress);
+        progress.bind_thread();
         self.write_until_closed();
         // The log was closed, or the node is about to stop.
-        pulse.mark_exited();
+        progress.mark_exited();
     }
 
     fn write_until_closed(mut self) {
