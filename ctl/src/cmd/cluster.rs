@@ -187,7 +187,7 @@ pub(crate) enum SnapshotAction {
     },
     /// Same as `konsulctl snapshot restore`
     Restore {
-        /// A file written by `snapshot save`
+        /// An archive of `snapshot backup` or `save`
         #[arg(long)]
         file: PathBuf,
         #[command(flatten)]

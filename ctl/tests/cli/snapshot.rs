@@ -87,3 +87,12 @@ fn damaged_and_truncated_snapshots_are_neither_saved_nor_restored() {
         fs::remove_file(dir.path().join("b.snap")).expect("remove");
     }
 }
+
+#[test]
+fn snapshot_get_says_that_it_needs_a_backup_destination_instead_of_a_file() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
+    fs::write(dir.path().join("b.kbs"), "").expect("write");
+    let output = run(&server, dir.path(), &["snapshot", "get", "b.kbs", "key", "--at-index", "5"]);
+    assert_code(&output, 1);
+    assert!(stderr(&output).contains("b.kbs is a file; name the backup destination"), "{}", stderr(&output));
+}

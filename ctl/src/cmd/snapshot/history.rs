@@ -36,7 +36,7 @@ struct TimeOrIndexArgs {
 /// An earlier state of the cluster.
 #[derive(Debug, clap::Args)]
 struct PastStateArgs {
-    /// Backup destination: the directory or bucket of `snapshot save --to` and `snapshot follow`
+    /// Backup destination: the directory or bucket of `snapshot backup` and `follow`
     #[arg(value_name = "WHERE")]
     destination: BackupLocation,
     #[command(flatten)]
@@ -119,6 +119,11 @@ fn display_key(key: &[u8]) -> String {
 impl PastStateArgs {
     /// Returns the keys with this prefix at a point in time.
     async fn keys_at(&self, at: &TimeOrIndexArgs, prefix: &str, context: &Context) -> anyhow::Result<PastKeys> {
+        if let BackupLocation::Path(path) = &self.destination
+            && path.is_file()
+        {
+            bail!("{} is a file; name the backup destination, the directory of `snapshot backup`", path.display());
+        }
         let point = PointInTime {
             to_time: at.at,
             to_index: at.at_index,

@@ -64,7 +64,7 @@ pub(crate) enum SnapshotCommand {
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 10 no leader")]
     Backup(backup::BackupArgs),
-    /// Return to the newest backup or a named one, after saving the current state
+    /// Replace all keys by those of a backup, after saving the current state
     #[command(
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
                       and compare their states afterwards. Members, certificates, the audit, policies, roles, tokens and \
@@ -77,7 +77,7 @@ pub(crate) enum SnapshotCommand {
                       but a node does not answer or has another state, 10 no leader"
     )]
     Rollback(rollback::RollbackArgs),
-    /// Restore an archive or a point in time, without saving the current state
+    /// Replace all keys from an archive or a point in time, without saving the current state
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
                       once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
@@ -125,7 +125,7 @@ pub(crate) enum SnapshotCommand {
     #[command(after_help = "Examples:\n  konsulctl snapshot inspect backup.kbs\n\n\
         Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
     Inspect {
-        /// A file written by `snapshot save`, or its address in a bucket
+        /// An archive of `snapshot backup` or `save`, or its address in a bucket
         file: BackupLocation,
         #[command(flatten)]
         decryption_key: DecryptionKeyArgs,
@@ -149,14 +149,14 @@ pub(crate) enum SnapshotCommand {
     #[command(after_help = "A job that has failed is a problem until it succeeds.\n\n\
                             Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off")]
     Report(report::ReportArgs),
-    /// List the files that `snapshot save --to` wrote
+    /// List the archives in a backup destination
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
         /// Backup destination
         #[arg(value_name = "WHERE", default_value_t = BackupLocation::default_destination())]
         destination: BackupLocation,
     },
-    /// Remove old files that `snapshot save --to` wrote
+    /// Remove old archives from a backup destination
     #[command(
         after_help = "A file is kept if at least one rule keeps it. The newest file of each cluster is always kept.\n\n\
                       Examples:\n  \

@@ -32,7 +32,7 @@ use anyhow::anyhow;
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct RollbackArgs {
-    /// A file written by `snapshot save`, or its address in a bucket [default: the newest archive of the cluster in --from]
+    /// An archive of `snapshot backup` or `save`, or its address in a bucket [default: the newest archive of the cluster in --from]
     archive: Option<BackupLocation>,
     /// Id of the cluster to replace, as `konsulctl cluster status` prints it, to confirm that it is the right one
     #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]

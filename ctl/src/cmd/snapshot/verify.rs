@@ -24,7 +24,7 @@ use std::path::PathBuf;
 /// `konsulctl snapshot verify`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct VerifyArgs {
-    /// A file written by `snapshot save`, or its address in a bucket
+    /// An archive of `snapshot backup` or `save`, or its address in a bucket
     #[arg(required_unless_present = "newest", conflicts_with = "newest")]
     file: Option<BackupLocation>,
     /// Read this destination back, and verify its newest archive
