@@ -80,6 +80,11 @@ impl RejoinMonitor {
         }
         let mut reported = None;
         loop {
+            // The clone of a running member has an outdated disk, too. It must not join as its replacement: its departure stops it.
+            self.consensus.announcer().announce_to_all_once().await;
+            if self.consensus.announcer().is_duplicate_process() {
+                return std::future::pending().await;
+            }
             let Err(error) = self.prepare_rejoin(&how).await else { return how };
             let why = chain(&error);
             if reported.as_ref() != Some(&why) {

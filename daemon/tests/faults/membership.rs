@@ -7,6 +7,7 @@ use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
 use bytes::Bytes;
+use konsul_api::audit::AuditRow;
 use konsul_api::cluster::{ClusterStatus, ErrorResponse, MembershipResponse};
 use konsuld::peer::CallError;
 use konsuld::tls::{PeerTls, TlsConfig, TlsVersion};
@@ -312,10 +313,18 @@ fn a_clone_of_a_member_is_rejected_and_the_original_stays_a_member() {
     fs::write(&copy.config, config.replace(&format!("{}:", member.http.ip()), &format!("{}:", copy.http.ip())))
         .unwrap();
     member.start();
+    cluster.wait_healthy();
+    // Now the disk of the clone also looks like one that was reset, with which a node joins again.
+    assert!(member.client().put("newer", "", b"than the clone").unwrap().is_true());
     let before = cluster.wait_healthy();
 
-    copy.start();
-    assert_eq!(copy.wait_exit().code(), EXIT_REMOVED);
+    // The two detections race, so one start would seldom show a fault.
+    for _ in 0..10 {
+        copy.start();
+        assert_eq!(copy.wait_exit().code(), EXIT_REMOVED);
+    }
+    let audit: Vec<AuditRow> = member.get("/v1/cluster/audit").unwrap().json();
+    assert!(audit.iter().all(|row| row.event != "member.rejoin"), "{audit:#?}");
     copy.wait_log(&["another process with the identity of node", &member.name]);
     let row = wait_audited(member, "member.duplicate", &[&member.name, &copy.http.ip().to_string(), "refused"]);
     assert!(row.outcome.contains(&member.http.ip().to_string()), "it names where the first one is: {row:?}");

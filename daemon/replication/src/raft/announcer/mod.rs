@@ -86,7 +86,7 @@ impl Announcer {
     }
 
     /// Announces this node to every other member once.
-    pub(super) async fn announce_to_all_once(&self) {
+    pub async fn announce_to_all_once(&self) {
         self.announce_to_all(AnnounceReason::Leaderless).await;
     }
 
