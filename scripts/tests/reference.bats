@@ -10,6 +10,6 @@ load helper
 
 @test "the reference of the configuration has a row for each key of the code" {
   local keys
-  keys=$(grep --count --extended-regexp '^    [A-Z_]+: .* = (live\()?(key|choice)\("' "$root/daemon/src/config/keys.rs")
+  keys=$(grep --count --extended-regexp '^    [A-Z_]+: .* = ([a-z_]+\()+"' "$root/daemon/src/config/keys.rs")
   [[ $(grep --count '^| `' "$root/daemon/docs/configuration.md") == "$keys" ]]
 }
