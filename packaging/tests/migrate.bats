@@ -372,6 +372,8 @@ AFTER_RESTART='fencing|index|quiet|session'
     recovers consul "$fault off" ${HOSTS/$lost/}
     host_boot "$lost"
     wait_until "Consul serves all hosts" 60 serves consul 1 2 3 4 5
+    # After a boot, Consul has not loaded the last report of this TTL check, so the systems differ until the next one.
+    [[ $lost != 4 ]] || wait_until "host 4 reports a check" 60 api 4 "$AGENT" PUT agent/check/pass/service:batch --fail
   done
   clients_are_whole "$AFTER_RESTART"
 }
