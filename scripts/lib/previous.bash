@@ -9,8 +9,9 @@ toml_tables() {
 
 # previous_source COMMIT DIR: extracts the sources of a commit, so that its build can reuse the dependencies that were compiled for the
 # current version. This requires the same versions, optimisations and features of the dependencies. So a placeholder package requests all
-# features that the current version uses. The crates of the commit are in a directory with the name of the commit, because cargo
-# identifies them by name and path, and would otherwise confuse the two versions.
+# features that the current version uses, except for dependencies with an exact version, of which the commit keeps its own. The crates of
+# the commit are in a directory with the name of the commit, because cargo identifies them by name and path, and would otherwise confuse
+# the two versions.
 previous_source() {
   local commit=$1 src=$2 its=$2/$1
   rm -rf "$src" && mkdir -p "$its" "$src/others/src" && git archive "$commit" | tar x -C "$its" || return
@@ -21,6 +22,6 @@ previous_source() {
   } >"$src/Cargo.toml"
   {
     printf '[package]\nname = "others"\nedition = "2024"\n\n[dependencies]\n'
-    toml_tables workspace.dependencies Cargo.toml | grep -v '^\[\|^konsul'
+    toml_tables workspace.dependencies Cargo.toml | grep -v '^\[\|^konsul\|"='
   } >"$src/others/Cargo.toml"
 }
