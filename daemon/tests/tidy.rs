@@ -279,7 +279,7 @@ fn only_the_allowed_modules_use_openraft() {
         if module.first().is_some_and(|own| OPENRAFT.contains(&own.as_str())) {
             continue;
         }
-        for word in ["openraft", "openraft_rt_tokio", "openraft_macros", "openraft_rt"] {
+        for word in ["openraft", "openraft_rt_tokio"] {
             wrong.extend(
                 words(&source.non_test_code, word)
                     .map(|at| format!("{}:{}: {word}", source.path, line_of(&source.non_test_code, at))),

@@ -2,15 +2,21 @@
 
 use bytes::Bytes;
 use konsul_state::Outcome;
-use openraft::{AsyncRuntime, OptionalSend};
+use openraft::RaftTypeConfig;
+use openraft::raft::{AppendError, AppendResult};
 use std::fmt;
 use std::time::Duration;
 
 openraft::declare_raft_types!(
     /// Konsul's selection of openraft's types.
     pub TypeConfig:
-        D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeoutRuntime<openraft_rt_tokio::TokioRuntime>
+        D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = openraft_rt_tokio::TokioRuntime
 );
+
+/// The types that the daemon and the simulator have in common. They differ in the runtime.
+pub trait KonsulTypes: RaftTypeConfig<NodeId = u64, Term = u64, LeaderId = LeaderId, Vote = Vote> {}
+
+impl<C: RaftTypeConfig<NodeId = u64, Term = u64, LeaderId = LeaderId, Vote = Vote>> KonsulTypes for C {}
 
 /// A member whose flush takes up to this time is slow, but counts as working.
 pub const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
@@ -20,68 +26,52 @@ pub const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Time limit for a vote. The voter may have to finish another flush before it flushes its vote.
 pub const VOTE_TIMEOUT: Duration = FLUSH_TIME_MAX.saturating_mul(2);
 
-/// The runtime `R`, except that no timeout is shorter than [`VOTE_TIMEOUT`].
-///
-/// openraft drops a vote that arrives after the shortest election timeout, so no election ends while a flush takes longer than that. A
-/// longer election timeout would slow down every fail-over. Besides votes, it uses this function for heartbeats, pre-votes and transfers,
-/// for which `peer::client` has shorter limits, and to wait for the error of a core that has ended. Leases and election timers do not use it.
-///
-/// A late vote is safe. The voter granted it when it had no lease to respect, and has rejected earlier leaders ever since. openraft counts
-/// it only for the candidacy that asked for it.
-#[derive(Debug)]
-pub struct LongTimeoutRuntime<R>(R);
+/// The response of a follower to entries or a heartbeat. Unlike openraft's result, it repeats nothing that the leader knows from its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AppendResponse {
+    /// The log is on the disk up to the last entry of the request.
+    Accepted,
+    /// The follower lacks the entry before those of the request.
+    Conflict,
+    HigherVote(Vote),
+}
 
-impl<R: AsyncRuntime> AsyncRuntime for LongTimeoutRuntime<R> {
-    type JoinError = R::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = R::JoinHandle<T>;
-    type Sleep = R::Sleep;
-    type Instant = R::Instant;
-    type TimeoutError = R::TimeoutError;
-    type Timeout<T, F: Future<Output = T> + OptionalSend> = R::Timeout<T, F>;
-    type ThreadLocalRng = R::ThreadLocalRng;
-    type Mpsc = R::Mpsc;
-    type Watch = R::Watch;
-    type Oneshot = R::Oneshot;
-    type Mutex<T: OptionalSend + 'static> = R::Mutex<T>;
-
-    fn timeout<T, F: Future<Output = T> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<T, F> {
-        R::timeout(duration.max(VOTE_TIMEOUT), future)
+impl AppendResponse {
+    /// Returns the result for openraft, of a request that contained the entries after `previous`, up to `last`. Returns `None` for a conflict
+    /// at the beginning of the log, which cannot exist.
+    pub fn to_result<C: KonsulTypes>(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<C>> {
+        Some(match self {
+            AppendResponse::Accepted => Ok(last),
+            // Without a hint, the leader finds the last common entry by a binary search.
+            AppendResponse::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
+}
 
-    fn timeout_at<T, F: Future<Output = T> + OptionalSend>(deadline: R::Instant, future: F) -> Self::Timeout<T, F> {
-        R::timeout_at(deadline, future)
+impl<C: KonsulTypes> From<AppendResult<C>> for AppendResponse {
+    fn from(result: AppendResult<C>) -> AppendResponse {
+        match result {
+            Ok(_last) => AppendResponse::Accepted,
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        }
     }
+}
 
-    fn spawn<F>(future: F) -> Self::JoinHandle<F::Output>
-    where
-        F: Future + OptionalSend + 'static,
-        F::Output: OptionalSend + 'static,
-    {
-        R::spawn(future)
-    }
+/// The reason why a candidate asks for votes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ElectionCause {
+    /// The candidate has not heard a leader.
+    Timeout,
+    /// The leader has given up its lease, and has asked the candidate to take over.
+    Transfer,
+}
 
-    fn sleep(duration: Duration) -> R::Sleep {
-        R::sleep(duration)
-    }
-
-    fn sleep_until(deadline: R::Instant) -> R::Sleep {
-        R::sleep_until(deadline)
-    }
-
-    fn is_panic(error: &R::JoinError) -> bool {
-        R::is_panic(error)
-    }
-
-    fn thread_rng() -> R::ThreadLocalRng {
-        R::thread_rng()
-    }
-
-    fn new(threads: usize) -> Self {
-        LongTimeoutRuntime(R::new(threads))
-    }
-
-    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
-        self.0.block_on(future)
+impl ElectionCause {
+    /// Removes the former leader's vote from a request, because messages contain only the cause. Versions before 0.6.0 reject further bytes.
+    pub fn take_from<C: RaftTypeConfig>(request: &mut openraft::raft::VoteRequest<C>) -> ElectionCause {
+        request.leadership_transfer_from.take().map_or(ElectionCause::Timeout, |_| ElectionCause::Transfer)
     }
 }
 
@@ -144,7 +134,6 @@ pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub type LogState = openraft::LogState<TypeConfig>;
 pub type IOFlushed = openraft::storage::IOFlushed<TypeConfig>;
 pub type AppendEntriesRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub type AppendEntriesResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
 pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub type TransferLeaderRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;

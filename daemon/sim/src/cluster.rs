@@ -8,12 +8,12 @@ use crate::oracle::Oracle;
 use crate::sessions;
 use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::{now, sleep, spawn};
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use konsul_replication::peer::DiskStateTracker;
-use konsul_replication::raft::{QuorumContact, RaftConfig, Timing};
+use konsul_replication::raft::{QuorumContact, RaftConfig, Timing, handlers};
 use konsul_replication::raft_types::NodeInfo;
+use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
-use openraft_rt::WatchReceiver;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -165,14 +165,8 @@ impl Cluster {
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
         spawn(stop_heartbeats_without_quorum(raft.clone(), self.mutant));
-        let node = AttachedNode {
-            raft: raft.clone(),
-            incarnation,
-            may_vote_after: now() + LEASE_DURATION,
-            known_disk_states: disks.clone(),
-            disk,
-            election_grace,
-        };
+        let node =
+            AttachedNode { raft: raft.clone(), incarnation, known_disk_states: disks.clone(), disk, election_grace };
         self.network.attach(id, node);
         self.oracle.record(Event::Fault(format!("node {id} starts")));
         self.lock_nodes().insert(
@@ -184,11 +178,10 @@ impl Cluster {
             spawn(async move {
                 // The node first contacts every member: one of them may know that its disk was reset.
                 let others = this.ids().into_iter().filter(|other| *other != id);
-                let heard = join_all(
+                join_all(
                     others.map(|other| this.network.call((id, incarnation), other, LEASE_DURATION, async |_| Ok(()))),
-                );
-                // A lease that the node may have granted before its start has expired then.
-                join(heard, sleep(LEASE_DURATION)).await;
+                )
+                .await;
                 campaigner.runtime_config().elect(!disks.is_own_disk_rolled_back());
                 drop(disks.until_own_rollback().await);
                 campaigner.runtime_config().elect(false);
@@ -205,6 +198,13 @@ impl Cluster {
             }
         });
         Ok(())
+    }
+
+    /// Lets a node begin to transfer its leadership.
+    pub(crate) async fn transfer_leadership(&self, from: u64, to: u64) {
+        let Some(node) = self.network.node(from) else { return };
+        // An error means that the node has lost its power meanwhile.
+        drop(handlers::begin_leader_transfer(&node.raft, &node.election_grace, to, node.disk.flush_time()).await);
     }
 
     /// Cuts the power of a node.

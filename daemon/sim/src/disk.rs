@@ -1,11 +1,11 @@
 //! The disk of one node. Writes reach it in order and after some time. A power cut loses the writes that have not reached it.
 
 use crate::mutant::Mutant;
+use crate::runtime::SimInstant;
 use crate::types::{ElectionGrace, Entry, LogId, Records, SimTypes, SnapshotMeta, Vote, now, sleep, spawn};
 use konsul_replication::peer::DiskState;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft_rt_sim::SimInstant;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
@@ -150,6 +150,11 @@ impl Disk {
     /// Returns how long a flush takes.
     pub(crate) fn flush_time(&self) -> Duration {
         SYNC_DURATION * self.lock().slowdown_factor
+    }
+
+    /// Returns the time at which all writes that have begun are on the disk.
+    pub(crate) fn last_flush_end(&self) -> Option<SimInstant> {
+        self.lock().last_flush_period.map(|(_, end)| end)
     }
 
     pub(crate) fn snapshot(&self) -> Option<(SnapshotMeta, Arc<Records>)> {

@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::event::Event;
 use crate::slow_disks::{ELECTION_TIMEOUT, wait_for_writing_leader};
 use crate::types::sleep;
-use openraft_rt::WatchReceiver as _;
+use openraft::async_runtime::WatchReceiver as _;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::time::Duration;

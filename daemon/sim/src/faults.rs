@@ -130,8 +130,7 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
         _ if transfers => {
             if let Some(leader) = leader {
                 note(format!("node {} hands over to node {id}", leader.id));
-                // This fails if the target is the leader itself, or if the leader stops meanwhile.
-                drop(leader.raft.trigger().transfer_leader(id).await);
+                cluster.transfer_leadership(leader.id, id).await;
             }
         }
         _ => {}

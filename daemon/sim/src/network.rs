@@ -2,19 +2,19 @@
 
 use crate::disk::Disk;
 use crate::mutant::Mutant;
+use crate::runtime::SimRuntime;
 use crate::state_machine::Raft;
 use crate::types::{ElectionGrace, Records, SimTypes, Vote, now, sleep};
 use konsul_replication::peer::{DiskState, DiskStateTracker};
-use konsul_replication::raft::slow_flush;
-use konsul_replication::raft_types::{FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
+use konsul_replication::raft::handlers;
+use konsul_replication::raft_types::{ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
 use openraft::OptionalSend;
+use openraft::async_runtime::AsyncRuntime as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use openraft_rt::AsyncRuntime as _;
-use openraft_rt_sim::{SimInstant, SimRuntime};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,9 +33,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) struct AttachedNode {
     pub(crate) raft: Raft,
     pub(crate) incarnation: u64,
-    /// As in konsuld, a restarted voter gives no vote before this time, because it has forgotten the lease that it granted to a
-    /// leader.
-    pub(crate) may_vote_after: SimInstant,
     /// The node's memory of the disks of all nodes.
     pub(crate) known_disk_states: DiskStateTracker,
     pub(crate) disk: Disk,
@@ -135,7 +132,7 @@ impl Network {
         self.lock().nodes.get(&id).is_some_and(|node| node.incarnation == life)
     }
 
-    fn node(&self, id: u64) -> Option<AttachedNode> {
+    pub(crate) fn node(&self, id: u64) -> Option<AttachedNode> {
         self.lock().nodes.get(&id).cloned()
     }
 
@@ -235,14 +232,6 @@ impl RpcClient {
     }
 }
 
-fn check_may_vote(rpc: &VoteRequest<SimTypes>, node: &AttachedNode) -> Result<(), String> {
-    node.check_no_rollback()?;
-    if rpc.leadership_transfer || now() >= node.may_vote_after {
-        return Ok(());
-    }
-    Err("restarted less than a lease ago".to_owned())
-}
-
 impl RaftNetworkV2<SimTypes> for RpcClient {
     type SnapshotData = Arc<Records>;
 
@@ -250,39 +239,39 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
         &mut self,
         rpc: AppendEntriesRequest<SimTypes>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<SimTypes>, RpcError> {
-        let (vote, last_log_id) =
-            (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
+    ) -> Result<AppendResult<SimTypes>, RpcError> {
+        let vote = rpc.vote.leader_id;
+        let previous = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|entry| entry.log_id).max(previous);
         let drops_late = self.sender.network.mutant == Mutant::DropsLateHeartbeats;
         let late = if drops_late { Duration::ZERO } else { RESPONSE_TIMEOUT_MIN };
         let slow = if rpc.entries.is_empty() { late } else { FLUSH_TIME_MAX };
-        let responses_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
+        let waits_for_flush = self.sender.network.mutant == Mutant::HeartbeatsWait;
         let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
-            slow_flush::handle_append_entries(&node.raft, &node.election_grace, rpc, || responses_early)
+            let flushed_at = node.disk.last_flush_end();
+            let is_disk_working = || !waits_for_flush || Some(now()) >= flushed_at;
+            handlers::handle_append_entries(&node.raft, &node.election_grace, rpc, is_disk_working)
                 .await
                 .map_err(|e| e.to_string())
         };
         let response = self.call(&option, slow, serve).await?;
-        let acknowledged = match &response {
-            AppendEntriesResponse::Success => Some(last_log_id),
-            AppendEntriesResponse::PartialSuccess(last_log_id) => Some(*last_log_id),
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
-        if let Some(last_log_id) = acknowledged {
+        let result = response.to_result(previous, last).expect("the beginning of the log causes no conflict");
+        if let Ok(last_log_id) = result {
             self.sender.known_disk_states.record(self.target_id, DiskState { vote: Some(vote), last_log_id });
         }
-        Ok(response)
+        Ok(result)
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<SimTypes>,
+        mut rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
+        let cause = ElectionCause::take_from(&mut rpc);
         let serve = |node: AttachedNode| async move {
-            check_may_vote(&rpc, &node)?;
-            node.raft.vote(rpc).await.map_err(|e| e.to_string())
+            node.check_no_rollback()?;
+            handlers::handle_vote(&node.raft, rpc, cause).await.map_err(|e| e.to_string())
         };
         let response = self.call(&option, VOTE_TIMEOUT, serve).await?;
         self.sender
@@ -298,7 +287,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         self.sender.election_grace.check_pre_vote_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
         let serve = |node: AttachedNode| async move {
-            check_may_vote(&rpc, &node)?;
+            node.check_no_rollback()?;
             node.election_grace.check_pre_vote_allowed()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };
@@ -312,7 +301,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<openraft::raft::TransferLeaderResponse<SimTypes>, RpcError> {
         let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
-            slow_flush::handle_leader_transfer(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
+            handlers::handle_leader_transfer(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
                 .await
                 .map_err(|e| e.to_string())
         };

@@ -2,8 +2,8 @@
 
 use crate::event::{Event, Invariant};
 use crate::invariants;
+use crate::runtime::SimInstant;
 use crate::types::now;
-use openraft_rt_sim::SimInstant;
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,13 +1,13 @@
 //! Ends sessions that were not renewed in time, on the leader as in konsuld.
 
 use crate::network::Network;
+use crate::runtime::SimRuntime;
 use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::sleep;
 use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{ExpireSessions, Proposal as _};
 use openraft::ServerState;
-use openraft_rt::{AsyncRuntime, WatchReceiver};
-use openraft_rt_sim::SimRuntime;
+use openraft::async_runtime::{AsyncRuntime, WatchReceiver};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

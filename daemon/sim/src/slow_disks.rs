@@ -2,10 +2,10 @@
 
 use crate::cluster::{Cluster, RunningNode};
 use crate::event::Event;
+use crate::runtime::SimRuntime;
 use crate::types::{now, sleep};
 use openraft::ReadPolicy;
-use openraft_rt::AsyncRuntime as _;
-use openraft_rt_sim::SimRuntime;
+use openraft::async_runtime::AsyncRuntime as _;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub(crate) async fn check_leader_failover(cluster: &Cluster, rng: &mut StdRng, t
         let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader.id).collect();
         let to = others[rng.random_range(0..others.len())];
         cluster.oracle.record(Event::Fault(format!("node {} hands over to node {to}", leader.id)));
-        drop(leader.raft.trigger().transfer_leader(to).await);
+        cluster.transfer_leadership(leader.id, to).await;
     } else {
         cluster.kill(leader.id).await;
     }

@@ -5,6 +5,7 @@ use crate::disk::Disk;
 use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::oracle::Oracle;
+use crate::runtime::SimInstant;
 use crate::types::{LogId, Records, SimTypes, SnapshotMeta, StoredMembership, now};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -17,7 +18,6 @@ use konsul_state::{
 };
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use openraft_rt_sim::SimInstant;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};

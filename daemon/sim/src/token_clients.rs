@@ -6,13 +6,13 @@ use crate::cluster::RunningNode;
 use crate::event::Event;
 use crate::lock_clients::{has_stopped, propose, propose_encoded};
 use crate::mutant::Mutant;
+use crate::runtime::SimInstant;
 use crate::state_machine::ANONYMOUS_WRITE_KEY;
 use crate::types::{now, sleep};
 use konsul_state::{
     AclChecked, AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT_POLICY_ID, Outcome, Proposal as _,
     Resource,
 };
-use openraft_rt_sim::SimInstant;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::sync::atomic::{AtomicU64, Ordering};

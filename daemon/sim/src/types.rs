@@ -1,14 +1,14 @@
 //! openraft's types with simulated time.
 
-use konsul_replication::raft_types::{EncodedCommand, LongTimeoutRuntime, NodeInfo};
+use crate::runtime::{SimInstant, SimRuntime};
+use konsul_replication::raft_types::{EncodedCommand, NodeInfo};
 use konsul_state::Outcome;
-use openraft_rt::{AsyncRuntime, Instant};
-use openraft_rt_sim::{SimInstant, SimRuntime};
+use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
 
 openraft::declare_raft_types!(
     /// Openraft's types as in konsuld, but with another runtime.
-    pub SimTypes: D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeoutRuntime<SimRuntime>
+    pub(crate) SimTypes: D = EncodedCommand, R = Outcome, Node = NodeInfo, AsyncRuntime = SimRuntime
 );
 
 pub(crate) type LogId = openraft::alias::LogIdOf<SimTypes>;

@@ -17,7 +17,7 @@ use crate::peer::{
 };
 use crate::raft::{Consensus, MemberRequestHandler, RequestingMember};
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
@@ -179,12 +179,12 @@ impl PeerHandler for PeerRequestHandler {
         &self,
         request: AppendEntriesRequest,
         leader: LeaderQuorumStatus,
-    ) -> Result<AppendEntriesResponse, String> {
+    ) -> Result<AppendResponse, String> {
         self.consensus_if_member()?.peer_server().append(request, leader).await
     }
 
-    async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.consensus_if_member()?.peer_server().vote(request).await
+    async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
+        self.consensus_if_member()?.peer_server().vote(request, cause).await
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {

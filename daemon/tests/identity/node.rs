@@ -21,8 +21,8 @@ use konsuld::peer::{
 };
 use konsuld::raft::{AutopilotConfig, Consensus, ConsensusInputs, RaftConfig, RequestingMember, SupportedVersions};
 use konsuld::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, NodeInfo, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResponse, ElectionCause, NodeInfo, SnapshotMeta, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use konsuld::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
 use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
@@ -79,12 +79,12 @@ impl PeerHandler for Handler {
         &self,
         request: AppendEntriesRequest,
         leader: LeaderQuorumStatus,
-    ) -> Result<AppendEntriesResponse, String> {
+    ) -> Result<AppendResponse, String> {
         self.consensus.peer_server().append(request, leader).await
     }
 
-    async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.consensus.peer_server().vote(request).await
+    async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
+        self.consensus.peer_server().vote(request, cause).await
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {

@@ -8,7 +8,7 @@ use konsuld::peer::{
     Pool, Transport, serve,
 };
 use konsuld::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
+    AppendEntriesRequest, AppendResponse, ElectionCause, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use konsuld::storage::SnapshotFile;
@@ -75,22 +75,27 @@ impl PeerHandler for Handler {
         &self,
         request: AppendEntriesRequest,
         _leader: LeaderQuorumStatus,
-    ) -> Result<AppendEntriesResponse, String> {
+    ) -> Result<AppendResponse, String> {
         let term = request.vote.leader_id.term;
         self.appends.lock().unwrap().push(request);
         match term {
             0 => Err("no such term".to_owned()),
-            1 => Ok(AppendEntriesResponse::Success),
+            1 => Ok(AppendResponse::Accepted),
             HELD_TERM => {
                 self.release.acquire().await.unwrap().forget();
-                Ok(AppendEntriesResponse::Conflict)
+                Ok(AppendResponse::Conflict)
             }
-            term => Ok(AppendEntriesResponse::HigherVote(vote(term + 1))),
+            term => Ok(AppendResponse::HigherVote(vote(term + 1))),
         }
     }
 
-    async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        Ok(VoteResponse { vote: request.vote, vote_granted: true, last_log_id: request.last_log_id })
+    /// Grants the vote only in a transfer.
+    async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
+        Ok(VoteResponse {
+            vote: request.vote,
+            vote_granted: cause == ElectionCause::Transfer,
+            last_log_id: request.last_log_id,
+        })
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {

@@ -5,13 +5,14 @@ use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, pair,
 use bytes::Bytes;
 use konsuld::peer::{PeerClient, Pool, Transport};
 use konsuld::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LogId,
-    Membership, SnapshotMeta, StoredMembership, TransferLeaderError, TransferLeaderRequest, TypeConfig, VoteRequest,
+    AppendEntriesRequest, CommittedLeaderId, EncodedCommand, Entry, EntryPayload, LogId, Membership, SnapshotMeta,
+    StoredMembership, TransferLeaderError, TransferLeaderRequest, TypeConfig, VoteRequest,
 };
 use konsuld::storage::SnapshotFile;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::AppendError;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -51,12 +52,12 @@ async fn every_kind_of_raft_request_reaches_the_peer_and_gets_a_response() {
         Entry { log_id: log_id(7), payload: EntryPayload::Membership(members) },
     ];
     let response = client.append_entries(append(1, entries.clone()), option()).await.unwrap();
-    assert_eq!(response, AppendEntriesResponse::Success);
+    assert_eq!(response, Ok(Some(log_id(7))));
     assert_eq!(server.handler.appends.lock().unwrap()[0].entries, entries);
     let response = client.append_entries(append(8, Vec::new()), option()).await.unwrap();
-    assert_eq!(response, AppendEntriesResponse::HigherVote(vote(9)));
+    assert_eq!(response, Err(AppendError::HigherVote(vote(9))));
 
-    let request = VoteRequest { vote: vote(5), last_log_id: Some(log_id(7)), leadership_transfer: true };
+    let request = VoteRequest { vote: vote(5), last_log_id: Some(log_id(7)), leadership_transfer_from: Some(vote(4)) };
     let granted = client.vote(request.clone(), option()).await.unwrap();
     assert_eq!((granted.vote, granted.vote_granted, granted.last_log_id), (vote(5), true, Some(log_id(7))));
     assert!(!client.pre_vote(request, option()).await.unwrap().vote_granted);
@@ -70,8 +71,8 @@ async fn every_kind_of_raft_request_reaches_the_peer_and_gets_a_response() {
 async fn votes_of_all_raft_clients_share_one_connection_separate_from_appends() {
     let (_ca, server, pool) = pair().await;
     let mut first = client(&pool, &server).await;
-    first.append_entries(append(1, Vec::new()), option()).await.unwrap();
-    first.append_entries(append(1, Vec::new()), option()).await.unwrap();
+    first.append_entries(append(1, Vec::new()), option()).await.unwrap().unwrap();
+    first.append_entries(append(1, Vec::new()), option()).await.unwrap().unwrap();
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1);
     first.vote(VoteRequest::new(vote(5), None), option()).await.unwrap();
     drop(first);
@@ -83,14 +84,14 @@ async fn votes_of_all_raft_clients_share_one_connection_separate_from_appends() 
 async fn a_late_response_is_never_matched_to_the_next_request() {
     let (_ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
-    client.append_entries(append(1, Vec::new()), option()).await.unwrap();
+    client.append_entries(append(1, Vec::new()), option()).await.unwrap().unwrap();
     let soon = RPCOption::new(Duration::from_millis(100));
     let error = client.append_entries(append(HELD_TERM, Vec::new()), soon).await.unwrap_err();
     assert!(matches!(error, RPCError::Timeout(_)), "{error}");
     // The heartbeat was repeated four times.
     server.handler.release.add_permits(5);
     let response = client.append_entries(append(40, Vec::new()), option()).await.unwrap();
-    assert_eq!(response, AppendEntriesResponse::HigherVote(vote(41)));
+    assert_eq!(response, Err(AppendError::HigherVote(vote(41))));
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1, "the connection is still the first");
 }
 
@@ -100,7 +101,7 @@ async fn an_append_too_large_for_one_request_is_sent_in_part() {
     let mut client = client(&pool, &server).await;
     let entries = (5..9).map(|index| entry(index, 12 << 20)).collect();
     let response = client.append_entries(append(1, entries), option()).await.unwrap();
-    assert_eq!(response, AppendEntriesResponse::PartialSuccess(Some(log_id(6))));
+    assert_eq!(response, Ok(Some(log_id(6))));
 }
 
 #[tokio::test]
@@ -114,11 +115,11 @@ async fn a_failure_at_the_peer_reaches_the_caller_as_a_text() {
 async fn a_restarted_node_is_reached_without_an_error_in_between() {
     let (ca, server, pool) = pair().await;
     let mut client = client(&pool, &server).await;
-    client.append_entries(append(1, Vec::new()), option()).await.unwrap();
+    client.append_entries(append(1, Vec::new()), option()).await.unwrap().unwrap();
     let address = server.info.peer_address.clone();
     server.kill().await;
     let _server = Server::start_at(&address, Transport::Tls(ca.tls("alpha")), Some(CLUSTER)).await;
-    client.append_entries(append(1, Vec::new()), option()).await.unwrap();
+    client.append_entries(append(1, Vec::new()), option()).await.unwrap().unwrap();
 }
 
 #[tokio::test]

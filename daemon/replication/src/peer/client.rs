@@ -12,7 +12,7 @@ use super::protocol::{ConnectionPurpose, FrameKind};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
+    AppendEntriesRequest, ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
     TransferLeaderRequest, TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
@@ -25,7 +25,7 @@ use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use std::time::{Duration, Instant};
 
 /// Shortest time limit for an append with entries. openraft grants one heartbeat interval. A follower whose disk takes
@@ -71,7 +71,7 @@ impl RaftNetworkFactory<TypeConfig> for Pool {
 }
 
 type RpcError = RPCError<TypeConfig>;
-type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>;
+type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>;
 
 impl PeerClient {
     /// Reconnects the append link if the node's address has changed since this client was created.
@@ -130,7 +130,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let heartbeat = rpc.entries.is_empty();
         if !heartbeat && self.pool.needs_snapshot(rpc.prev_log_id.map_or(0, |id| id.index)) {
             // After an error, openraft decides again whether the node needs entries or a snapshot.
@@ -139,8 +139,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 "the member needs log entries that no longer exist, so it gets a snapshot",
             ));
         }
-        let election_grace = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
-        let limit = option.soft_ttl().max(election_grace);
+        let limit_min = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
+        let limit = option.soft_ttl().max(limit_min);
         let interval = if heartbeat { option.hard_ttl() } else { limit };
         let (mut sent, began) = (0, Instant::now());
         self.pool.record_sent_commit(rpc.leader_commit.map_or(0, |id| id.index));
@@ -155,21 +155,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let rtt = &self.pool.metrics().rtt_seconds;
             rtt.get_or_create(&PeerLabel { peer: self.node_id }).observe(began.elapsed().as_secs_f64());
         }
-        let response = match self.map_decode_error(codec::decode_append_response(&response))? {
-            AppendEntriesResponse::Success if sent < rpc.entries.len() => {
-                AppendEntriesResponse::PartialSuccess(Some(rpc.entries[sent - 1].log_id))
-            }
-            response => response,
-        };
-        let acknowledged = match &response {
-            AppendEntriesResponse::Success => Some(rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id)),
-            AppendEntriesResponse::PartialSuccess(last_log_id) => Some(*last_log_id),
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
-        if let Some(last_log_id) = acknowledged {
+        let last_sent = rpc.entries[..sent].last().map(|entry| entry.log_id).max(rpc.prev_log_id);
+        let response = self.map_decode_error(codec::decode_append_response(&response))?;
+        let result = response.to_result(rpc.prev_log_id, last_sent);
+        let result = self.map_decode_error(result.ok_or(DecodeError::Invalid { what: "append answer" }))?;
+        if let Ok(last_log_id) = result {
             self.pool.disk_states().record(self.node_id, DiskState { vote: Some(rpc.vote.leader_id), last_log_id });
         }
-        Ok(response)
+        Ok(result)
     }
 
     /// Sends one request after the other. openraft has a request for each new commit index, but under load the next entries follow at once.
@@ -205,8 +198,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         stream_append_sequential(self, Box::pin(fewer), option)
     }
 
-    async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
-        let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc);
+    async fn vote(&mut self, mut rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
+        let cause = ElectionCause::take_from(&mut rpc);
+        let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc, cause);
         let response =
             self.call_vote_link(FrameKind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
         let response = self.map_decode_error(codec::decode_vote_response(&response))?;
@@ -217,7 +211,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         self.pool.check_pre_vote_allowed().map_err(|why| unreachable_error(self.node_id, why))?;
-        let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc);
+        let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc, ElectionCause::Timeout);
         let response = self.call_vote_link(FrameKind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
         self.map_decode_error(codec::decode_vote_response(&response))
     }

@@ -5,7 +5,7 @@
 use super::LeaderQuorumStatus;
 use super::frame::with_writer;
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::codec as stored;
@@ -95,34 +95,29 @@ pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, Lead
     Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, standing))
 }
 
-const TAG_APPEND_SUCCESS: u8 = 0;
-const TAG_APPEND_PARTIAL: u8 = 1;
+const TAG_APPEND_ACCEPTED: u8 = 0;
+// Versions before 0.6.0 read 1 as a partial success, which no version sends.
 const TAG_APPEND_CONFLICT: u8 = 2;
 const TAG_APPEND_HIGHER_VOTE: u8 = 3;
 
-pub(super) fn put_append_response(out: &mut Writer, response: &AppendEntriesResponse) {
+pub(super) fn put_append_response(out: &mut Writer, response: &AppendResponse) {
     out.u8(PAYLOAD_VERSION);
     match response {
-        AppendEntriesResponse::Success => out.u8(TAG_APPEND_SUCCESS),
-        AppendEntriesResponse::PartialSuccess(last) => {
-            out.u8(TAG_APPEND_PARTIAL);
-            stored::put_log_id_opt(out, last.as_ref());
-        }
-        AppendEntriesResponse::Conflict => out.u8(TAG_APPEND_CONFLICT),
-        AppendEntriesResponse::HigherVote(vote) => {
+        AppendResponse::Accepted => out.u8(TAG_APPEND_ACCEPTED),
+        AppendResponse::Conflict => out.u8(TAG_APPEND_CONFLICT),
+        AppendResponse::HigherVote(vote) => {
             out.u8(TAG_APPEND_HIGHER_VOTE);
             stored::put_vote(out, vote);
         }
     }
 }
 
-pub(super) fn decode_append_response(bytes: &[u8]) -> Result<AppendEntriesResponse, DecodeError> {
+pub(super) fn decode_append_response(bytes: &[u8]) -> Result<AppendResponse, DecodeError> {
     let mut from = reader_after_version(bytes, "append answer version")?;
     let response = match from.u8("append answer")? {
-        TAG_APPEND_SUCCESS => AppendEntriesResponse::Success,
-        TAG_APPEND_PARTIAL => AppendEntriesResponse::PartialSuccess(stored::read_log_id_opt(&mut from)?),
-        TAG_APPEND_CONFLICT => AppendEntriesResponse::Conflict,
-        TAG_APPEND_HIGHER_VOTE => AppendEntriesResponse::HigherVote(stored::read_vote(&mut from)?),
+        TAG_APPEND_ACCEPTED => AppendResponse::Accepted,
+        TAG_APPEND_CONFLICT => AppendResponse::Conflict,
+        TAG_APPEND_HIGHER_VOTE => AppendResponse::HigherVote(stored::read_vote(&mut from)?),
         found => {
             let known_max = u64::from(TAG_APPEND_HIGHER_VOTE);
             return Err(DecodeError::Unknown { what: "append answer", found: u64::from(found), known_max });
@@ -133,22 +128,19 @@ pub(super) fn decode_append_response(bytes: &[u8]) -> Result<AppendEntriesRespon
 }
 
 /// Writes a vote or pre-vote request.
-pub(super) fn put_vote_request(out: &mut Writer, request: &VoteRequest) {
+pub(super) fn put_vote_request(out: &mut Writer, request: &VoteRequest, cause: ElectionCause) {
     out.u8(PAYLOAD_VERSION);
     stored::put_vote(out, &request.vote);
     stored::put_log_id_opt(out, request.last_log_id.as_ref());
-    out.bool(request.leadership_transfer);
+    out.bool(cause == ElectionCause::Transfer);
 }
 
-pub(super) fn decode_vote_request(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
+pub(super) fn decode_vote_request(bytes: &[u8]) -> Result<(VoteRequest, ElectionCause), DecodeError> {
     let mut from = reader_after_version(bytes, "vote version")?;
-    let request = VoteRequest {
-        vote: stored::read_vote(&mut from)?,
-        last_log_id: stored::read_log_id_opt(&mut from)?,
-        leadership_transfer: from.bool("leadership transfer")?,
-    };
+    let request = VoteRequest::new(stored::read_vote(&mut from)?, stored::read_log_id_opt(&mut from)?);
+    let cause = if from.bool("leadership transfer")? { ElectionCause::Transfer } else { ElectionCause::Timeout };
     from.expect_end("vote")?;
-    Ok(request)
+    Ok((request, cause))
 }
 
 pub(super) fn put_vote_response(out: &mut Writer, response: &VoteResponse) {

@@ -39,7 +39,7 @@ pub use server::{AGENT_HANDSHAKES_MAX, Limits, serve};
 pub use stream::{AgentConnection, Encryption, Transport};
 
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
@@ -80,9 +80,13 @@ pub trait PeerHandler: Send + Sync + 'static {
         &self,
         request: AppendEntriesRequest,
         leader: LeaderQuorumStatus,
-    ) -> impl Future<Output = Result<AppendEntriesResponse, String>> + Send;
+    ) -> impl Future<Output = Result<AppendResponse, String>> + Send;
 
-    fn vote(&self, request: VoteRequest) -> impl Future<Output = Result<VoteResponse, String>> + Send;
+    fn vote(
+        &self,
+        request: VoteRequest,
+        cause: ElectionCause,
+    ) -> impl Future<Output = Result<VoteResponse, String>> + Send;
 
     fn pre_vote(&self, request: VoteRequest) -> impl Future<Output = Result<VoteResponse, String>> + Send;
 

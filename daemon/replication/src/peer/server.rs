@@ -399,11 +399,13 @@ impl<H: PeerHandler> ConnectionServer<H> {
                 Err(malformed) => Err(malformed.to_string()),
             },
             (ConnectionPurpose::Vote, FrameKind::Vote) => match codec::decode_vote_request(&payload) {
-                Ok(request) => encode_response(self.handler.vote(request).await, codec::put_vote_response),
+                Ok((request, cause)) => {
+                    encode_response(self.handler.vote(request, cause).await, codec::put_vote_response)
+                }
                 Err(malformed) => Err(malformed.to_string()),
             },
             (ConnectionPurpose::Vote, FrameKind::PreVote) => match codec::decode_vote_request(&payload) {
-                Ok(request) => encode_response(self.handler.pre_vote(request).await, codec::put_vote_response),
+                Ok((request, _)) => encode_response(self.handler.pre_vote(request).await, codec::put_vote_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
             (ConnectionPurpose::Vote, FrameKind::TransferLeader) => match codec::decode_transfer(&payload) {

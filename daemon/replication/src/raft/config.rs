@@ -2,7 +2,7 @@
 
 use crate::raft_types::TypeConfig;
 use konsul_api::time::millis;
-use openraft::error::{Fatal, InitializeError, RaftError};
+use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub enum StartError {
     #[error("start the raft core")]
     RaftCore {
         #[source]
-        source: Fatal<TypeConfig>,
+        source: Box<RaftError<TypeConfig, ConfigError>>,
     },
     #[error("form the cluster")]
     FormCluster {

@@ -10,7 +10,7 @@
 use super::messages::{IsFenced, Request};
 use super::replica::Replica;
 use crate::peer::DiskState;
-use crate::raft_types::{AppendEntriesResponse, LeaderId, LogId, Membership, TypeConfig};
+use crate::raft_types::{AppendResponse, LeaderId, LogId, Membership, TypeConfig};
 use crate::storage::position_of;
 use crate::telemetry::events;
 use futures_util::FutureExt;
@@ -83,7 +83,7 @@ impl DiskRollbackMonitor {
 
     /// Records the response of this node to a message of the leader. A leader whose messages conflict again and again relies on entries
     /// that this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
-    pub(super) fn track_append_conflicts(&self, response: &AppendEntriesResponse, has_entries: bool) {
+    pub(super) fn track_append_conflicts(&self, response: AppendResponse, has_entries: bool) {
         let Some(is_conflict) = shows_lost_entries(response, has_entries) else { return };
         let Some(since) = self.replica.leadership.record_log_conflict(is_conflict) else { return };
         if since >= self.replica.settings.lease * CONFLICT_LEASE_PERIODS_MAX && self.others_are_a_majority() {
@@ -201,13 +201,11 @@ fn voters_if_exactly_two(membership: &Membership) -> BTreeSet<u64> {
 /// Each new leader searches for the last entry that it shares with this node. It does so with entries, and some of these messages conflict,
 /// in particular on a node that has just joined and has no log yet. A message without entries names the last entry that this node has
 /// acknowledged to the leader, and only this entry must not be missing.
-fn shows_lost_entries(response: &AppendEntriesResponse, has_entries: bool) -> Option<bool> {
+fn shows_lost_entries(response: AppendResponse, has_entries: bool) -> Option<bool> {
     match response {
-        AppendEntriesResponse::Conflict if has_entries => None,
-        AppendEntriesResponse::Conflict => Some(true),
-        AppendEntriesResponse::Success
-        | AppendEntriesResponse::PartialSuccess(_)
-        | AppendEntriesResponse::HigherVote(_) => Some(false),
+        AppendResponse::Conflict if has_entries => None,
+        AppendResponse::Conflict => Some(true),
+        AppendResponse::Accepted | AppendResponse::HigherVote(_) => Some(false),
     }
 }
 
@@ -218,14 +216,13 @@ mod tests {
     #[test]
     fn an_append_conflict_shows_lost_entries_only_in_response_to_a_heartbeat() {
         let table = [
-            ("the search of a new leader", AppendEntriesResponse::Conflict, true, None),
-            ("a heartbeat that names an acknowledged entry", AppendEntriesResponse::Conflict, false, Some(true)),
-            ("a heartbeat that fits", AppendEntriesResponse::Success, false, Some(false)),
-            ("entries that fit", AppendEntriesResponse::Success, true, Some(false)),
-            ("some entries that fit", AppendEntriesResponse::PartialSuccess(None), true, Some(false)),
+            ("the search of a new leader", AppendResponse::Conflict, true, None),
+            ("a heartbeat that names an acknowledged entry", AppendResponse::Conflict, false, Some(true)),
+            ("a heartbeat that fits", AppendResponse::Accepted, false, Some(false)),
+            ("entries that fit", AppendResponse::Accepted, true, Some(false)),
         ];
         for (what, response, has_entries, expected) in table {
-            assert_eq!(shows_lost_entries(&response, has_entries), expected, "{what}");
+            assert_eq!(shows_lost_entries(response, has_entries), expected, "{what}");
         }
     }
 }

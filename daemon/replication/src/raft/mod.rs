@@ -10,6 +10,7 @@ mod comparison;
 mod config;
 mod consistency;
 mod disks;
+pub mod handlers;
 mod index_jump;
 mod member_requests;
 mod membership;
@@ -22,7 +23,6 @@ mod reads;
 mod replica;
 mod server;
 mod sessions;
-pub mod slow_flush;
 mod snapshot;
 mod timer;
 mod tracker;
@@ -439,7 +439,7 @@ async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
     let core = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
     pool.set_election_grace(storage.log.election_grace().clone());
     let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
-    let raft = built.map_err(|source| StartError::RaftCore { source })?;
+    let raft = built.map_err(|source| StartError::RaftCore { source: Box::new(source) })?;
     let state = storage.state.store();
     if let Ok(applied) = state.view().and_then(|view| view.applied_index()) {
         state.watches().publish(applied, &konsul_state::Changes::default());
@@ -462,6 +462,6 @@ async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
         metrics,
         tasks,
         leadership: Leadership::new(clock, config.election_max),
-        participation: Participation::new(clock, config.election_max),
+        participation: Participation::new(clock.now()),
     })
 }

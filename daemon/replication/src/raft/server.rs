@@ -3,6 +3,7 @@
 use super::announcer::{Announcer, addresses_in_use};
 use super::comparison::StateComparer;
 use super::disks::DiskRollbackMonitor;
+use super::handlers;
 use super::member_requests::{MemberRequestHandler, RequestingMember};
 use super::membership::{Membership, begin_transfer, fetch_report_for_peer};
 use super::messages::{
@@ -13,10 +14,9 @@ use super::proposer::Proposer;
 use super::reads::ReadGate;
 use super::replica::Replica;
 use super::sessions::SessionRenewer;
-use super::slow_flush;
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
@@ -42,7 +42,7 @@ impl PeerServer {
         &self,
         request: AppendEntriesRequest,
         leader: LeaderQuorumStatus,
-    ) -> Result<AppendEntriesResponse, String> {
+    ) -> Result<AppendResponse, String> {
         self.check_no_rollback()?;
         self.replica.progress_meter().record_commit_index(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_disk_full() {
@@ -54,10 +54,10 @@ impl PeerServer {
         self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let (election_grace, is_working) =
             (self.replica.storage.log.election_grace(), || self.replica.disk_meter().is_flush_within_limit());
-        let response = slow_flush::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
+        let response = handlers::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
-        self.rollback_monitor.track_append_conflicts(&response, has_entries);
-        if leader == LeaderQuorumStatus::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        self.rollback_monitor.track_append_conflicts(response, has_entries);
+        if leader == LeaderQuorumStatus::Acknowledged && !matches!(response, AppendResponse::HigherVote(_)) {
             self.replica.leadership.record_leader_message();
         }
         Ok(response)
@@ -69,37 +69,28 @@ impl PeerServer {
     }
 
     /// Answers a candidate that asks for a vote.
-    pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.check_may_vote(&request)?;
-        self.replica.raft.vote(request).await.map_err(|e| e.to_string())
+    pub async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
+        self.check_not_fenced()?;
+        handlers::handle_vote(&self.replica.raft, request, cause).await.map_err(|e| e.to_string())
     }
 
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.check_may_vote(&request)?;
+        self.check_not_fenced()?;
         self.replica.storage.log.election_grace().check_pre_vote_allowed()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
-    fn check_may_vote(&self, request: &VoteRequest) -> Result<(), String> {
-        if let Some(why) = self.replica.fence_reason() {
-            return Err(format!("fenced: {why}"));
-        }
-        // A transfer is requested by the old leader, which has given up its lease before.
-        if request.leadership_transfer || self.replica.participation.may_vote(self.replica.clock.now()) {
-            return Ok(());
-        }
-        Err("restarted less than a lease ago: a leader may still rely on this node's promise".to_owned())
+    fn check_not_fenced(&self) -> Result<(), String> {
+        self.replica.fence_reason().map_or(Ok(()), |why| Err(format!("fenced: {why}")))
     }
 
     /// Takes over leadership at the request of the leader.
     pub async fn take_over_leadership(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
-        if let Some(why) = self.replica.fence_reason() {
-            return Err(format!("fenced: {why}"));
-        }
+        self.check_not_fenced()?;
         let (election_grace, flush) =
             (self.replica.storage.log.election_grace(), self.replica.disk_meter().expected_flush_time());
-        slow_flush::handle_leader_transfer(&self.replica.raft, election_grace, request, flush)
+        handlers::handle_leader_transfer(&self.replica.raft, election_grace, request, flush)
             .await
             .map_err(|e| e.to_string())
     }

@@ -44,12 +44,11 @@ fn metas() -> impl Strategy<Value = SnapshotMeta> {
     })
 }
 
-fn append_responses() -> impl Strategy<Value = AppendEntriesResponse> {
+fn append_responses() -> impl Strategy<Value = AppendResponse> {
     prop_oneof![
-        Just(AppendEntriesResponse::Success),
-        Just(AppendEntriesResponse::Conflict),
-        option::of(log_ids()).prop_map(AppendEntriesResponse::PartialSuccess),
-        votes().prop_map(AppendEntriesResponse::HigherVote),
+        Just(AppendResponse::Accepted),
+        Just(AppendResponse::Conflict),
+        votes().prop_map(AppendResponse::HigherVote),
     ]
 }
 
@@ -113,8 +112,9 @@ proptest! {
     fn votes_and_transfers_survive_the_wire(
         vote_value in votes(), last_log_id in option::of(log_ids()), flag: bool, to: u64, reply in transfer_responses(),
     ) {
-        let request = VoteRequest { vote: vote_value, last_log_id, leadership_transfer: flag };
-        prop_assert_eq!(decode_vote_request(&written(|out| put_vote_request(out, &request))).unwrap(), request);
+        let request = VoteRequest::new(vote_value, last_log_id);
+        let cause = if flag { ElectionCause::Transfer } else { ElectionCause::Timeout };
+        prop_assert_eq!(decode_vote_request(&written(|out| put_vote_request(out, &request, cause))).unwrap(), (request, cause));
         let response = VoteResponse { vote: vote_value, last_log_id, vote_granted: flag };
         prop_assert_eq!(decode_vote_response(&written(|out| put_vote_response(out, &response))).unwrap(), response);
         let request = TransferLeaderRequest::new(vote_value, to, last_log_id);
@@ -166,8 +166,22 @@ fn an_append_uses_version_1_unless_its_leader_is_cut_off() {
 }
 
 #[test]
+fn votes_and_append_responses_have_the_bytes_that_earlier_releases_read() {
+    let vote = Vote::new(7, 1);
+    let vote_bytes = written(|out| stored::put_vote(out, &vote));
+    for (cause, flag) in [(ElectionCause::Timeout, 0), (ElectionCause::Transfer, 1)] {
+        let bytes = written(|out| put_vote_request(out, &VoteRequest::new(vote, None), cause));
+        assert_eq!(bytes, [&[1], &vote_bytes[..], &[0, flag]].concat());
+    }
+    let bytes = |response| written(|out| put_append_response(out, &response));
+    assert_eq!(bytes(AppendResponse::Accepted), [1, 0]);
+    assert_eq!(bytes(AppendResponse::Conflict), [1, 2]);
+    assert_eq!(bytes(AppendResponse::HigherVote(vote)), [&[1, 3], &vote_bytes[..]].concat());
+}
+
+#[test]
 fn a_newer_version_is_distinguished_from_damage() {
-    let error = decode_append_response(&[PAYLOAD_VERSION + 1, TAG_APPEND_SUCCESS]).unwrap_err();
+    let error = decode_append_response(&[PAYLOAD_VERSION + 1, TAG_APPEND_ACCEPTED]).unwrap_err();
     assert!(matches!(error, DecodeError::Unknown { found: 2, known_max: 1, .. }), "{error}");
 }
 
@@ -189,14 +203,14 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let meta = SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::new(Some(id), membership) };
     let begin = SnapshotBegin { vote: vote_value, meta, len: 5, sha256: [7; 32] };
     fuzz(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(decode_snapshot_begin(bytes)));
-    let ask = VoteRequest { vote: vote_value, last_log_id: Some(id), leadership_transfer: true };
+    let ask = VoteRequest::new(vote_value, Some(id));
     let reported = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
     let hand_over = TransferLeaderRequest::new(vote_value, 2, Some(id));
     let samples = [
-        written(|out| put_vote_request(out, &ask)),
+        written(|out| put_vote_request(out, &ask, ElectionCause::Transfer)),
         written(|out| put_vote_response(out, &reported)),
         written(|out| put_transfer(out, &hand_over)),
-        written(|out| put_append_response(out, &AppendEntriesResponse::PartialSuccess(Some(id)))),
+        written(|out| put_append_response(out, &AppendResponse::HigherVote(vote_value))),
         written(|out| put_snapshot_response(out, &SnapshotResponse { vote: vote_value })),
     ];
     fuzz(&samples, |bytes| {

@@ -3,6 +3,7 @@
 //! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full or stalled is chosen last, and does
 //! not receive leadership on request while another voter has a better disk.
 
+use super::super::handlers;
 use super::super::messages::{PeerRefusal, PeerResult, Request, TransferStarted};
 use super::super::replica::{CallFailed, Peer, Replica, STALL_THRESHOLD};
 use super::Membership;
@@ -193,7 +194,8 @@ pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> PeerR
         return Err(PeerRefusal::NotLeader);
     }
     replica.leadership.void_lease_for_transfer();
-    let begun = replica.raft.trigger().transfer_leader(to).await;
+    let flush = replica.disk_meter().expected_flush_time();
+    let begun = handlers::begin_leader_transfer(&replica.raft, replica.storage.log.election_grace(), to, flush).await;
     begun.map(|()| TransferStarted).map_err(|_stopped| PeerRefusal::NotLeader)
 }
 

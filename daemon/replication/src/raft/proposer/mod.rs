@@ -25,6 +25,7 @@ use group::{CommandGrouper, GROUP_OVERLAP_DELAY, Submission};
 use konsul_api::time::millis;
 use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
 use openraft::error::{ClientWriteError, RaftError};
+use openraft::raft::WriteOption;
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
 use std::sync::Arc;
 use std::time::Duration;
@@ -283,7 +284,9 @@ impl Proposer {
     async fn append_parts(&self, parts: &[GroupPart]) -> AttemptResult {
         let started = Instant::now();
         let payloads: Vec<LogPayload> = parts.iter().map(|part| self.payload(&part.command)).collect();
-        let written = async { self.replica.raft.client_write_many(payloads).await?.try_collect::<Vec<_>>().await };
+        let written = async {
+            self.replica.raft.client_write_many(payloads, WriteOption::default()).await?.try_collect::<Vec<_>>().await
+        };
         let written = match written.await {
             Ok(written) => written,
             Err(error) => return result_of_raft_error(&RaftError::Fatal(error), started),

@@ -6,8 +6,7 @@
 //! - the machine was suspended: an earlier acknowledgement is at least as old as the suspension was long (see `clock`);
 //! - a transfer lets another node be elected at once: once a transfer was started, there is no lease for the rest of the term;
 //! - a new leader has not yet applied what the old one acknowledged: there is no lease before openraft confirmed a read index;
-//! - a restarted voter has forgotten its promise to a leader: it neither votes nor campaigns for one lease (see
-//!   `participation`).
+//! - a restarted voter has forgotten its promise to a leader: openraft lets it neither vote nor campaign for one lease.
 
 use super::super::quorum_contact::QuorumContact;
 use crate::clock::{Clock, SuspendDetector};

@@ -183,7 +183,8 @@ impl Replica {
     pub(super) fn is_leaderless(&self) -> bool {
         let contact = self.leader_contact();
         let silent_max = self.settings.lease * LEADERLESS_AFTER_LEASES;
-        let up_long = self.participation.time_since_voting_allowed(self.clock.now()) >= silent_max;
+        // A restarted voter respects the lease that it may have granted before.
+        let up_long = self.participation.uptime(self.clock.now()) >= self.settings.lease + silent_max;
         let silent = contact.since_heard.map_or(up_long, |since| since >= silent_max);
         !contact.is_leader_known && silent
     }

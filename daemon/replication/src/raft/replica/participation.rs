@@ -1,7 +1,7 @@
-//! Tracks how far this node and the others take part in the cluster: whether they may vote, keep up, are fenced, or have to leave.
+//! Tracks how far this node and the others take part in the cluster: whether they may campaign, keep up, are fenced, or have to leave.
 
 use super::progress::ProgressMeter;
-use crate::clock::{Clock, Timestamp};
+use crate::clock::Timestamp;
 use konsul_api::sync::lock;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -21,9 +21,8 @@ pub(in crate::raft) struct Participation {
     is_draining: AtomicBool,
     /// The reason why this node must stop.
     failure_reason: watch::Sender<Option<String>>,
-    /// The time before which no vote is given, because a restarted voter has forgotten its promise to a leader.
-    may_vote_after: Timestamp,
-    /// Whether the lease that this node may have granted before its start is over.
+    started_at: Timestamp,
+    /// Whether this node has made sure since its start that the cluster has not continued without it.
     may_campaign: AtomicBool,
     /// Whether the node has caught up with a leader since its start.
     has_caught_up: AtomicBool,
@@ -33,14 +32,14 @@ pub(in crate::raft) struct Participation {
 }
 
 impl Participation {
-    pub(in crate::raft) fn new(clock: Clock, lease: Duration) -> Participation {
+    pub(in crate::raft) fn new(started_at: Timestamp) -> Participation {
         Participation {
             departure_reason: watch::Sender::new(None),
             is_leaving: AtomicBool::new(false),
             is_excluded_by_recovery: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             failure_reason: watch::Sender::new(None),
-            may_vote_after: clock.now().plus(lease),
+            started_at,
             may_campaign: AtomicBool::new(false),
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
@@ -103,14 +102,9 @@ impl Participation {
         until_some(&self.failure_reason).await
     }
 
-    /// Whether a vote now breaks no promise that this node may have made before its start.
-    pub(in crate::raft) fn may_vote(&self, now: Timestamp) -> bool {
-        now >= self.may_vote_after
-    }
-
-    /// Returns the time for which this node has been allowed to vote; zero before.
-    pub(in crate::raft) fn time_since_voting_allowed(&self, now: Timestamp) -> Duration {
-        now.since(self.may_vote_after)
+    /// Returns the time since consensus has started on this node.
+    pub(in crate::raft) fn uptime(&self, now: Timestamp) -> Duration {
+        now.since(self.started_at)
     }
 
     pub(in crate::raft) fn may_campaign(&self) -> bool {

@@ -37,8 +37,7 @@ pub(super) async fn allow_campaign_when_safe(replica: Arc<Replica>, announcer: A
     }
 }
 
-/// Waits until a campaign is safe. A restarted voter has forgotten its promise not to campaign against a leader, so it waits one lease. The
-/// only voter of a cluster made no promise.
+/// Waits until the other members have had the chance to reject this node.
 async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
     // The members are known when the raft core answers its first request. If it has failed, the node stops.
     drop(replica.raft.with_raft_state(|_| ()).await);
@@ -53,7 +52,7 @@ async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
             () = check_for_newer_epoch(replica) => {}
         }
     };
-    let (_all_heard, (), ()) = tokio::join!(all_heard, sleep(replica.settings.lease), is_current);
+    let (_all_heard, ()) = tokio::join!(all_heard, is_current);
 }
 
 async fn until_leader_is_heard(replica: &Replica) {

@@ -50,9 +50,7 @@ impl CoreObserver {
             // The guard is dropped at once, because the core waits for it.
             let now = metrics.borrow_watched().clone();
             self.replica.leadership.update(&now);
-            self.replica.raft.runtime_config().tick(self.needs_timer(now.state));
-            let is_silent = now.state == ServerState::Leader && !self.replica.leadership.sends_heartbeats();
-            self.replica.raft.runtime_config().heartbeat(!is_silent);
+            self.switch_heartbeats(now.state);
             self.measure_progress(&now);
             if !self.replica.leads_without_quorum() {
                 self.replica.pool.set_quorum_status(LeaderQuorumStatus::Acknowledged);
@@ -113,20 +111,17 @@ impl CoreObserver {
         pace::update_outpaced(&self.replica);
     }
 
-    /// Returns whether the core needs its timer, which wakes it 67 times per second. The leader sends heartbeats by it. A follower only needs it
-    /// for an election, and none begins while the leader is heard.
-    fn needs_timer(&self, state: ServerState) -> bool {
-        let follows = matches!(state, ServerState::Follower | ServerState::Learner);
-        let is_led = self
-            .replica
-            .leadership
-            .since_leader_heard()
-            .is_some_and(|silence| silence < self.replica.settings.lease / 2);
-        !(follows && is_led)
+    /// Silences a leader that has lost contact with its majority.
+    fn switch_heartbeats(&self, state: ServerState) {
+        let sends_heartbeats = state != ServerState::Leader || self.replica.leadership.sends_heartbeats();
+        let switches = self.replica.raft.runtime_config();
+        // Each use of a switch wakes the core.
+        if switches.is_heartbeat_enabled() != sends_heartbeats {
+            switches.heartbeat(sends_heartbeats);
+        }
     }
 
-    /// Returns the pause until the state is read again. The task is not woken by each step of the core, because the timer of a leader causes
-    /// many.
+    /// Returns the pause until the state is read again. The task is not woken by each step of the core, because each write causes several.
     fn poll_delay(&self, state: ServerState) -> Duration {
         match state {
             ServerState::Leader if self.replica.leadership.has_lease() => self.replica.settings.lease / POLLS_PER_LEASE,
