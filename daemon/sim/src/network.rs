@@ -285,7 +285,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
-        self.sender.election_grace.check_pre_vote_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
+        self.sender.election_grace.check_campaign_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
         let serve = |node: AttachedNode| async move {
             node.check_no_rollback()?;
             node.election_grace.check_pre_vote_allowed()?;

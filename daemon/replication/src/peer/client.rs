@@ -210,7 +210,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
-        self.pool.check_pre_vote_allowed().map_err(|why| unreachable_error(self.node_id, why))?;
+        self.pool.check_campaign_allowed().map_err(|why| unreachable_error(self.node_id, why))?;
         let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc, ElectionCause::Timeout);
         let response = self.call_vote_link(FrameKind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
         self.map_decode_error(codec::decode_vote_response(&response))

@@ -346,8 +346,8 @@ impl Pool {
         assert!(self.shared.dialer.election_grace.set(election_grace).is_ok(), "a node has one log");
     }
 
-    pub(super) fn check_pre_vote_allowed(&self) -> Result<(), &'static str> {
-        self.shared.dialer.election_grace.get().map_or(Ok(()), ElectionGrace::check_pre_vote_allowed)
+    pub(super) fn check_campaign_allowed(&self) -> Result<(), &'static str> {
+        self.shared.dialer.election_grace.get().map_or(Ok(()), ElectionGrace::check_campaign_allowed)
     }
 
     /// Stops sending entries up to this index, so that they can be purged.

@@ -57,9 +57,6 @@ pub async fn handle_vote<C: KonsulTypes, SM: RaftStateMachine<C>>(
 }
 
 /// Begins a transfer as the leader. `flush`: how long a flush takes at present.
-///
-/// openraft lets the leader campaign again if the transfer takes longer than an election timeout. On slow disks it would then win against
-/// its successor, so it waits for the election like the other voters.
 pub async fn begin_leader_transfer<C: KonsulTypes, SM: RaftStateMachine<C>>(
     raft: &Raft<C, SM>,
     election_grace: &ElectionGrace<InstantOf<C>>,
@@ -67,7 +64,7 @@ pub async fn begin_leader_transfer<C: KonsulTypes, SM: RaftStateMachine<C>>(
     flush: Duration,
 ) -> Result<(), Fatal<C>> {
     let term = raft.server_metrics().borrow_watched().vote.leader_id.term;
-    election_grace.expect_election(term + 1, flush);
+    election_grace.hand_over(term + 1, flush, Duration::from_millis(raft.config().election_timeout_max));
     raft.trigger().transfer_leader(successor_id).await
 }
 

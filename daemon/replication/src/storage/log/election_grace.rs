@@ -5,6 +5,9 @@
 //! for some multiples of the time that this took: it neither asks for pre-votes nor answers them. On a fast disk, that is over long before
 //! the election timeout. The same holds for the round trips that the winner needs to connect to the voters.
 //!
+//! openraft lets a leader campaign again when its transfer has taken one election timeout. It has the longest log, so it would win against
+//! a slow successor, and also when it hands over because its entries do not reach the others. So it leaves them time for an election.
+//!
 //! The grace period only withholds messages, as the network may do at any time, so it cannot affect safety.
 
 use crate::raft_types::VOTE_TIMEOUT;
@@ -18,6 +21,8 @@ use std::time::Duration;
 const GRACE_FLUSHES: u32 = 4;
 /// The number of round trips for which it waits in addition: TCP, TLS, the greeting, the first heartbeat, and a reserve.
 const GRACE_ROUND_TRIPS: u32 = 6;
+/// The number of leases for which a leader that hands over waits in addition. A voter that has seen a longer log campaigns after three.
+const HANDOVER_GRACE_LEASES: u32 = 6;
 /// A connection that took longer was delayed by something other than distance, such as the lookup of a name.
 const ROUND_TRIP_TIME_MAX: Duration = Duration::from_millis(300);
 
@@ -36,6 +41,11 @@ enum ElectionPhase<I> {
     FlushingVote,
     /// This node waits for a leader of this term or a later one.
     AwaitingLeader {
+        term: u64,
+        until: I,
+    },
+    /// This node hands over to a leader of this term or a later one. It answers pre-votes, but asks for none.
+    HandingOver {
         term: u64,
         until: I,
     },
@@ -62,9 +72,12 @@ impl<I: Instant> ElectionGrace<I> {
             * GRACE_ROUND_TRIPS
     }
 
+    fn grace_period(&self, flush: Duration) -> Duration {
+        flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time_per_step()
+    }
+
     fn awaiting_leader_phase(&self, term: u64, flush: Duration) -> ElectionPhase<I> {
-        let time = flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time_per_step();
-        ElectionPhase::AwaitingLeader { term, until: I::now() + time }
+        ElectionPhase::AwaitingLeader { term, until: I::now() + self.grace_period(flush) }
     }
 
     /// Runs the flush of a vote of this term, and begins to wait.
@@ -84,10 +97,18 @@ impl<I: Instant> ElectionGrace<I> {
         }
     }
 
+    /// Begins to wait for the election that follows a transfer of this node's leadership.
+    pub fn hand_over(&self, term: u64, flush: Duration, lease: Duration) {
+        let until = I::now() + self.grace_period(flush) + lease * HANDOVER_GRACE_LEASES;
+        *lock(&self.election) = ElectionPhase::HandingOver { term, until };
+    }
+
     /// Ends the wait, because the leader of this term has committed an entry. If that leader fails, the next election begins at once.
     pub fn record_leader_established(&self, leader_term: u64) {
         let mut election = lock(&self.election);
-        if matches!(*election, ElectionPhase::AwaitingLeader { term, .. } if term <= leader_term) {
+        if let ElectionPhase::AwaitingLeader { term, .. } | ElectionPhase::HandingOver { term, .. } = *election
+            && term <= leader_term
+        {
             *election = ElectionPhase::None;
         }
     }
@@ -96,12 +117,20 @@ impl<I: Instant> ElectionGrace<I> {
     pub fn check_pre_vote_allowed(&self) -> Result<(), &'static str> {
         if lock(&self.election).is_under_way() { Err("an election is under way") } else { Ok(()) }
     }
+
+    /// Returns an error while this node must not ask for pre-votes.
+    pub fn check_campaign_allowed(&self) -> Result<(), &'static str> {
+        self.check_pre_vote_allowed()?;
+        let is_handing_over =
+            matches!(*lock(&self.election), ElectionPhase::HandingOver { until, .. } if I::now() < until);
+        if is_handing_over { Err("this node has handed over its leadership") } else { Ok(()) }
+    }
 }
 
 impl<I: Instant> ElectionPhase<I> {
     fn is_under_way(&self) -> bool {
         match self {
-            ElectionPhase::None => false,
+            ElectionPhase::None | ElectionPhase::HandingOver { .. } => false,
             ElectionPhase::FlushingVote => true,
             ElectionPhase::AwaitingLeader { until, .. } => I::now() < *until,
         }
@@ -126,5 +155,17 @@ mod tests {
         assert!(election_grace.check_pre_vote_allowed().is_err(), "that is the leader that hands over");
         election_grace.record_leader_established(6);
         assert!(election_grace.check_pre_vote_allowed().is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_leader_that_hands_over_answers_pre_votes_but_asks_for_none() {
+        let election_grace: ElectionGrace = ElectionGrace::default();
+        election_grace.hand_over(6, Duration::ZERO, VOTE_TIMEOUT);
+        assert!(election_grace.check_pre_vote_allowed().is_ok());
+        assert!(election_grace.check_campaign_allowed().is_err());
+        election_grace.record_leader_established(6);
+        assert!(election_grace.check_campaign_allowed().is_ok());
+        election_grace.hand_over(7, Duration::ZERO, Duration::ZERO);
+        assert!(election_grace.check_campaign_allowed().is_ok(), "no other voter has won in time");
     }
 }
