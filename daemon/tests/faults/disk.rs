@@ -205,6 +205,33 @@ fn a_leader_with_a_frozen_disk_transfers_leadership_and_the_disk_is_reported() {
     cluster.assert_digests_equal();
 }
 
+/// The cluster is idle, so the leader may begin the transfer before the successor has noticed its fault.
+#[test]
+fn a_transfer_to_a_voter_whose_disk_has_just_failed_ends_and_writes_continue() {
+    if let Some(why) = mount::skip_reason() {
+        skip(&why);
+        return;
+    }
+    let cluster = agents::with_agent(Options { nodes: 3, disk: Disk::PerNode(mount::ext4), ..Options::default() });
+    let assert_transfer_ends = |successor: usize| {
+        let leader = cluster.leader_among(&cluster.nodes_except(&[successor]));
+        println!("{}", transfer_to(&cluster.nodes[leader], &cluster.nodes[successor]));
+        cluster.assert_invariants(&[successor]);
+    };
+    let successor = cluster.followers()[0];
+    let frozen = mount::freeze(cluster.nodes[successor].data_dir.parent().unwrap());
+    assert_transfer_ends(successor);
+    drop(frozen);
+    cluster.wait_healthy();
+
+    let successor = cluster.followers()[0];
+    fill(&cluster.nodes[successor], 0);
+    assert_transfer_ends(successor);
+    fs::remove_file(cluster.nodes[successor].filler()).unwrap();
+    cluster.wait_healthy();
+    cluster.assert_digests_equal();
+}
+
 #[test]
 fn a_single_node_with_a_frozen_disk_is_not_healthy() {
     if let Some(why) = mount::skip_reason() {

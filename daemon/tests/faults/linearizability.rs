@@ -1,5 +1,6 @@
-//! Clients record their operations and the responses while leaders are killed, paused and isolated, and while their disks fail. For each
-//! key, the history must be that of a single register. The checker itself is tested too: it must reject a history with one stale read.
+//! Clients record their operations and the responses while leaders are killed, paused, isolated and replaced, and while their disks
+//! fail. For each key, the history must be that of a single register. The checker itself is tested too: it must reject a history with one
+//! stale read.
 
 use crate::support::cluster::Disk;
 use crate::support::flood::flood;
@@ -15,6 +16,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -153,6 +155,8 @@ enum Fault {
     Kill,
     Pause,
     Isolation,
+    /// The voters elect the successor although their leases have not expired.
+    Transfer,
     /// The node is stopped meanwhile, because a running one may return damaged records until its next check.
     DamagedState,
     SlowDisk,
@@ -186,6 +190,11 @@ fn inject_fault(cluster: &Cluster, recording: &Recording, fault: Fault) {
             wait_replaced();
             cluster.net().heal();
         }
+        Fault::Transfer => wait_until("leadership is transferred", || {
+            let reply = node.client().request("PUT", "/v1/cluster/transfer-leadership", b"{}");
+            let reply = reply.map_err(|error| error.to_string())?;
+            ensure(reply.status == 200, reply.to_string())
+        }),
         Fault::DamagedState => {
             let older = std::fs::read(node.state_file()).unwrap();
             node.terminate();
@@ -276,9 +285,15 @@ const SHORT_TIMEOUTS: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
 
 #[test]
 fn a_recorded_history_is_linearizable() {
+    assert_linearizable_under_faults(None, |_| {});
+}
+
+/// Starts a cluster with this binary, lets `prepare` change it, and records a history during each kind of fault.
+pub(crate) fn assert_linearizable_under_faults(binary: Option<PathBuf>, prepare: impl FnOnce(&Cluster)) {
     let has_net = net::skip_reason().inspect(|why| skip(&format!("the part with partitions: {why}"))).is_none();
     let has_disks = mount::skip_reason().inspect(|why| skip(&format!("the part with disks: {why}"))).is_none();
     let mut faults = vec![Fault::Kill, Fault::Kill, Fault::Pause, Fault::Pause, Fault::DamagedState];
+    faults.extend([Fault::Transfer; 2]);
     if has_net {
         faults.extend([Fault::Isolation; 2]);
     }
@@ -291,8 +306,10 @@ fn a_recorded_history_is_linearizable() {
         net: has_net,
         disk: if has_disks { Disk::PerNode(mount::ext4) } else { Disk::Plain },
         timing: Timing::Lan,
+        binary,
         ..Options::default()
     });
+    prepare(&cluster);
     let recording = Recording::start(&cluster.addresses());
     let flood = flood(&cluster.addresses());
     faults.shuffle(&mut SmallRng::seed_from_u64(recording.seed));

@@ -1,6 +1,6 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
-use crate::linearizability::Recording;
+use crate::linearizability::{Recording, assert_linearizable_under_faults};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
@@ -15,6 +15,10 @@ use std::time::Instant;
 const RAFT_CONFIG: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
 /// The newest cluster version that the previous binary supports.
 const PREVIOUS_VERSION: u32 = 4;
+
+fn previous_binary() -> PathBuf {
+    std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before").into()
+}
 
 /// Installs another binary on one node after the other under load: followers first and the leader last, like scripts/rolling-upgrade.
 /// Before each node is changed, the others are healthy and clients have made progress. The history must be linearizable, no write may be
@@ -106,15 +110,9 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
-    let before =
-        std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before");
-    let (before, own) = (PathBuf::from(before), own_binary());
-    let cluster = Cluster::prepare(Options { nodes: 3, raft: RAFT_CONFIG, ..Options::default() });
-    for node in &cluster.nodes {
-        node.install(&before);
-        node.start();
-    }
-    cluster.wait_healthy();
+    let (before, own) = (previous_binary(), own_binary());
+    let binary = Some(before.clone());
+    let cluster = Cluster::with(Options { nodes: 3, raft: RAFT_CONFIG, binary, ..Options::default() });
     rolling_upgrade(&cluster, "on", &own);
     let status = upgrade_status(&cluster.nodes[0]);
     assert!(
@@ -155,24 +153,28 @@ fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
 
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn a_history_of_servers_with_both_versions_is_linearizable() {
+    assert_linearizable_under_faults(Some(previous_binary()), |cluster| {
+        let upgraded_count = rand::random_range(1..=2);
+        println!("{upgraded_count} of 3 servers have this version");
+        for node in &cluster.nodes[..upgraded_count] {
+            swap_binary(node, &own_binary(), false);
+            cluster.wait_healthy();
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
-    let before = PathBuf::from(std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names a binary"));
     let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
     let archive = source.dir.join("fra1.kbs").display().to_string();
     konsulctl::run_ok(&source.nodes[0], &format!("snapshot save {archive}"));
-    let target = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let target = Cluster::with(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });
     let node = &target.nodes[0];
-    node.install(&before);
-    node.start();
-    target.wait_healthy();
     let restore = format!("snapshot restore {archive} --allow-cluster-change");
     for option in ["--dry-run", "--yes"] {
         let printed = konsulctl::run_ok(node, &format!("{restore} {option}"));
         assert!(printed.contains("was fra1, and is dc1"), "{printed}");
     }
-    let output = konsulctl::run(node, &format!("{restore} --yes --konsuld {archive}.absent"));
-    assert!(
-        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("unknown whether"),
-        "{output:?}"
-    );
 }

@@ -67,6 +67,8 @@ pub(crate) struct Options {
     /// Whether each node has its own network namespace.
     pub(crate) net: bool,
     pub(crate) disk: Disk,
+    /// The konsuld that all nodes have at first; `None`: that of this version.
+    pub(crate) binary: Option<PathBuf>,
 }
 
 pub(crate) struct Cluster {
@@ -132,7 +134,7 @@ impl Cluster {
                 log: dir.join(format!("{name}.log")),
                 netns: net.as_ref().map(|net| net.netns(at + 1)),
                 credentials: dir.join(format!("{name}.credentials")),
-                binary: Mutex::new(own_binary()),
+                binary: Mutex::new(options.binary.clone().unwrap_or_else(own_binary)),
                 socket: Mutex::new(None),
                 child: Mutex::new(None),
             };
