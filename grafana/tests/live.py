@@ -41,7 +41,11 @@ WAIT_FOR_THREADS = 0x40000000
 
 
 class Fault(Exception):
-    """An expected state was not reached."""
+    """A result is not the expected one."""
+
+
+class Timeout(Fault):
+    """An expected state was not reached in time."""
 
 
 def until(what, look, patience=PATIENCE_S):
@@ -55,7 +59,7 @@ def until(what, look, patience=PATIENCE_S):
         except (OSError, urllib.error.URLError, Fault) as fault:
             why = fault
         time.sleep(0.2)
-    raise Fault(f"{what}: not within {patience} s" + (f" ({why})" if why else ""))
+    raise Timeout(f"{what}: not within {patience} s" + (f" ({why})" if why else ""))
 
 
 def get(url):
@@ -465,7 +469,7 @@ def main():
             run(pathlib.Path(scratch), args)
         except Fault as fault:
             print(f"live.py: {fault}", file=sys.stderr)
-            return 1
+            return os.EX_TEMPFAIL if isinstance(fault, Timeout) else 1
     return 0
 
 

@@ -50,7 +50,7 @@ reboot() {
   run on 1 systemctl start konsul
   wait_until "it has stopped" 30 is_stopped 1
   [[ $(on 1 systemctl show --property=NRestarts --value konsul.service) == 0 ]]
-  [[ $(on 1 journalctl --unit=konsul.service) == *"configure another port for Konsul"* ]]
+  wait_logged 1 "configure another port for Konsul"
   consul_serves
 }
 

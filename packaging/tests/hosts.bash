@@ -260,7 +260,10 @@ leader_host() {
   echo "${name#n}"
 }
 
-journal_has() { on "$1" journalctl --unit=konsul.service --output=cat | grep --quiet "$2"; }
+# wait_logged HOST PATTERN [UNIT]: waits for a line of konsul.service or of this unit. The journal stores it a moment after it was written.
+wait_logged() { wait_until "the journal of host $1 has: $2" 30 journal_has "$@"; }
+
+journal_has() { on "$1" journalctl --unit="${3:-konsul.service}" --output=cat | grep --quiet "$2"; }
 
 # Checks that the daemon of host $1 stays stopped although clients connect continuously, and that connections are refused at once.
 stays_stopped() {
@@ -272,7 +275,7 @@ stays_stopped() {
   for unit in konsul-http konsul-rpc konsul-admin; do
     [[ $(on "$1" systemctl is-active $unit.socket) != active ]]
   done
-  journal_has "$1" 'its ports are closed'
+  wait_logged "$1" 'its ports are closed'
 }
 
 is_refused() { ! on "$1" bash -c ': </dev/tcp/127.0.0.1/8500' 2>/dev/null; }
@@ -392,7 +395,7 @@ hosts_down() {
 }
 
 # wait_until WHAT SECONDS COMMAND...: repeats the command until it succeeds. After the timeout it fails and prints WHAT. SECONDS is the time
-# on an idle machine. The timeout is longer, because the machine may compile at the same time.
+# on an idle machine. The timeout is longer, because the machine may compile at the same time. CI repeats a file only if it has failed here.
 wait_until() {
   local what=$1 end=$((SECONDS + 4 * $2))
   shift 2

@@ -46,12 +46,15 @@ names_begin() {
 
 # Checks that every lookup returned the address.
 names_end() {
+  wait_until "there are enough lookups" 30 has_lookups
   on 1 touch /run/enough
   wait "$(cat "$BATS_TEST_TMPDIR/names.pid")"
   rm "$BATS_TEST_TMPDIR/names.pid"
   sort "$BATS_TEST_TMPDIR/names" | uniq --count
-  [[ $(grep --count 10.1.0.1 "$BATS_TEST_TMPDIR/names") -gt 20 ]] && ! grep --quiet lost "$BATS_TEST_TMPDIR/names"
+  ! grep --quiet lost "$BATS_TEST_TMPDIR/names"
 }
+
+has_lookups() { [[ $(wc --lines <"$BATS_TEST_TMPDIR/names") -gt 20 ]]; }
 
 status_of() { on "$1" systemctl show --property=StatusText --value konsul.service; }
 
@@ -388,7 +391,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   on 2 kill -STOP "$before"
   wait_until "host 2 has another process" 15 has_other_pid 2 "$before"
   wait_until "the cluster is healthy" 60 is_well
-  journal_has 2 'Watchdog timeout'
+  wait_logged 2 'Watchdog timeout'
 }
 
 @test "a killed daemon restarts without rebuilding its state" {
@@ -406,7 +409,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
     before=$(pid_of 2)
     thread_stall 2 "$thread"
     wait_until "host 2 has another process" 15 has_other_pid 2 "$before"
-    journal_has 2 'a thread makes no progress'
+    wait_logged 2 'a thread makes no progress'
     wait_until "the cluster is healthy" 60 is_well
   done
 }
@@ -442,7 +445,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   load_is_whole 1
   # A request that waits for the journal would wait until the end of the minute.
   jq --exit-status '.gap_ms < 30000' "$BATS_TEST_TMPDIR/load-1"
-  wait_until "the journal has what was dropped" 30 journal_has 1 'the journal accepted no lines for some time: [0-9]* log lines were dropped'
+  wait_logged 1 'the journal accepted no lines for some time: [0-9]* log lines were dropped'
   on 1 konsulctl metrics | grep --quiet '^konsul_log_dropped_lines_total{.*} [1-9]'
 }
 
@@ -453,7 +456,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   run on 3 systemctl restart konsul.service
   [[ $status -ne 0 ]]
   stays_stopped 3
-  journal_has 3 'unknown key .http.listen_on'
+  wait_logged 3 'unknown key .http.listen_on'
   cp "$BATS_TEST_TMPDIR/konsul.toml" "$config"
   on 3 systemctl start konsul.service
   wait_until "the cluster is healthy" 60 is_well

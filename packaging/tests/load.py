@@ -5,7 +5,7 @@ usage: [TOKEN=SECRET] [PAUSE=SECONDS] load.py
 
 Writes and reads in turn. "refused" and "reset" are connections, "failed" are answers other than 200, and than 404 to a
 read: it is stale, so the first one may come before the write is here. "gap_ms" is the longest time without an answer.
-Prints "begun" to stderr after twenty answers.
+Prints "begun" to stderr after more than twenty answers.
 """
 import json
 import os
@@ -62,7 +62,7 @@ def worker(number):
             counts[what] += 1
             if what == "done":
                 answered_at.append(time.monotonic())
-                if counts[what] == 20:
+                if counts[what] == 21:
                     print("begun", file=sys.stderr, flush=True)
             elif len(seen) < 5:
                 seen.append("%s %s" % (what, answer[:120].decode("latin-1") if what == "failed" else ""))

@@ -116,7 +116,7 @@ make_rpm() {
       [[ $(on "$n" stat --format='%U %a' /var/lib/konsul-backup) == "konsul 700" ]]
     else
       [[ -z $archive ]]
-      on "$n" journalctl --unit=konsul-backup.service --output=cat | grep "Nothing to do: n$n does not lead, n$leader does"
+      wait_logged "$n" "Nothing to do: n$n does not lead, n$leader does" konsul-backup.service
     fi
   done
   as_alice 2 "konsulctl snapshot status"
@@ -124,7 +124,7 @@ make_rpm() {
   [[ $(jq '.saved.index > 0' <<<"$output") == true ]]
   for n in 1 2 3; do wait_until "host $n reports the backup" 20 has_metric "$n" last_success_timestamp_seconds; done
   for n in 1 2 3; do on "$n" systemctl start konsul-verify.service; done
-  on "$leader" journalctl --unit=konsul-verify.service --output=cat | grep "Test restore succeeded"
+  wait_logged "$leader" "Test restore succeeded" konsul-verify.service
   [[ $(as_alice 2 "konsulctl snapshot status --json" | jq '.verified.index == .saved.index') == true ]]
   wait_until "host 2 reports the test restore" 20 has_metric 2 last_verified_timestamp_seconds
 }
@@ -182,7 +182,7 @@ cat >"$STATE_DIRECTORY/mail"'
   archive=$(documented "$leader" "sudo konsulctl snapshot backup" | sed --quiet 's/^Saved as \(.*\.age\), verified .*/\1/p')
   on "$leader" konsulctl snapshot verify "$archive" --identity /home/alice/konsul-backup.key
   on "$leader" systemctl restart konsul-verify.service
-  on "$leader" journalctl --unit=konsul-verify.service --output=cat | grep "verified by a test restore, and encrypted"
+  wait_logged "$leader" "verified by a test restore, and encrypted" konsul-verify.service
   has_no_failure "$leader"
   on "$leader" mv /root/backup.conf /etc/konsul/backup.conf
   on "$leader" systemctl restart konsul-archive.service konsul-notify.service

@@ -131,7 +131,7 @@ step_ui() {
   npm --prefix $tests ci --no-audit --no-fund --ignore-scripts &&
     $tests/node_modules/.bin/prettier --config $tests/prettier.json --no-editorconfig --check daemon/ui $tests &&
     $tests/node_modules/.bin/tsc --project daemon/ui &&
-    in_own_network node --test $tests/page.test.mjs
+    run_part page is_playwright_timeout in_own_network node --test --test-reporter=tap $tests/page.test.mjs
 }
 # Runs the tests of the alerts with the installed promtool, and with version 3, whose ranges exclude their first instant.
 test_alert_rules() {
@@ -152,9 +152,9 @@ step_grafana() {
     npm --prefix grafana/tests ci --no-audit --no-fund --ignore-scripts &&
     node grafana/tests/schema.mjs grafana/dashboards/*.json &&
     node grafana/tests/colours.cjs grafana/dashboards/*.json &&
-    in_own_network grafana/tests/live.py
+    run_part live is_python_timeout in_own_network grafana/tests/live.py
 }
-step_runbooks() { in_own_network runbooks/tests/run; }
+step_runbooks() { run_part pages is_python_timeout in_own_network runbooks/tests/run; }
 install_cargo_deny() {
   local prefix=$PWD/target/cargo-deny
   PATH=$PATH:$prefix/bin
@@ -223,8 +223,8 @@ step_release() {
 }
 # Each client runs in a separate network, and one time limit holds for all of them.
 step_clients() {
-  daemon/tests/clients/run &&
-    daemon/tests/clients/run --agent consul_cli haproxy npm_consul
+  run_part servers is_python_timeout daemon/tests/clients/run &&
+    run_part agents is_python_timeout daemon/tests/clients/run --agent consul_cli haproxy npm_consul
 }
 # Runs files of bats on hosts with the packages.
 on_hosts() {

@@ -5,7 +5,6 @@ import os
 import pathlib
 import re
 import shutil
-import subprocess
 import threading
 
 from frame import ClientTest, Pypi, PypiSource
@@ -70,13 +69,5 @@ class PyConsul(ClientTest):
         line = [PYTHON.program(), "-m", "pytest", "--quiet", "--config-file=/dev/null", f"--rootdir={suite}", "--numprocesses=4",
                 "--override-ini=asyncio_mode=auto", "--tb=short", *left_out, "tests"]
         environment = dict(os.environ, PYTHONPATH=f"{suite}:{HERE}", PYTHONDONTWRITEBYTECODE="1")
-        # Some tests expect an answer before a TTL of one second has passed, which a busy machine cannot always provide. These tests are
-        # repeated alone. One of them races against a write that follows after 20 ms, so it has several attempts.
-        first = subprocess.run(line, cwd=suite, env=environment, timeout=500, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        self.assertGreater(int(re.search(r"(\d+) passed", first.stdout).group(1)), 120, first.stdout)
-        if first.returncode != 0:
-            print(first.stdout)
-            alone = [*line, "--last-failed", "--numprocesses=0"]
-            attempts = (subprocess.run(alone, cwd=suite, env=environment, timeout=120, stdout=subprocess.DEVNULL) for _ in range(4))
-            if not any(attempt.returncode == 0 for attempt in attempts):
-                self.output(*alone, cwd=suite, env=environment, timeout=120)
+        output = self.output(*line, cwd=suite, env=environment, timeout=500)
+        self.assertGreater(int(re.search(r"(\d+) passed", output).group(1)), 120, output)

@@ -1,6 +1,7 @@
 //! Real DNS behaviour: records of all kinds, unavailable servers, and changing records.
 
 use crate::dnsmasq::Dnsmasq;
+use crate::wait::give_up;
 use crate::{TestNode, WAIT_TIMEOUT};
 use konsuld::cluster::discovery::{DiscoveryConfig, DnsConfig, Method};
 use std::time::{Duration, Instant};
@@ -92,7 +93,9 @@ async fn a_changed_record_is_seen_when_its_ttl_is_over_and_not_before() {
             break;
         }
         assert_eq!(found, ["127.0.0.11:8300"]);
-        assert!(before.elapsed() < WAIT_TIMEOUT, "the new record is not seen");
+        if before.elapsed() > WAIT_TIMEOUT {
+            give_up(before.elapsed(), "the new record", "the old one");
+        }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(before.elapsed() >= ttl, "asked again {:?} after an answer that holds for {ttl:?}", before.elapsed());

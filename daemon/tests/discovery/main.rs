@@ -10,6 +10,9 @@ mod dnsmasq;
 #[path = "../support/janitor.rs"]
 mod janitor;
 mod moto;
+#[allow(dead_code, reason = "shared with tests that use the rest of it")]
+#[path = "../support/wait.rs"]
+mod wait;
 
 use konsuld::clock::Clock;
 use konsuld::cluster::discovery::{ContactPoint, Discovery, DiscoveryConfig};
@@ -82,11 +85,9 @@ impl TestNode {
             if seen(&found) {
                 return found;
             }
-            assert!(
-                began.elapsed() < WAIT_TIMEOUT,
-                "no {what}; last seen: {found:?}, {:?}",
-                self.discovery.failing_methods()
-            );
+            if began.elapsed() > WAIT_TIMEOUT {
+                wait::give_up(began.elapsed(), what, &format!("{found:?}, {:?}", self.discovery.failing_methods()));
+            }
             tokio::time::sleep(self.discovery.next_pause()).await;
         }
     }

@@ -6,7 +6,7 @@
 use crate::support::cluster::Formation;
 use crate::support::joined_cluster;
 use crate::support::net::{self, Net};
-use crate::support::wait::ensure;
+use crate::support::wait::{ensure, give_up};
 use crate::support::{Cluster, Node, Options, konsulctl, mount, skip, wait_until};
 use futures_util::future::join_all;
 use konsuld::clock::Clock;
@@ -94,7 +94,7 @@ async fn start(name: &str, token: &Token, dir: &Path) {
         }
     });
     let joined = timeout(JOIN_TIMEOUT, joining).await;
-    let identity = joined.unwrap_or_else(|_elapsed| panic!("{name} has not joined in time"));
+    let identity = joined.unwrap_or_else(|_elapsed| give_up(JOIN_TIMEOUT, &format!("{name} joins"), "it has not"));
     let tls = AgentTls::new(&identity.key_pem, name).unwrap();
     let upstream = Upstream::new(
         tls,

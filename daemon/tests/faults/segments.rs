@@ -1,7 +1,7 @@
 //! The files of the Raft log: nodes that are killed while they change them, disks that lose writes, and a slow follower.
 
 use crate::support::cluster::Disk;
-use crate::support::wait::ensure;
+use crate::support::wait::{ensure, give_up};
 use crate::support::workload::{REQUEST_INTERVAL, read_all};
 use crate::support::{Cluster, Http, Node, Options, Writers, check_writes, mount, net, skip, wait_until};
 use std::collections::BTreeSet;
@@ -33,7 +33,9 @@ fn wait_file_changes(node: &Node, count: usize) {
     let began = Instant::now();
     let (mut last, mut seen) = (names(node), 0);
     while seen < count {
-        assert!(began.elapsed() < Duration::from_secs(60), "{seen} of {count} changes in a minute: {last:?}");
+        if began.elapsed() > Duration::from_secs(60) {
+            give_up(began.elapsed(), &format!("{count} changes of files"), &format!("{seen} changes, {last:?}"));
+        }
         let now = names(node);
         seen += usize::from(now != last);
         last = now;

@@ -1,17 +1,15 @@
 //! A real DNS server with configurable records.
 
 use super::janitor::Janitor;
+use super::wait::wait_until;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Each server has its own address, so the port can be fixed.
 pub(crate) const PORT: u16 = 5300;
-/// Maximum time until the server answers.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Dnsmasq {
     address: SocketAddr,
@@ -74,13 +72,11 @@ impl Dnsmasq {
 
     /// The server binds TCP after UDP.
     fn wait_for_answers(&mut self) {
-        let began = Instant::now();
-        while TcpStream::connect(self.address).is_err() {
+        wait_until(&format!("dnsmasq listens on {}", self.address), || {
             let ended = self.running.as_mut().and_then(|child| child.try_wait().unwrap());
             assert!(ended.is_none(), "dnsmasq ended with {ended:?}");
-            assert!(began.elapsed() < START_TIMEOUT, "dnsmasq does not listen on {}", self.address);
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            TcpStream::connect(self.address).map(drop).map_err(|error| error.to_string())
+        });
     }
 }
 

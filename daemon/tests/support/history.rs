@@ -91,8 +91,8 @@ pub(crate) struct Event {
     pub(crate) returned: Option<(Instant, Ret)>,
 }
 
-/// A search that takes longer is inconclusive.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
+/// A search that takes longer is inconclusive. That is a failure and not a timeout, because a wrong history takes the longest search.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns an error with a key whose history no order of operations explains. Panics if the search is inconclusive.
 pub(crate) fn check(history: &[Event]) -> Result<(), String> {

@@ -2,11 +2,12 @@
 
 use super::ctl::konsulctl as program;
 use super::net::Net;
+use super::wait::give_up;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 /// Timeout of one command.
@@ -64,8 +65,14 @@ impl Host {
         writeln!(self.stdin, "{line}\necho '{EXIT_MARKER}' $?").unwrap();
         let mut shown = Vec::new();
         loop {
-            let Ok(line) = self.output.recv_timeout(COMMAND_TIMEOUT) else {
-                panic!("{}: no end of `{line}`; until now: {shown:#?}", self.name)
+            let line = match self.output.recv_timeout(COMMAND_TIMEOUT) {
+                Ok(line) => line,
+                Err(RecvTimeoutError::Timeout) => {
+                    give_up(COMMAND_TIMEOUT, &format!("`{line}` ends on {}", self.name), &format!("{shown:#?}"))
+                }
+                Err(RecvTimeoutError::Disconnected) => {
+                    panic!("the shell of {} ended in `{line}`: {shown:#?}", self.name)
+                }
             };
             match line.strip_prefix(EXIT_MARKER) {
                 Some(code) => return (code.trim().parse().unwrap(), shown.join("\n")),

@@ -23,12 +23,15 @@ pub(crate) fn wait_within<T>(limit: Duration, what: &str, mut poll: impl FnMut()
     loop {
         match poll() {
             Ok(found) => return found,
-            Err(seen) if began.elapsed() > limit => {
-                panic!("waited {:.1} s for this: {what}; last seen: {seen}", began.elapsed().as_secs_f64())
-            }
+            Err(seen) if began.elapsed() > limit => give_up(began.elapsed(), what, &seen),
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
+}
+
+/// Fails the test with a timeout. CI recognizes this message (scripts/lib/parts.bash), and repeats no test that failed in another way.
+pub(crate) fn give_up(waited: Duration, what: &str, seen: &str) -> ! {
+    panic!("waited {:.1} s for this: {what}; last seen: {seen}", waited.as_secs_f64())
 }
 
 /// Repeats a read that a signal has interrupted. A socket with a timeout does not do that by itself, and the end of a process of any test

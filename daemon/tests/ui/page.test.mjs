@@ -13,7 +13,7 @@ import { proxy } from './proxy.mjs';
 import { search } from './search.mjs';
 import { sessions } from './sessions.mjs';
 import { sign_in } from './sign_in.mjs';
-import { Cluster, launch } from './support.mjs';
+import { Cluster, launch, Visit } from './support.mjs';
 import { tokens } from './tokens.mjs';
 
 const cluster = new Cluster();
@@ -45,5 +45,14 @@ const journeys = {
   'without a majority the page shows old data with its time, accepts a token, and continues by itself': outage,
 };
 for (const [name, journey] of Object.entries(journeys)) {
-  test(name, { timeout: 300_000 }, () => journey(cluster, browser));
+  test(name, { timeout: 300_000 }, async () => {
+    Visit.unclosed.clear();
+    try {
+      await journey(cluster, browser);
+    } catch (cause) {
+      // CI repeats a timeout, so a fault before it has to be the reported error.
+      const faults = [...Visit.unclosed].flatMap((visit) => visit.faults);
+      throw faults.length > 0 ? new Error(`${faults.join('\n')}\nand then: ${cause.stack}`) : cause;
+    }
+  });
 }

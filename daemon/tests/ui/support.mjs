@@ -112,6 +112,9 @@ export const newContext = (browser, options = {}) =>
 
 /** A tab of a user. `mayWrite` and `mayFail` say what is expected of the page at the moment. */
 export class Visit {
+  /** The visits that are not closed yet. */
+  static unclosed = new Set();
+
   faults = [];
   requests = [];
   mayWrite = false;
@@ -119,6 +122,7 @@ export class Visit {
 
   static async open(context, address) {
     const visit = new Visit();
+    Visit.unclosed.add(visit);
     visit.page = await context.newPage();
     visit.page.setDefaultTimeout(30_000);
     const { host } = new URL(address);
@@ -177,6 +181,7 @@ export class Visit {
   }
 
   async close() {
+    Visit.unclosed.delete(this);
     assert.deepEqual(this.faults, []);
     await this.page.close();
   }

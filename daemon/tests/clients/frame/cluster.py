@@ -18,6 +18,10 @@ PATIENCE_S = 60
 AGENT = "KONSUL_TEST_AGENT"
 
 
+class Timeout(AssertionError):
+    """An expected state was not reached in time."""
+
+
 def until(what, look, patience=PATIENCE_S):
     """Waits until `look` returns something true, and returns it."""
     end, why = time.monotonic() + patience, ""
@@ -29,7 +33,7 @@ def until(what, look, patience=PATIENCE_S):
         except (OSError, ValueError) as error:
             why = f" ({error})"
         time.sleep(0.05)
-    raise AssertionError(f"{what}: not within {patience} s{why}")
+    raise Timeout(f"{what}: not within {patience} s{why}")
 
 
 # The sockets whose names claim the ports of this process.
