@@ -54,6 +54,7 @@ reboot() {
   consul_serves
 }
 
+# bats test_tags=before-release
 @test "a prepared host runs Consul and Konsul, also after a reboot" {
   on 1 consul services register -name=web -port=80
   on 1 konsulctl migrate prepare
@@ -66,6 +67,7 @@ reboot() {
   [[ $status -eq 1 && $output == *"serves no clients"* ]]
 }
 
+# bats test_tags=before-release
 @test "a single server of Consul is replaced, comes back, and is replaced again" {
   on 1 consul kv put color blue
   on 1 konsulctl migrate switch
@@ -81,6 +83,7 @@ reboot() {
   [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl show --property=MainPID --value consul.service) == 0 ]]
 }
 
+# bats test_tags=before-release
 @test "an upgrade from 0.1.0 disables Konsul if Consul is enabled, but not on a member" {
   on 1 systemctl disable --now konsul-migrate.service
   on 1 systemctl enable consul.service
@@ -103,6 +106,7 @@ reboot() {
   [[ $(on 1 systemctl is-enabled konsul.service) == disabled ]]
 }
 
+# bats test_tags=before-release
 @test "a Consul with only HTTPS is found and replaced, and what its unit adds is carried over or named" {
   on 2 sh -c 'mkdir /etc/consul.d && cd /etc/consul.d && consul tls ca create && consul tls cert create -server && chmod a+r ./*'
   cat >"$HOSTS_DIR/2/root/etc/consul.d/consul.hcl" <<END

@@ -160,6 +160,7 @@ install_deb() {
     grep --quiet blue
 }
 
+# bats test_tags=before-release
 @test "restarting each node in turn under load fails no request" {
   local n
   for n in 1 2 3; do
@@ -208,6 +209,7 @@ install_deb() {
   wait_until "the service is gone with its file" 30 is_unknown shop.service.consul
 }
 
+# bats test_tags=before-release
 @test "rolling-upgrade: a first node that is unhealthy with the new package gets the old one back, and no other is touched" {
   local leader first n old before=()
   hosts_let_in
@@ -240,6 +242,7 @@ install_deb() {
   is_well
 }
 
+# bats test_tags=before-release
 @test "rolling-upgrade: one node after the other, the leader last, under load, and no request fails" {
   local leader n new
   make_upgrade 9.0.0-2
@@ -276,6 +279,7 @@ install_deb() {
   names_end
 }
 
+# bats test_tags=before-release
 @test "access control: from open to enforced with three commands, under load, and no client is refused" {
   local TOKEN n
   TOKEN=$(</proc/sys/kernel/random/uuid)
@@ -298,6 +302,7 @@ install_deb() {
 
 lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
 
+# bats test_tags=before-release
 @test "three hosts that are upgraded in the same second restart one after the other, and no request fails" {
   local n before=() upgrades=()
   make_upgrade 9.1.0-2
@@ -321,6 +326,7 @@ lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
 # Returns whether the program of the daemon on host $1 was replaced ($2 is 1) or not (0).
 has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_replaced{.*} $2"; }
 
+# bats test_tags=before-release
 @test "a broken version stays on one host: on the others, upgrades and needrestart wait, say why, and are repeated" {
   local before=() n needrestart
   for n in 1 2; do before[n]=$(pid_of "$n"); done
@@ -403,6 +409,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   on 2 journalctl "_PID=$(pid_of 2)" --output=cat | lacks 'the state is rebuilt'
 }
 
+# bats test_tags=before-release
 @test "a stalled thread causes a restart of the process" {
   local thread before
   for thread in log-writer apply; do
@@ -414,6 +421,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   done
 }
 
+# bats test_tags=before-release
 @test "a slow disk alone causes no restart" {
   [[ -d $HOSTS_DIR/2/disk ]] || skip "no loop device here"
   local before
@@ -428,6 +436,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   [[ $(pid_of 2) == "$before" ]]
 }
 
+# bats test_tags=before-release
 @test "a journal that blocks for a minute delays no request, and dropped lines are reported" {
   local journald daemon
   journald=$(on 1 systemctl show --property=MainPID --value systemd-journald.service)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # The move from a real Consul and back, on five hosts, while its clients run and are never reconfigured.
 # `scripts/test migrate` runs it. KEYS is the number of further keys [10000]. The tests print the pauses, but do not judge them.
-# With BRIEF=1, as in that step, they try one kill and one power cut, and do not wait for two minutes. The step `moves` runs everything.
+# With BRIEF=1, as in that step, they try no kill and no power cut, and do not wait for two minutes. The step `moves` runs everything.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -341,10 +341,9 @@ is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
 # When all servers of Consul restart, its leader responds with old data until it has replayed its log.
 AFTER_RESTART='fencing|index|quiet|session'
 
+# bats test_tags=before-release
 @test "if the switch is killed at a step, Consul serves all hosts again" {
-  steps=(ending_servers ending_clients ending_leader)
-  [[ -z ${BRIEF:-} ]] || steps=(ending_clients)
-  for step in "${steps[@]}"; do
+  for step in ending_servers ending_clients ending_leader; do
     switch_until "$step"
     on 1 systemctl kill --signal=KILL switch.service
     signal KILL "$coordinator"
@@ -355,10 +354,9 @@ AFTER_RESTART='fencing|index|quiet|session'
   clients_are_whole "$AFTER_RESTART"
 }
 
+# bats test_tags=before-release
 @test "if a host loses power at a step, Consul serves the others again, and that host when it returns" {
-  faults=("copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader")
-  [[ -z ${BRIEF:-} ]] || faults=("ending_leader leader")
-  for fault in "${faults[@]}"; do
+  for fault in "copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader"; do
     switch_until "${fault% *}"
     case ${fault#* } in
       client) lost=4 ;;
@@ -378,6 +376,7 @@ AFTER_RESTART='fencing|index|quiet|session'
   clients_are_whole "$AFTER_RESTART"
 }
 
+# bats test_tags=before-release
 @test "the switch goes on if it is killed before Consul is touched, and hosts finish by themselves after its decision" {
   switch_until copying
   on 1 systemctl kill --signal=KILL switch.service

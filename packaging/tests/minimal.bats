@@ -2,6 +2,8 @@
 # Hosts with nothing but systemd, sudo and the dependencies that the package declares. `scripts/test install` runs it.
 # The tests depend on each other and run in this order.
 
+# bats file_tags=before-release
+
 load hosts
 
 setup_file() {

@@ -242,15 +242,13 @@ step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_disaster() { on_hosts packaging/tests/disaster.bats; }
-# Moves these set-ups of Consul, or those in SETUPS.
-move_setups() {
-  local name
-  for name in ${SETUPS:-$*}; do SETUP=$name on_hosts packaging/tests/migrate_setups.bats || return; done
-}
-step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats && move_setups debian current; }
+step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats; }
 step_moves() {
-  on_hosts packaging/tests/migrate{,_end,_health}.bats &&
-    move_setups "$(basename --suffix=.bash packaging/tests/setups/*.bash)" || return
+  local name
+  on_hosts packaging/tests/migrate{,_end,_health}.bats || return
+  for name in ${SETUPS:-$(basename --suffix=.bash packaging/tests/setups/*.bash)}; do
+    SETUP=$name on_hosts packaging/tests/migrate_setups.bats || return
+  done
   if [[ -n ${PREVIOUS_PACKAGES:-} ]]; then
     on_hosts packaging/tests/migrate_upgrade.bats
   else
