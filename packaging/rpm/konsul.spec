@@ -84,13 +84,13 @@ exit 0
 %post
 systemd-tmpfiles --create konsul.conf || :
 is_first=$1
-if [ "$is_first" -eq 1 ] && /usr/lib/konsul/beside-consul; then
+if [ "$is_first" -eq 1 ] && /usr/libexec/konsul/beside-consul; then
   # On a host with Consul, no unit is enabled or started.
   is_first=0
 fi
 if rm /run/konsul-upgrade-from-0.1.0 2>/dev/null; then
   # Version 0.1.0 enabled the units on such hosts, too.
-  /usr/lib/konsul/beside-consul --upgrade || :
+  /usr/libexec/konsul/beside-consul --upgrade || :
 fi
 if [ "$is_first" -eq 1 ]; then
   systemctl --no-reload enable %{units} || :
@@ -113,7 +113,7 @@ if [ "$1" -eq 0 ]; then
   systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service || :
 fi
 if [ "$1" -eq 0 ] || ! konsulctl migrate reload --help >/dev/null 2>&1; then
-  /usr/lib/konsul/stop-consul-substitute || :
+  /usr/libexec/konsul/stop-consul-substitute || :
 fi
 exit 0
 
@@ -122,6 +122,7 @@ if [ -d /run/systemd/system ]; then
   systemctl daemon-reload || :
   if [ "$1" -ge 1 ]; then
     # Upgrade: the old program keeps running until the cluster can do without this node for a moment.
+    # This path also exists after a downgrade to 0.5.0.
     /usr/lib/konsul/restart-safely
   fi
 fi
@@ -141,6 +142,7 @@ exit 0
 /usr/bin/konsuld
 /usr/bin/konsulctl
 /usr/lib/konsul
+/usr/libexec/konsul
 %{_datadir}/konsul
 /usr/lib/systemd/system/*
 /usr/lib/systemd/system-generators/konsul-generator

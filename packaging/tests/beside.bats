@@ -88,10 +88,10 @@ reboot() {
   on 1 systemctl disable --now konsul-migrate.service
   on 1 systemctl enable consul.service
   # A member that runs, and one that is stopped.
-  run on 1 /usr/lib/konsul/beside-consul --upgrade
+  run on 1 /usr/libexec/konsul/beside-consul --upgrade
   [[ $status -eq 1 && -z $output && $(on 1 konsulctl kv get color) == red ]]
   on 1 systemctl stop konsul.service 'konsul-*.socket'
-  run on 1 /usr/lib/konsul/beside-consul --upgrade
+  run on 1 /usr/libexec/konsul/beside-consul --upgrade
   [[ $status -eq 1 && -z $output ]]
   on 1 systemctl is-enabled konsul.service
 
@@ -99,7 +99,7 @@ reboot() {
   on 1 find /var/lib/konsul -mindepth 1 -delete
   on 1 systemctl start konsul.service
   wait_until "Konsul answers" 30 is_alive 1
-  run on 1 /usr/lib/konsul/beside-consul --upgrade
+  run on 1 /usr/libexec/konsul/beside-consul --upgrade
   echo "$output"
   [[ $status -eq 0 && $output == *"Consul is enabled on this host"* ]]
   is_stopped 1
