@@ -4,7 +4,7 @@ Several clusters may have the same name, so selectors also name the id. Series w
 cluster.
 """
 
-from panels import GREY, graph, query, row, stat, table, values
+from panels import GREY, Json, graph, query, row, stat, table, values
 
 C = 'cluster="$cluster", cluster_id=~"$cluster_id|"'
 N = f'{C}, node=~"$node"'
@@ -25,23 +25,23 @@ YES = values({"0": ("no", "red"), "1": ("yes", "green")})
 WRITES = values({"-1": ("down", "red"), "0": ("yes", "green"), "1": ("no: full", "red")})
 
 
-def quantile(q, metric, more="", by="node", select=N):
+def quantile(q: float, metric: str, more: str = "", by: str = "node", select: str = N) -> str:
     """A quantile of a histogram, for each `by`."""
     rates = f"sum by (cluster, {by}, le) (rate({metric}_bucket{{{select}{more}}}[$__rate_interval]))"
     return f"histogram_quantile({q}, {rates})"
 
 
-def rate(metric, by="node"):
+def rate(metric: str, by: str = "node") -> str:
     """Events in a second, for each `by`."""
     return f"sum by (cluster, {by}) (rate({metric}{{{N}}}[$__rate_interval]))"
 
 
-def of_leader(expr):
+def of_leader(expr: str) -> str:
     """The value on the leader, and none without a leader. Other nodes report 0, which would look like good news."""
     return f"max by (cluster) (({expr}) and on (node) {LEADER})"
 
 
-def names(expr, label, evidence):
+def names(expr: str, label: str, evidence: str) -> str:
     """The series of `expr`. Without any: 0 with the name "none" if `evidence` has a series, and otherwise -1 with the name "unknown"."""
     return (f'{expr} or on () label_replace(0 * group({evidence}), "{label}", "none", "", "")'
             f' or on () label_replace(vector(-1), "{label}", "unknown", "", "")')
@@ -430,4 +430,4 @@ SERVICES = {
     ],
 }
 
-PAGES = [OVERVIEW, OPERATIONS, REPLICATION, CERTIFICATES, BACKUPS, SERVICES]
+PAGES: list[Json] = [OVERVIEW, OPERATIONS, REPLICATION, CERTIFICATES, BACKUPS, SERVICES]

@@ -4,6 +4,13 @@ Written for schema version 36, which Grafana 9 reads as it is and later ones mig
 exist in every version from 9.5 on are written.
 """
 
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+Json = dict[str, Any]
+# From which value on each colour applies, ascending. The first has no lower end.
+Steps = Sequence[tuple[float | None, str]]
+
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 # Where the package installs them. Browsers follow no link from a web page to a file, so panels name the path in their description.
 RUNBOOKS = "/usr/share/konsul/runbooks"
@@ -19,7 +26,7 @@ NO_LEGEND_FOR_ZEROS = {
 }
 
 
-def query(expr, legend="{{node}}", *, instant=False, table=False):
+def query(expr: str, legend: str = "{{node}}", *, instant: bool = False, table: bool = False) -> Json:
     """One PromQL query of a panel."""
     return {
         "datasource": DATASOURCE,
@@ -31,12 +38,14 @@ def query(expr, legend="{{node}}", *, instant=False, table=False):
     }
 
 
-def thresholds(steps):
-    """[(from, colour)], ascending; the first has no lower end."""
+def thresholds(steps: Steps) -> Json:
     return {"mode": "absolute", "steps": [{"value": value, "color": color} for value, color in steps]}
 
 
-def _panel(kind, title, description, queries, *, width, height, options, defaults, custom=None, overrides=(), runbook=None, **rest):
+def _panel(
+    kind: str, title: str, description: str, queries: Sequence[Json], *, width: int, height: int, options: Json, defaults: Json,
+    custom: Json | None = None, overrides: Sequence[Json] = (), runbook: str | None = None, **rest: Any,
+) -> Json:
     fields = {"mappings": [], "thresholds": thresholds([(None, "green")]), "color": {"mode": "palette-classic"}}
     fields |= {key: value for key, value in defaults.items() if value is not None}
     if custom is not None:
@@ -55,18 +64,21 @@ def _panel(kind, title, description, queries, *, width, height, options, default
     }
 
 
-def _reduced():
+def _reduced() -> Json:
     return {"calcs": ["lastNotNull"], "fields": "", "values": False}
 
 
-def _link(kind, title, **rest):
+def _link(kind: str, title: str, **rest: Any) -> Json:
     """A link in all its fields; which of them count depends on its kind."""
     link = {"type": kind, "title": title, "icon": "external link", "tooltip": "", "url": "", "tags": [],
             "asDropdown": False, "targetBlank": False, "includeVars": False, "keepTime": False}
     return link | rest
 
 
-def stat(title, description, expr, legend="", *, unit="short", steps=None, mappings=(), width=4, height=4, runbook=None, text="auto"):
+def stat(
+    title: str, description: str, expr: str, legend: str = "", *, unit: str = "short", steps: Steps | None = None,
+    mappings: Sequence[Json] = (), width: int = 4, height: int = 4, runbook: str | None = None, text: str = "auto",
+) -> Json:
     """The present value of each series. With `steps` or `mappings` it is a state, and has a colour."""
     options = {
         "reduceOptions": _reduced(),
@@ -83,9 +95,13 @@ def stat(title, description, expr, legend="", *, unit="short", steps=None, mappi
                   defaults=defaults, runbook=runbook)
 
 
-def graph(title, description, queries, *, unit="short", steps=None, width=12, low=0, high=None, stack=False, runbook=None, colours=()):
+def graph(
+    title: str, description: str, queries: Json | Sequence[Json], *, unit: str = "short", steps: Steps | None = None, width: int = 12,
+    low: float | None = 0, high: float | None = None, stack: bool = False, runbook: str | None = None,
+    colours: Sequence[tuple[str, str]] = (),
+) -> Json:
     """Lines over time; `steps` are drawn as lines where they matter. `colours`: [(name of a series, colour)]."""
-    custom = {
+    custom: Json = {
         "drawStyle": "line",
         "lineInterpolation": "linear",
         # In a stacked graph, a series of zeros would draw its line on top of the series below, in another colour.
@@ -113,7 +129,9 @@ def graph(title, description, queries, *, unit="short", steps=None, width=12, lo
                   custom=custom, overrides=[NO_LEGEND_FOR_ZEROS, *fixed], runbook=runbook)
 
 
-def table(title, description, columns, *, by="node", height=7, runbook=None):
+def table(
+    title: str, description: str, columns: Sequence[tuple[str, str, str]], *, by: str = "node", height: int = 7, runbook: str | None = None,
+) -> Json:
     """One row for each `by`; `columns`: [(name, unit, query)], each a column of its own."""
     queries = [query(expr, "", instant=True, table=True) for _, _, expr in columns]
     letters = [chr(ord("A") + at) for at in range(len(columns))]
@@ -138,18 +156,18 @@ def table(title, description, columns, *, by="node", height=7, runbook=None):
                   custom=custom, overrides=overrides, transformations=transformations, runbook=runbook)
 
 
-def row(title):
+def row(title: str) -> Json:
     """A heading."""
     return {"type": "row", "title": title, "collapsed": False, "gridPos": {"x": 0, "y": 0, "w": WIDTH, "h": 1}, "panels": []}
 
 
-def values(pairs):
+def values(pairs: dict[str, tuple[str, str]]) -> list[Json]:
     """{value: (text, colour)} as a mapping of a field."""
     options = {value: {"text": text, "color": color, "index": at} for at, (value, (text, color)) in enumerate(pairs.items())}
     return [{"type": "value", "options": options}]
 
 
-def _placed(panels):
+def _placed(panels: Sequence[Json]) -> Iterator[Json]:
     x = y = height = 0
     for number, panel in enumerate(panels, start=1):
         place = panel["gridPos"]
@@ -160,7 +178,7 @@ def _placed(panels):
         yield {"id": number, **panel}
 
 
-def _variable(name, label, expr, *, multi):
+def _variable(name: str, label: str, expr: str, *, multi: bool) -> Json:
     everything = {"text": "All", "value": "$__all"}
     first = {"text": "", "value": ""}
     return {
@@ -181,7 +199,7 @@ def _variable(name, label, expr, *, multi):
     }
 
 
-def dashboard(page):
+def dashboard(page: Json) -> Json:
     """The whole page: variables, links to its sisters, marks at changes of leader."""
     source = {
         "type": "datasource",

@@ -1,6 +1,10 @@
-// Searches the manual. PAGES is a list of [address, title, text].
+// Searches the manual.
 
-// Returns the pages that contain all words, those with a word in the title first.
+/**
+ * Returns the pages that contain all words, those with a word in the title first.
+ * @param {typeof PAGES} pages
+ * @param {string} query
+ */
 function find(pages, query) {
   const words = query.toLowerCase().split(/\s+/).filter(Boolean);
   if (words.length === 0) return [];
@@ -16,8 +20,8 @@ function find(pages, query) {
 }
 
 if (typeof document !== "undefined") {
-  const input = document.getElementById("search");
-  const list = document.getElementById("found");
+  const input = /** @type {HTMLInputElement} */ (document.getElementById("search"));
+  const list = /** @type {HTMLElement} */ (document.getElementById("found"));
   input.addEventListener("input", () => {
     list.replaceChildren(
       ...find(PAGES, input.value).map(({ address, title, excerpt }) => {

@@ -1,4 +1,5 @@
 #!/usr/bin/env bats
+# shellcheck disable=SC2030,SC2031 # each test is a subshell
 # Agents on hosts with a real systemd: the commands of daemon/docs/agents.md, restarts, a power cut, leaving and removal.
 # Host 1 is the server.
 # `scripts/test hosts` runs it.
@@ -63,6 +64,7 @@ has_members() { [[ $(on 1 konsulctl cluster status --json | jq '.members | lengt
   [[ $PACKAGES != "$REPO/target/package/test" ]] || bound_mib=20
   for n in 2 3; do
     stored_kib=$(on "$n" du --summarize --block-size=1K /var/lib/konsul | cut --fields=1)
+    # shellcheck disable=SC2016 # a field of awk
     memory_kib=$(on "$n" awk '/^RssAnon:/ { print $2 }' "/proc/$(pid_of "$n")/status")
     echo "host $n: $stored_kib KiB stored, $memory_kib KiB of anonymous memory" >&3
     [[ $stored_kib -lt 1024 ]]

@@ -127,6 +127,7 @@ performance { raft_multiplier = 1 }
 watches = [{ type = "key" key = "color" args = ["/bin/sh", "-c", "printenv SITE >/run/site"] }]
 END
   units=$HOSTS_DIR/2/root/etc/systemd/system
+  # shellcheck disable=SC2016 # characters that need quoting
   printf '[Service]\nEnvironment="SITE=a \\"b\\" `c`"\nExecStart=/usr/bin/consul agent -config-dir=/etc/consul.d\n' >"$units/consul.service"
   printf '[Unit]\nBindsTo=consul.service\n[Service]\nExecStart=sleep infinity\n' >"$units/bound.service"
   on 2 systemctl start bound.service
@@ -155,6 +156,7 @@ END
   [[ $(on 2 ss --listening --tcp --numeric) != *"8500 "* ]]
   [[ $(secure kv get color) == blue && $(on 2 systemctl show --property=MainPID --value consul.service) == 0 ]]
   wait_until "the watch runs" 30 on 2 test -s /run/site
+  # shellcheck disable=SC2016
   [[ $(on 2 cat /run/site) == 'a "b" `c`' ]]
   secure kv put color green
   on 2 konsulctl migrate back --accept-losses

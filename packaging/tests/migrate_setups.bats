@@ -78,6 +78,7 @@ tell() {
 @test "the way back keeps healthy services in DNS, reports the pause that clients had, and restores everything" {
   move back
   # The client also counts its own timeout and the time of an ordinary write.
+  # shellcheck disable=SC2154 # set by migrate_setups.bash
   ((observed_ms <= reported_ms * 3 / 2 + 3000))
   clients_see consul
 }

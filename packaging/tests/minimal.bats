@@ -6,6 +6,7 @@
 
 load hosts
 
+# shellcheck disable=SC2034 # for hosts_up
 setup_file() {
   local depends
   depends=$(dpkg-deb --field "${PACKAGES:-$BATS_TEST_DIRNAME/../../target/package/test}"/konsul_*.deb Depends)

@@ -12,7 +12,7 @@ BUILDS="cc make"
 STAGES="setpriv ip"
 PACKS="$BUILDS dh rpmbuild lintian rpmlint systemd-analyze"
 declare -A NEEDS=(
-  [shellcheck]=shellcheck
+  [shellcheck]="git shellcheck"
   [build]=$BUILDS
   [tidy]=$BUILDS
   [clippy]=$BUILDS
@@ -22,7 +22,8 @@ declare -A NEEDS=(
   [previous]="$BUILDS git"
   [deny]=$BUILDS
   [advisories]="$BUILDS git"
-  [python]=virtualenv
+  [python]="git virtualenv"
+  [ansible]="git virtualenv"
   [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl dnsmasq faketime"
   [systemd]="$BUILDS ip nft mkfs.ext4 dbus-daemon"
   [discovery]="$BUILDS python3 virtualenv dnsmasq"
@@ -104,22 +105,35 @@ in_own_network() {
 }
 
 step_demo() { in_own_network scripts/demo --bin target/debug; }
-step_shellcheck() {
-  local scripts
-  mapfile -t scripts < <(grep -lrsE '^#!.*\b(ba)?sh$' scripts .ci runbooks/tests/bin packaging)
-  shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash \
-    packaging/tests/{,setups/}*.bash
+
+# sources INTERPRETER GLOB...: lists the files whose first line names this interpreter, or whose names match. Git knows what to ignore.
+sources() {
+  {
+    git grep --untracked --line-number --extended-regexp "^#!.*[/ ]($1)\$" | sed --quiet 's/:1:#!.*//p'
+    git grep --untracked --files-with-matches '' -- "${@:2}"
+  } | sort --unique
 }
+step_shellcheck() { sources 'sh|bash' '*.bash' '*.bats' | xargs shellcheck --external-sources; }
+# Tests need no types, but those that have some are checked, too.
 step_python() {
-  local scripts ruff mypy
-  local typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential})
-  typed+=(packaging/tests/{application,consul_clients,current_consul,pause_client}.py)
-  mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
+  local files file modules=() scripts=() ruff mypy
+  mapfile -t files < <(sources python3 '*.py')
+  for file in "${files[@]}"; do
+    [[ $file != */tests/* ]] || grep --quiet '^ *def .*) -> ' "$file" || continue
+    if [[ $file == *.py ]]; then modules+=("$file"); else scripts+=("$file"); fi
+  done
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
-    "$ruff/bin/ruff" check --no-cache --select E4,E7,E9,F,PLE --ignore E402 "${scripts[@]}" . &&
-    MYPYPATH=scripts/lib "$mypy/bin/mypy" --cache-dir /dev/null --strict --scripts-are-modules --follow-imports silent \
-      --allow-untyped-calls "${typed[@]}"
+    "$ruff/bin/ruff" check --no-cache --select E4,E7,E9,F,PLE --ignore E402 "${files[@]}" || return
+  # Each script gets a call of its own, because scripts share their names with other scripts and with modules.
+  printf '%s\n' "${modules[*]}" "${scripts[@]}" | MYPYPATH=scripts/lib:grafana/lib:grafana/tests xargs --max-lines=1 \
+    "$mypy/bin/mypy" --cache-dir target/tmp/mypy-cache --strict --follow-imports silent --allow-untyped-calls
+}
+step_ansible() {
+  local lint
+  # shellcheck source=/dev/null
+  . scripts/lib/moto.bash && lint=$(python_environment "$PWD" ansible-lint==26.11.0) &&
+    PATH=$lint/bin:$PATH ansible-lint --offline --profile production packaging/ansible/konsul
 }
 # The environment is created before, because PyPI cannot be reached from the network namespace of bats.
 step_scripts() {
@@ -131,6 +145,7 @@ step_ui() {
   npm --prefix $tests ci --no-audit --no-fund --ignore-scripts &&
     $tests/node_modules/.bin/prettier --config $tests/prettier.json --no-editorconfig --check daemon/ui $tests &&
     $tests/node_modules/.bin/tsc --project daemon/ui &&
+    $tests/node_modules/.bin/tsc --project packaging/release &&
     run_part page is_playwright_timeout in_own_network node --test --test-reporter=tap $tests/page.test.mjs
 }
 # Runs the tests of the alerts with the installed promtool, and with version 3, whose ranges exclude their first instant.

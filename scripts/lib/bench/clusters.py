@@ -1,5 +1,6 @@
 """Starts three servers of each system that scripts/bench compares. All of them listen on loopback."""
 
+import abc
 import contextlib
 import dataclasses
 import json
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+from typing import Any
 
 ROOT = str(pathlib.Path(__file__).resolve().parents[3])
 # The default directory of the programs, unless --bin is given.
@@ -34,17 +36,42 @@ class Load:
     is_at_leader: bool = False
 
 
-def answer(url, body=None):
+def answer(url: str, body: bytes | None = None) -> Any:
     """Returns the JSON answer to a GET, or to a POST with this body."""
     request = urllib.request.Request(url, data=body, headers={"Content-Type": "application/json"})
     with urllib.request.urlopen(request, timeout=10) as found:
         return json.load(found)
 
 
-class Cluster:
+class Cluster(abc.ABC):
     """Three servers of one system."""
 
-    def leader(self):
+    name: str
+    program: str
+    urls: list[str]
+
+    @property
+    @abc.abstractmethod
+    def pids(self) -> list[int]:
+        """The process ids of the servers."""
+
+    @abc.abstractmethod
+    def find_leader(self) -> int:
+        """Returns the position of the leader, or fails if there is none."""
+
+    @abc.abstractmethod
+    def fill_command(self, keys: int) -> list[str]:
+        """Returns the command that writes every key once."""
+
+    @abc.abstractmethod
+    def load_command(self, load: Load, keys: int, seconds: int) -> list[str]:
+        """Returns the command that applies a load."""
+
+    @abc.abstractmethod
+    def stop(self) -> None:
+        """Ends all servers."""
+
+    def leader(self) -> int:
         """Returns the position of the leader. Waits until the cluster has a leader."""
         end = time.monotonic() + READY_S
         while time.monotonic() < end:
@@ -53,7 +80,7 @@ class Cluster:
             time.sleep(0.2)
         sys.exit(f"{self.name} has no leader after {READY_S} s")
 
-    def wait_until_started(self):
+    def wait_until_started(self) -> None:
         """Waits for the first leader. If that fails, the servers are stopped."""
         try:
             self.leader()
@@ -65,18 +92,33 @@ class Cluster:
 class ConsulApi(Cluster):
     """A cluster with the HTTP API of Consul, which `konsulctl bench` measures."""
 
-    has_catalog = True
+    ctl: str
 
-    def bench(self, *words, urls=None):
+    @property
+    @abc.abstractmethod
+    def dns(self) -> tuple[str, int]:
+        """The address of DNS."""
+
+    @abc.abstractmethod
+    def disk(self, node: int) -> str:
+        """Returns the data directory."""
+
+    @abc.abstractmethod
+    def applied(self, node: int) -> int:
+        """Returns the last log entry in the state of a server."""
+
+    @abc.abstractmethod
+    def restart(self, node: int) -> None:
+        """Starts a server that was killed."""
+
+    def bench(self, *words: str, urls: list[str] | None = None) -> list[str]:
         """Returns a command of `konsulctl bench`."""
         return [self.ctl, "--server", ",".join(urls or self.urls), "--timeout", "60s", "bench", *words, "--json"]
 
-    def fill_command(self, keys):
-        """Returns the command that writes every key once."""
+    def fill_command(self, keys: int) -> list[str]:
         return self.bench("load", "--keys", str(keys))
 
-    def load_command(self, load, keys, seconds):
-        """Returns the command that applies a load."""
+    def load_command(self, load: Load, keys: int, seconds: int) -> list[str]:
         mode = [] if load.write_percent == 100 else ["--mode", "stale" if load.is_stale else "strong"]
         kinds = {0: ["get"], 100: ["put"]}
         kind = kinds.get(load.write_percent, ["mixed", "--write-percent", str(load.write_percent)])
@@ -84,7 +126,7 @@ class ConsulApi(Cluster):
         return self.bench(*kind, *mode, "--clients", str(load.clients), "--keys", str(keys), "--keep", *window(seconds), urls=urls)
 
 
-def window(seconds):
+def window(seconds: int) -> list[str]:
     """Returns the options of the closed loops of `konsulctl bench`."""
     return ["--duration", f"{seconds}s", "--warmup", f"{WARMUP_S}s", "--spread"]
 
@@ -92,7 +134,7 @@ def window(seconds):
 class Konsul(ConsulApi):
     """Three nodes with mutual TLS between them, which scripts/demo starts."""
 
-    def __init__(self, work, programs, name="Konsul"):
+    def __init__(self, work: str, programs: str, name: str = "Konsul") -> None:
         self.name = name
         self.program = os.path.join(programs, "konsuld")
         self.ctl = os.path.join(programs, "konsulctl")
@@ -100,7 +142,7 @@ class Konsul(ConsulApi):
         command = [os.path.join(ROOT, "scripts/demo"), "--keep", "--json", "--bin", programs, "--dir", directory]
         self.demo = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         try:
-            line = self.demo.stdout.readline()
+            line = self.demo.stdout and self.demo.stdout.readline()
         except BaseException:
             self.demo.terminate()
             self.demo.wait()
@@ -109,10 +151,13 @@ class Konsul(ConsulApi):
             sys.exit("scripts/demo did not start; run it by itself to see why")
         self.nodes = json.loads(line)["nodes"]
         self.urls = [node["http"] for node in self.nodes]
-        self.pids = [node["pid"] for node in self.nodes]
 
     @property
-    def dns(self):
+    def pids(self) -> list[int]:
+        return [node["pid"] for node in self.nodes]
+
+    @property
+    def dns(self) -> tuple[str, int]:
         """The address of DNS. One node has it, because all of them have the same default port."""
         for url in self.urls:
             for found in answer(f"{url}/v1/cluster/status")["node"]["listening"]:
@@ -121,29 +166,25 @@ class Konsul(ConsulApi):
                     return host, int(port)
         sys.exit("no node serves DNS: another program has 127.0.0.1:8600")
 
-    def disk(self, node):
-        """Returns the data directory."""
-        return self.nodes[node]["data_dir"]
+    def disk(self, node: int) -> str:
+        return str(self.nodes[node]["data_dir"])
 
-    def applied(self, node):
-        """Returns the last log entry in the state of a node."""
-        return answer(f"{self.urls[node]}/v1/cluster/status")["node"]["applied_index"]
+    def applied(self, node: int) -> int:
+        return int(answer(f"{self.urls[node]}/v1/cluster/status")["node"]["applied_index"])
 
-    def find_leader(self):
-        """Returns the position of the leader, or fails if there is none."""
+    def find_leader(self) -> int:
         url = answer(f"{self.urls[0]}/v1/cluster/leader")["http"]
         return [own.rstrip("/") for own in self.urls].index(url.rstrip("/"))
 
-    def restart(self, node):
-        """Starts a node that was killed."""
+    def restart(self, node: int) -> None:
         # scripts/demo is the parent of the old process, which may remain as a zombie.
         while runs(self.pids[node]):
             time.sleep(0.005)
         with open(os.path.join(os.path.dirname(self.disk(node)), f"restart-{node}.log"), "a", encoding="utf-8") as log:
             command = [self.program, "--config", self.nodes[node]["config"]]
-            self.pids[node] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True).pid
+            self.nodes[node]["pid"] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True).pid
 
-    def stop(self):
+    def stop(self) -> None:
         """Stops all nodes."""
         for pid in self.pids:
             with contextlib.suppress(ProcessLookupError):
@@ -160,12 +201,12 @@ class Consul(ConsulApi):
 
     name = "Consul"
 
-    def __init__(self, work, program, ctl):
+    def __init__(self, work: str, program: str, ctl: str) -> None:
         self.program, self.ctl = program, ctl
         self.work = os.path.join(work, "consul")
         os.makedirs(self.work)
         ports = free_ports(12)[::4]
-        self.dns = ("127.0.0.1", ports[0] + 3)
+        self.dns_port = ports[0] + 3
         self.urls = [f"http://127.0.0.1:{port}" for port in ports]
         self.raft = [f"127.0.0.1:{port + 1}" for port in ports]
         for node, port in enumerate(ports):
@@ -182,36 +223,36 @@ class Consul(ConsulApi):
         self.wait_until_started()
 
     @property
-    def pids(self):
-        """The process ids of the servers."""
+    def pids(self) -> list[int]:
         return [process.pid for process in self.processes]
 
-    def start(self, node):
+    @property
+    def dns(self) -> tuple[str, int]:
+        return "127.0.0.1", self.dns_port
+
+    def start(self, node: int) -> subprocess.Popen[bytes]:
         """Starts a server, and returns its process."""
         with open(os.path.join(self.work, f"{node}.log"), "a", encoding="utf-8") as log:
             command = [self.program, "agent", "-config-file", os.path.join(self.work, f"{node}.json")]
             return subprocess.Popen(command, stdout=log, stderr=log)
 
-    def disk(self, node):
-        """Returns the data directory."""
+    def disk(self, node: int) -> str:
         return os.path.join(self.work, f"data{node}")
 
-    def applied(self, node):
-        """Returns the last log entry in the state of a server."""
+    def applied(self, node: int) -> int:
         # This is not a read, because a server without a known leader forwards even stale reads to another server.
         return int(answer(f"{self.urls[node]}/v1/agent/self")["Stats"]["raft"]["applied_index"])
 
-    def find_leader(self):
+    def find_leader(self) -> int:
         """Returns the position of the leader, or fails if a server does not know it."""
         (address,) = {answer(f"{url}/v1/status/leader") for url in self.urls}
         return self.raft.index(address)
 
-    def restart(self, node):
-        """Starts a server that was killed."""
+    def restart(self, node: int) -> None:
         self.processes[node].wait()
         self.processes[node] = self.start(node)
 
-    def stop(self):
+    def stop(self) -> None:
         """Kills all servers."""
         kill(self.processes)
         # Consul 1.8 always creates this directory at its start, whatever TMPDIR contains, and never uses it.
@@ -223,9 +264,8 @@ class Etcd(Cluster):
     """Three servers of etcd with default settings, except for a limit of the data that the measurements could reach."""
 
     name = "etcd"
-    has_catalog = False
 
-    def __init__(self, work, program, client):
+    def __init__(self, work: str, program: str, client: str) -> None:
         self.program, self.client = program, client
         ports = free_ports(6)
         self.urls = [f"http://127.0.0.1:{port}" for port in ports[::2]]
@@ -244,43 +284,40 @@ class Etcd(Cluster):
         self.wait_until_started()
 
     @property
-    def pids(self):
-        """The process ids of the servers."""
+    def pids(self) -> list[int]:
         return [process.pid for process in self.processes]
 
-    def find_leader(self):
+    def find_leader(self) -> int:
         """Returns the position of the leader, or fails if there is none or a server does not answer."""
         found = [answer(f"{url}/v3/maintenance/status", b"{}") for url in self.urls]
         return [status["header"]["member_id"] for status in found].index(found[0].get("leader"))
 
-    def command(self, urls, *words):
+    def command(self, urls: list[str], *words: str) -> list[str]:
         """Returns a command of the load program."""
         return [self.client, "--servers", ",".join(url.removeprefix("http://") for url in urls), *words]
 
-    def fill_command(self, keys):
-        """Returns the command that writes every key once."""
+    def fill_command(self, keys: int) -> list[str]:
         return self.command(self.urls, "--keys", str(keys), "--fill")
 
-    def load_command(self, load, keys, seconds):
-        """Returns the command that applies a load."""
+    def load_command(self, load: Load, keys: int, seconds: int) -> list[str]:
         urls = [self.urls[self.leader()]] if load.is_at_leader else self.urls
         stale = ["--stale"] if load.is_stale else []
         return self.command(urls, "--clients", str(load.clients), "--keys", str(keys), "--write-percent", str(load.write_percent),
                             "--seconds", str(seconds), "--warmup", str(WARMUP_S), *stale)
 
-    def stop(self):
+    def stop(self) -> None:
         """Kills all servers."""
         kill(self.processes)
 
 
-def kill(processes):
+def kill(processes: list[subprocess.Popen[bytes]]) -> None:
     """Kills processes, and waits for their end."""
     for process in processes:
         process.kill()
         process.wait()
 
 
-def runs(pid):
+def runs(pid: int) -> bool:
     """Returns whether a process still runs. Threads of a zombie may still hold its files, so they count, too."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8") as file:
@@ -289,13 +326,13 @@ def runs(pid):
         return False
 
 
-def fetched(function):
+def fetched(function: str) -> str:
     """Returns the path of a program that a function of scripts/lib/consul.bash fetches."""
     command = ["bash", "-c", f'. "$0/scripts/lib/consul.bash" && {function} "$0"', ROOT]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
-def free_ports(count):
+def free_ports(count: int) -> list[int]:
     """Returns this many consecutive ports on which nothing listens."""
     for base in range(24500, 32000, 100):
         try:

@@ -11,12 +11,12 @@ import time
 import urllib.request
 
 from bench import measure
-from bench.clusters import ROOT
+from bench.clusters import ROOT, ConsulApi
 
 SERVICE = "dns-bench"
 
 
-def dnsperf():
+def dnsperf() -> tuple[str, dict[str, str]]:
     """Returns the path of dnsperf, which is fetched if it is not installed, and the environment that it needs."""
     installed = shutil.which("dnsperf")
     if installed:
@@ -31,7 +31,7 @@ def dnsperf():
     return program, dict(os.environ, LD_LIBRARY_PATH=":".join(libraries))
 
 
-def register(cluster):
+def register(cluster: ConsulApi) -> None:
     """Registers a service with three instances."""
     for number in range(3):
         service = {"ID": SERVICE, "Service": SERVICE, "Port": 80}
@@ -41,7 +41,7 @@ def register(cluster):
             answer.read()
 
 
-def queries(run):
+def queries(run: measure.Run) -> None:
     """Measures how many queries for a service one server answers."""
     program, environment = dnsperf()
     for cluster in run.with_catalog:
@@ -53,7 +53,7 @@ def queries(run):
         with open(file, "w", encoding="utf-8") as out:
             out.write(f"{SERVICE}.service.consul {kind}\n")
 
-        def answers(cluster, file=file):
+        def answers(cluster: ConsulApi, file: str = file) -> measure.Figures:
             host, port = cluster.dns
             command = [program, "-s", host, "-p", str(port), "-d", file, "-l", str(run.sizes.seconds), "-c", "8", "-q", "200"]
             text, servers, clients = measure.timed(cluster, command, environment)

@@ -25,15 +25,15 @@ class Server:
 
     name: str
     url: str
-    process: subprocess.Popen
+    process: subprocess.Popen[bytes]
 
     @property
-    def pids(self):
+    def pids(self) -> list[int]:
         """The process id of the server."""
         return [self.process.pid]
 
 
-def konsul_command(work, program, ports):
+def konsul_command(work: str, program: str, ports: list[int]) -> list[str]:
     """Writes the configuration of Konsul, and returns the command that starts it."""
     path = os.path.join(work, "konsul.toml")
     settings = {
@@ -46,7 +46,7 @@ def konsul_command(work, program, ports):
     return [program, "--config", path]
 
 
-def consul_command(work, program, ports):
+def consul_command(work: str, program: str, ports: list[int]) -> list[str]:
     """Writes the configuration of Consul, and returns the command that starts it."""
     path = os.path.join(work, "consul.json")
     config = {
@@ -60,7 +60,7 @@ def consul_command(work, program, ports):
     return [program, "agent", "-config-file", path]
 
 
-def has_leader(url, authority):
+def has_leader(url: str, authority: str) -> bool:
     """Returns whether the server answers and has a leader."""
     context = ssl.create_default_context(cafile=authority)
     try:
@@ -70,7 +70,7 @@ def has_leader(url, authority):
         return False
 
 
-def reads(run):
+def reads(run: measure.Run) -> None:
     """Starts the servers, and measures stale reads."""
     work = os.path.join(run.work, "https")
     os.makedirs(work)
@@ -91,7 +91,7 @@ def reads(run):
                     sys.exit(f"no leader after {clusters.READY_S} s\n{log.read()[-3000:]}")
             time.sleep(0.2)
         environment, seconds = dict(os.environ, KONSUL_CACERT=authority), run.sizes.seconds
-        bench = run.clusters[0].bench
+        bench = run.with_catalog[0].bench
         found = measure.medians(servers, run.sizes.rounds, lambda server: measure.closed_loop(
             server, bench("get", "--mode", "stale", "--clients", "64", *clusters.window(seconds), urls=[server.url]), seconds, environment))
         run.table.add("stale read over TLS from one server, 64 clients", found, "rate", measure.rate)

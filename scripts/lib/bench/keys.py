@@ -18,7 +18,7 @@ LOADS = [
 ]
 
 
-def loads(run):
+def loads(run: measure.Run) -> None:
     """Writes all keys once, and then applies each load."""
     keys, seconds = run.sizes.keys, run.sizes.seconds
     for cluster in run.clusters:
@@ -26,7 +26,7 @@ def loads(run):
     for label, load, figures in LOADS:
         found = measure.medians(
             run.clusters, run.sizes.rounds,
-            lambda cluster, load=load: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
+            lambda cluster: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
         )
         if "rate" in figures:
             run.table.add(label, found, "rate", measure.rate)

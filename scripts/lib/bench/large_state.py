@@ -4,6 +4,7 @@ import contextlib
 import os
 import pathlib
 import sys
+from collections.abc import Iterator
 
 from bench import measure
 from bench.clusters import Konsul, Load
@@ -17,7 +18,7 @@ LOADS = [
 
 
 @contextlib.contextmanager
-def control_group(pid):
+def control_group(pid: int) -> Iterator[pathlib.Path]:
     """Moves a process to a new control group. Yields the file with its limit of memory, which includes the cache of files."""
     own = dict(line.split(":", 2)[1:] for line in pathlib.Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines())
     if "memory" in own:
@@ -37,12 +38,12 @@ def control_group(pid):
         group.rmdir()
 
 
-def state_bytes(cluster):
+def state_bytes(cluster: Konsul) -> int:
     """Returns the space that the state of one server takes on the disk."""
     return max(file.stat().st_blocks * 512 for file in pathlib.Path(cluster.disk(0)).rglob("gen-*/data.mdb"))
 
 
-def loads(run):
+def loads(run: measure.Run) -> None:
     """Fills the state, limits the memory, and applies each load. Consul and etcd take no part, because they need memory for all keys."""
     if os.geteuid() != 0:
         sys.exit("large-state: limits of memory need root")
@@ -60,6 +61,6 @@ def loads(run):
         for label, load in LOADS:
             found = measure.medians(
                 clusters, run.sizes.rounds,
-                lambda cluster, load=load: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
+                lambda cluster: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
             )
             run.table.add(f"{keys:,} keys, {memory >> 20} MiB of memory: {label}", found, "rate", measure.rate)

@@ -7,12 +7,30 @@ import resource
 import statistics
 import subprocess
 import sys
-import threading
 import time
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeVar
 
-from bench.clusters import WARMUP_S
+from bench.clusters import WARMUP_S, Cluster, ConsulApi
 
 TICKS = os.sysconf("SC_CLK_TCK")
+
+# The results of one measurement, by their names.
+Figures = dict[str, float]
+Environment = dict[str, str] | None
+
+
+class Servers(Protocol):
+    """The processes of one system."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def pids(self) -> list[int]: ...
+
+
+Measured = TypeVar("Measured", bound=Servers)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,21 +54,21 @@ class Sizes:
 class Run:
     """Functions that all groups of measurements use."""
 
-    clusters: list
+    clusters: list[Cluster]
     table: "Table"
     sizes: Sizes
     # A directory for temporary files.
     work: str
 
     @property
-    def with_catalog(self):
+    def with_catalog(self) -> list[ConsulApi]:
         """The clusters that have services and checks."""
-        return [cluster for cluster in self.clusters if cluster.has_catalog]
+        return [cluster for cluster in self.clusters if isinstance(cluster, ConsulApi)]
 
 
-def medians(clusters, rounds, measure):
+def medians(clusters: Sequence[Measured], rounds: int, measure: Callable[[Measured], Figures]) -> dict[str, Figures]:
     """Measures the clusters in turn. Returns the median of each figure, by the name of the cluster."""
-    found = {cluster.name: [] for cluster in clusters}
+    found: dict[str, list[Figures]] = {cluster.name: [] for cluster in clusters}
     for number in range(rounds):
         # The order alternates, so that no cluster is always measured after the same other one.
         for cluster in clusters if number % 2 == 0 else reversed(clusters):
@@ -61,7 +79,7 @@ def medians(clusters, rounds, measure):
     return {name: {figure: statistics.median(one[figure] for one in figures) for figure in figures[0]} for name, figures in found.items()}
 
 
-def servers_cpu(cluster):
+def servers_cpu(cluster: Servers) -> float:
     """Returns the processor time of all servers in seconds."""
     total = 0
     for pid in cluster.pids:
@@ -71,13 +89,13 @@ def servers_cpu(cluster):
     return total / TICKS
 
 
-def clients_cpu():
+def clients_cpu() -> float:
     """Returns the processor time of all programs that this one has run so far, in seconds."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 
 
-def output(command, environment=None):
+def output(command: list[str], environment: Environment = None) -> str:
     """Runs a program, and returns its output."""
     done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     if done.returncode != 0:
@@ -85,14 +103,14 @@ def output(command, environment=None):
     return done.stdout
 
 
-def timed(cluster, command, environment=None):
+def timed(cluster: Servers, command: list[str], environment: Environment = None) -> tuple[str, float, float]:
     """Runs a program that uses the cluster. Returns its output, and the processor time of servers and clients in seconds."""
     servers, clients = servers_cpu(cluster), clients_cpu()
     text = output(command, environment)
     return text, servers_cpu(cluster) - servers, clients_cpu() - clients
 
 
-def load(cluster, command, environment=None):
+def load(cluster: Servers, command: list[str], environment: Environment = None) -> tuple[dict[str, Any], float, float]:
     """Runs a load program. Returns its report, and the processor time of servers and clients in seconds."""
     text, servers, clients = timed(cluster, command, environment)
     report = json.loads(text)
@@ -101,7 +119,7 @@ def load(cluster, command, environment=None):
     return report, servers, clients
 
 
-def closed_loop(cluster, command, seconds, environment=None):
+def closed_loop(cluster: Servers, command: list[str], seconds: int, environment: Environment = None) -> Figures:
     """Runs clients that each send their next request after the reply to the last one."""
     report, servers, clients = load(cluster, command, environment)
     # The processor time includes that of the warm-up.
@@ -112,55 +130,34 @@ def closed_loop(cluster, command, seconds, environment=None):
     }
 
 
-def memory(pid):
+def memory(pid: int) -> tuple[float, ...]:
     """Returns the resident and the anonymous memory of a process in MiB."""
     with open(f"/proc/{pid}/status", encoding="utf-8") as file:
         rows = dict(line.split(":", 1) for line in file if ":" in line)
     return tuple(int(rows[key].split()[0]) / 1024 for key in ("VmRSS", "RssAnon"))
 
 
-def anonymous(cluster):
+def anonymous(cluster: Servers) -> float:
     """Returns the anonymous memory of the server that has most of it, in MiB."""
     return max(memory(pid)[1] for pid in cluster.pids)
 
 
-class Sampler:
-    """Calls a function again and again while something else runs, and keeps the results."""
-
-    def __init__(self, look, pause):
-        self.values, self.look, self.pause, self.over = [look()], look, pause, threading.Event()
-        self.thread = threading.Thread(target=self.run, daemon=True)
-
-    def run(self):
-        """Calls the function until the end."""
-        while not self.over.wait(self.pause):
-            self.values.append(self.look())
-
-    def __enter__(self):
-        self.thread.start()
-        return self
-
-    def __exit__(self, *_):
-        self.over.set()
-        self.thread.join()
-
-
-def rate(value):
+def rate(value: float) -> str:
     """Formats operations per second."""
     return f"{value:,.0f}/s"
 
 
-def milliseconds(value):
+def milliseconds(value: float) -> str:
     """Formats a time."""
     return f"{value:,.0f} ms" if value >= 100 else f"{value:.2f} ms" if value < 10 else f"{value:.1f} ms"
 
 
-def seconds(value):
+def seconds(value: float) -> str:
     """Formats a time."""
     return f"{value:.2f} s" if value < 10 else f"{value:.0f} s"
 
 
-def mebibytes(value):
+def mebibytes(value: float) -> str:
     """Formats an amount of memory."""
     return f"{value:,.0f} MiB"
 
@@ -168,13 +165,16 @@ def mebibytes(value):
 class Table:
     """Prints the table: a row for each figure, with how many times better that of Konsul is."""
 
-    def __init__(self, names):
+    def __init__(self, names: list[str]) -> None:
         self.names = names
         self.others = [name for name in names if name != "Konsul"]
         heads = ["load", *names, *(f"ratio to {name}" for name in self.others), *(f"{name}: µs of CPU" for name in names)]
         print(f"\n| {' | '.join(heads)} |\n|{'---|' * len(heads)}", flush=True)
 
-    def add(self, label, found, figure, form, is_less_better=False, has_cpu=True):
+    def add(
+        self, label: str, found: dict[str, Figures], figure: str, form: Callable[[float], str], is_less_better: bool = False,
+        has_cpu: bool = True,
+    ) -> None:
         """Prints a row. `found` contains the figures of each cluster, by its name."""
         values = {name: figures[figure] for name, figures in found.items()}
         cells = [form(values[name]) if name in values else "" for name in self.names]

@@ -8,12 +8,13 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable
 
 from bench import measure
-from bench.clusters import LIMIT, Konsul
+from bench.clusters import LIMIT, ConsulApi, Konsul
 
 
-def is_read(url):
+def is_read(url: str) -> bool:
     """Returns whether a server answers a linearizable read."""
     try:
         with urllib.request.urlopen(f"{url}/v1/kv/bench/00000000?consistent", timeout=30) as answer:
@@ -26,7 +27,7 @@ def is_read(url):
         return False
 
 
-def time_until(what, condition):
+def time_until(what: str, condition: Callable[[], bool]) -> float:
     """Returns the time in seconds until a condition holds."""
     began = time.monotonic()
     while not condition():
@@ -36,14 +37,14 @@ def time_until(what, condition):
     return time.monotonic() - began
 
 
-def wait_until_ready(cluster):
+def wait_until_ready(cluster: ConsulApi) -> None:
     """Waits until every server answers again."""
     for url in cluster.urls:
-        time_until(f"{url}: a read after the restart", lambda url=url: is_read(url))
+        time_until(f"{url}: a read after the restart", lambda: is_read(url))
     time.sleep(1)
 
 
-def with_many_keys(cluster, keys):
+def with_many_keys(cluster: ConsulApi, keys: int) -> measure.Figures:
     """Measures one cluster with many keys."""
     via = "batch" if isinstance(cluster, Konsul) else "txn"
     began = time.monotonic()
@@ -64,14 +65,14 @@ def with_many_keys(cluster, keys):
     return figures
 
 
-def wipe(cluster, leader, victim):
+def wipe(cluster: ConsulApi, leader: int, victim: int) -> float:
     """Deletes the data of a follower. Returns the time in seconds until it has everything again."""
     os.kill(cluster.pids[victim], signal.SIGKILL)
     time.sleep(0.5)
     shutil.rmtree(cluster.disk(victim))
     target = cluster.applied(leader)
 
-    def has_everything():
+    def has_everything() -> bool:
         try:
             return cluster.applied(victim) >= target
         except (OSError, ValueError, KeyError):
@@ -83,7 +84,7 @@ def wipe(cluster, leader, victim):
     return time.monotonic() - began
 
 
-def many_keys(run):
+def many_keys(run: measure.Run) -> None:
     """Measures each cluster with many keys, one after the other."""
     keys = run.sizes.many_keys
     found = {cluster.name: with_many_keys(cluster, keys) for cluster in run.with_catalog}

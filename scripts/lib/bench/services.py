@@ -6,9 +6,13 @@ import statistics
 import threading
 import time
 import urllib.request
+from collections.abc import Sequence
 
 from bench import measure
-from bench.clusters import LIMIT, window
+from bench.clusters import LIMIT, ConsulApi, window
+
+# The path of a PUT, and its body before it is encoded as JSON.
+Request = tuple[str, object]
 
 INSTANCES = 100
 WATCH_ROUNDS = 10
@@ -20,22 +24,22 @@ LOADS = [
 ]
 
 
-def loads(run):
+def loads(run: measure.Run) -> None:
     """Measures reads of health, changes of checks, and sessions."""
     seconds = run.sizes.seconds
     for label, words in LOADS:
         found = measure.medians(
             run.with_catalog, run.sizes.rounds,
-            lambda cluster, words=words: measure.closed_loop(cluster, cluster.bench(*words, *window(seconds)), seconds),
+            lambda cluster: measure.closed_loop(cluster, cluster.bench(*words, *window(seconds)), seconds),
         )
         run.table.add(label, found, "rate", measure.rate)
 
 
-def watchers(run):
+def watchers(run: measure.Run) -> None:
     """Measures when a change of a service reaches the last of many watchers of the leader."""
     count = run.sizes.watchers
 
-    def changes(cluster):
+    def changes(cluster: ConsulApi) -> measure.Figures:
         words = ["watch", "--service", "--watchers", str(count), "--rounds", str(WATCH_ROUNDS), "--settle", "1s"]
         command = cluster.bench(*words, urls=[cluster.urls[cluster.leader()]])
         report, servers, clients = measure.load(cluster, command)
@@ -51,12 +55,13 @@ def watchers(run):
         run.table.add(label, found, figure, measure.milliseconds, is_less_better=True, has_cpu=figure == "median")
 
 
-def send(cluster, requests, clients=16):
+def send(cluster: ConsulApi, requests: Sequence[Request], clients: int = 16) -> float:
     """Sends requests to the leader over several connections. Returns the number of requests per second."""
-    host, lock, refusals = cluster.urls[cluster.leader()].removeprefix("http://").rstrip("/"), threading.Lock(), []
+    host, lock = cluster.urls[cluster.leader()].removeprefix("http://").rstrip("/"), threading.Lock()
+    refusals: list[str] = []
     pending = iter(requests)
 
-    def client():
+    def client() -> None:
         connection = http.client.HTTPConnection(host, timeout=60)
         while not refusals:
             with lock:
@@ -67,7 +72,7 @@ def send(cluster, requests, clients=16):
             answer = connection.getresponse()
             text = answer.read()
             if answer.status != 200:
-                refusals.append(f"{path}: {answer.status} {text[:200]}")
+                refusals.append(f"{path}: {answer.status} {text[:200]!r}")
         connection.close()
 
     threads = [threading.Thread(target=client) for _ in range(clients)]
@@ -81,7 +86,7 @@ def send(cluster, requests, clients=16):
     return len(requests) / (time.monotonic() - began)
 
 
-def registration(number):
+def registration(number: int) -> Request:
     """Returns the request that registers a service with five checks on one of 100 hosts."""
     name = f"s{number}"
     checks = [
@@ -92,12 +97,12 @@ def registration(number):
     return "/v1/catalog/register", {"Node": f"host-{number % 100}", "Address": "10.9.0.1", "Service": service, "Checks": checks}
 
 
-def catalog(run):
+def catalog(run: measure.Run) -> None:
     """Measures registrations, and the memory that all of them take."""
     part = run.sizes.services // run.sizes.rounds
     registered = {cluster.name: 0 for cluster in run.with_catalog}
 
-    def register(cluster):
+    def register(cluster: ConsulApi) -> measure.Figures:
         first = registered[cluster.name]
         registered[cluster.name] += part
         return {"rate": send(cluster, [registration(number) for number in range(first, first + part)])}
@@ -110,9 +115,9 @@ def catalog(run):
     run.table.add(label, found, "memory", measure.mebibytes, is_less_better=True)
 
 
-def instances(run):
+def instances(run: measure.Run) -> None:
     """Measures the answer about one service that gets more and more instances, from Konsul alone."""
-    cluster, there = run.clusters[0], 0
+    cluster, there = run.with_catalog[0], 0
     send(cluster, [("/v1/catalog/register", {"Node": f"grow-{number}", "Address": "10.8.0.1"}) for number in range(100)])
     for size in (1_000, 10_000, 100_000):
         service = {"Service": "grow", "Port": 80}
