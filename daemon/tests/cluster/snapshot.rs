@@ -25,7 +25,9 @@ fn a_follower_that_missed_a_long_log_gets_a_snapshot() {
     }
     away.start();
     cluster.wait_healthy();
-    assert!(away.metric("konsul_raft_snapshots_total", INSTALLED).unwrap() >= 1.0, "it caught up without a snapshot");
+    wait_until("the snapshot is counted", || {
+        ensure(away.metric("konsul_raft_snapshots_total", INSTALLED)? >= 1.0, "it caught up without a snapshot")
+    });
     cluster.assert_digests_equal();
     assert!(away.get("/v1/kv/large?raw&stale").unwrap().body == value);
 }

@@ -273,10 +273,18 @@ impl Recording {
     }
 }
 
-/// Stops the clients if a test fails, so that they do not disturb the next test.
+/// Stops the clients if a test fails, so that they do not disturb the next test. Their history is still checked, because CI would repeat a
+/// test that has only timed out.
 impl Drop for Recording {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
+        let (clients, seed) = (std::mem::take(&mut self.clients), self.seed);
+        // A second panic of this thread would abort all tests.
+        let judge = std::thread::spawn(move || {
+            let history: Vec<Event> = clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
+            check(&history).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        });
+        assert!(judge.join().is_ok() || std::thread::panicking(), "the history is wrong");
     }
 }
 
@@ -421,57 +429,52 @@ fn reads_are_monotonic_across_nodes() {
     // The clients end when this value is dropped, also if the test fails.
     let running = Arc::new(());
     let (mut writer, test) = (Http::new(cluster.nodes[cluster.leader()].http), Arc::downgrade(&running));
+    let [written, reads]: [Arc<AtomicU64>; 2] = Default::default();
+    let acknowledged = Arc::clone(&written);
     let writing = std::thread::spawn(move || {
-        let (mut last, mut written) = (0u64, 0u64);
+        let mut last = 0u64;
         while test.strong_count() > 0 {
             last += 1;
             match outcome(&writer.put("c", "", last.to_string().as_bytes())) {
-                Outcome::Acknowledged => written += 1,
+                Outcome::Acknowledged => drop(acknowledged.fetch_add(1, Ordering::Relaxed)),
                 Outcome::Refused => {}
                 // The write may take effect later, after a higher value. From then on, a lower value would be a correct response.
                 Outcome::Unknown => break,
             }
         }
-        written
     });
     // More entries than the nodes apply at a time keep them at different positions of the log.
     let storm = Writers::start(&cluster.addresses(), 2, "w");
     let readers = (0..12).map(|number| {
-        let (nodes, test) = (cluster.addresses(), Arc::downgrade(&running));
+        let (nodes, test, reads) = (cluster.addresses(), Arc::downgrade(&running), Arc::clone(&reads));
         std::thread::spawn(move || {
             let mut clients: Vec<Http> = nodes.iter().map(|node| Http::new(*node)).collect();
             let mut rng = SmallRng::seed_from_u64(number);
-            let (mut last, mut reads, mut back) = ((0, 0, ""), 0u64, Vec::new());
+            let mut last = (0, 0, "");
             while test.strong_count() > 0 {
                 let node = rng.random_range(0..clients.len());
                 let query = ["", "?consistent"][rng.random_range(0..2)];
                 // A busy machine may have no leader for a moment. The test only checks reads that were answered.
                 let Some((value, _)) = read(&clients[node].get(&format!("/v1/kv/c{query}"))) else { continue };
                 let value = value.unwrap_or(0);
-                reads += 1;
-                if value < last.0 {
-                    back.push(format!("{last:?}, then {:?}", (value, node, query)));
-                }
+                reads.fetch_add(1, Ordering::Relaxed);
+                assert!(
+                    value >= last.0,
+                    "a read went back (value, node, mode): {last:?}, then {:?}",
+                    (value, node, query)
+                );
                 last = (value, node, query);
             }
-            (reads, back)
         })
     });
     let readers: Vec<_> = readers.collect();
     storm.wait_progress(500);
+    wait_until("enough reads and writes to prove anything", || {
+        let [reads, written] = [&reads, &written].map(|count| count.load(Ordering::Relaxed));
+        ensure(reads > 5000 && written > 100, format!("{reads} reads of a key that was written {written} times"))
+    });
     drop(running);
-    let results: Vec<(u64, Vec<String>)> = readers.into_iter().map(|reader| reader.join().unwrap()).collect();
-    let written = writing.join().unwrap();
-    let reads: u64 = results.iter().map(|(reads, _)| reads).sum();
-    println!("{reads} reads of a key that was written {written} times");
-    assert!(reads > 5000 && written > 100, "too little was done to prove anything");
-    let back: Vec<&String> = results.iter().flat_map(|(_, back)| back).collect();
-    assert!(
-        back.is_empty(),
-        "{} reads went back (value, node, mode), leader {}: {back:#?}",
-        back.len(),
-        cluster.leader()
-    );
+    readers.into_iter().chain([writing]).for_each(|client| client.join().unwrap());
     drop(storm.finish());
     assert_writes_have_indexes_of_their_own(&cluster);
     cluster.assert_digests_equal();

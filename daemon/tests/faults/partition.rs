@@ -38,19 +38,20 @@ impl Cluster {
 /// The time at which each read was sent, and the value in its response.
 type Reads = Vec<(Instant, Vec<u8>)>;
 
-/// Reads a key in the default mode until `stop` is set.
+/// Reads a key in the default mode until `stop` is set. The first read has succeeded when this function returns.
 fn spawn_reader(node: &Node, key: &'static str, stop: &Arc<AtomicBool>) -> JoinHandle<Reads> {
     let (mut client, stop) = (Http::new(node.http), Arc::clone(stop));
+    let mut read = move || {
+        let requested = Instant::now();
+        let reply = client.get(&format!("/v1/kv/{key}")).map_err(|error| error.to_string())?;
+        ensure(reply.status == 200, reply.to_string())?;
+        let entries: Vec<KvEntry> = reply.json();
+        Ok((requested, entries[0].value.clone()))
+    };
+    let mut reads = vec![wait_until("a first read", &mut read)];
     std::thread::spawn(move || {
-        let mut reads = Vec::new();
         while !stop.load(Ordering::Relaxed) {
-            let requested = Instant::now();
-            if let Ok(reply) = client.get(&format!("/v1/kv/{key}"))
-                && reply.status == 200
-            {
-                let entries: Vec<KvEntry> = reply.json();
-                reads.push((requested, entries[0].value.clone()));
-            }
+            reads.extend(read());
         }
         reads
     })

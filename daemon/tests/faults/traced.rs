@@ -253,7 +253,7 @@ fn an_unreachable_collector_causes_only_dropped_spans_and_one_warning() {
         if sent > 0.0 && !collector.spans().is_empty() { Ok(()) } else { Err(format!("{sent} sent")) }
     });
     assert_eq!(warnings(node), 1, "{}", tail(&node.log_text(), 20));
-    assert!(node.log_text().contains("the collector accepts traces again"));
+    node.wait_log(&["the collector accepts traces again"]);
 }
 
 #[test]
