@@ -357,6 +357,18 @@ if_failed() {
   [[ -z ${BATS_TEST_COMPLETED:-} ]] || return 0
   touch "$BATS_FILE_TMPDIR/failed"
   "$@" || true
+  tell_client_errors
+}
+
+# Prints the errors of the clients of a failed test. Otherwise a timeout would hide them, and CI would repeat the test.
+tell_client_errors() {
+  local load
+  for load in "$BATS_TEST_TMPDIR"/load-?; do
+    [[ -e $load ]] || continue
+    [[ ! -e $load.pid ]] || load_end "${load##*-}" >/dev/null 2>&1 || true
+    jq --raw-output 'select(.refused + .reset + .failed > 0) | "FAILED requests: \(.)"' "$load" || true
+  done
+  ! grep --quiet --no-messages lost "$BATS_TEST_TMPDIR/names" || echo "FAILED lookups of a name"
 }
 
 # Ends the processes that a failed test left running.

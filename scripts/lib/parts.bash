@@ -29,9 +29,10 @@ failed_tests_in() {
 is_rust_timeout() {
   awk -v thread="thread '$2' " '
     function is_timeout() {
-      # The first form is that of daemon/tests/support/wait.rs. The second ends with the error of one request that got no response in time.
-      return /^waited [0-9.]+ s for this: / ||
-        (!/^assertion / && /(Kind\(TimedOut\)\)|kind: WouldBlock, message: "[^"]*" [}]\)?|Elapsed\(\(\)\)|broken off: timed out"?)$/)
+      # The first form is that of daemon/tests/support/wait.rs. The others are the error of one request that got no response in time, as
+      # unwrap and expect print it. An assertion would quote the whole result.
+      return /^waited [0-9.]+ s for this: / || /^called `Result::unwrap\(\)` on an `Err` value: .*broken off: timed out"$/ ||
+        (!/^assertion |Err\(/ && /(Kind\(TimedOut\)\)|kind: WouldBlock, message: "[^"]*" [}]\)?|Elapsed\(\(\)\))$/)
     }
     function is_consequence() { return /^(a scoped thread panicked|the repeated work has failed)$|: (Any|PoisonError) [{] \.\. [}]$/ }
     is_message && is_timeout() { timeouts++ }
@@ -42,11 +43,13 @@ is_rust_timeout() {
 }
 
 # is_bats_timeout OUTPUT: returns whether every test that failed did so in wait_until. bats names that place in the line after the test.
+# A teardown prints "FAILED" for the errors of clients that the test has not judged yet. A test that was killed has no line of its own.
 is_bats_timeout() {
   awk '
     follows_failure && /^# \(from function .wait_until. in / { timeouts++ }
     { follows_failure = /^not ok /; failures += follows_failure }
-    END { exit !(failures && timeouts == failures) }' "$1"
+    /^# (FAILED |bats warning: Executed )/ { others++ }
+    END { exit !(failures && timeouts == failures && !others) }' "$1"
 }
 
 # is_playwright_timeout OUTPUT: returns whether every test that failed in this TAP of Node.js did so in a wait of Playwright.
@@ -60,10 +63,11 @@ is_playwright_timeout() {
 # is_python_timeout OUTPUT EXIT_CODE
 is_python_timeout() { [[ $2 -eq $TIMED_OUT ]]; }
 
-# record_part PART IS_TIMEOUT...: records a failed part. The command decides its kind.
+# record_part PART IS_TIMEOUT OUTPUT ARGUMENT: records a failed part. The function IS_TIMEOUT decides its kind, unless a daemon has panicked.
+# A failed test prints the end of the logs of its daemons.
 record_part() {
   local kind=failure
-  ! "${@:2}" || kind=timeout
+  if "${@:2}" && ! grep --quiet 'panicked; the process aborts' "$3"; then kind=timeout; fi
   echo "$kind $1" >>"$FAILED_PARTS"
 }
 

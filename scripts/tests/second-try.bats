@@ -40,6 +40,8 @@ fn run(name: &str) {
         socket.0.set_read_timeout(Some(std::time::Duration::from_millis(1))).unwrap();
         wait::retry_on_eintr(|| socket.0.recv(&mut [0])).expect("a reply");
     }
+    if is_planted(".panic") { println!("n2: panicked; the process aborts") }
+    assert!(!is_planted(".quote"), "a write was refused: Err(Broken(Kind(TimedOut)))");
     if is_planted("") || is_planted(".again") { time_out() }
     assert!(!is_planted(".wrong"), "a wrong result that quotes: waited 1.0 s for this: nothing");
 }
@@ -53,11 +55,13 @@ END
 is_planted() { rm "$PLANTED/$1"; }
 is_absent() { ! is_planted NAME && ! is_planted NAME.again; }
 test "NAME before" {
+  ! is_planted NAME.killed || kill -KILL $BASHPID
   ! is_planted NAME.before
 }
 test "NAME" {
   echo NAME >>"$PLANTED/ran"
   [[ ! -e $PLANTED/NAME.skip ]] || skip planted
+  ! is_planted NAME.clients || echo "FAILED requests"
   is_absent || wait_until nothing 0 false
   ! is_planted NAME.wrong || { run wait_until nothing 0 false; echo "$output"; false; }
 }
@@ -88,7 +92,7 @@ ci() {
 
 @test "a wrong result fails the run at once" {
   local planted
-  for planted in a.wrong slow.wrong x.wrong other.wrong; do
+  for planted in a.wrong a.quote slow.wrong x.wrong other.wrong; do
     ci $planted 1 "a ab c slow x y"
     [[ $output == *"because mixed has a failure that is not a timeout" ]]
   done
@@ -96,7 +100,9 @@ ci() {
 
 @test "a timeout does not hide a wrong result, of the same test or of another one" {
   local planted
-  for planted in "a.before a" "slow.before slow" "x.before x" "a c.wrong" "a y.wrong"; do ci "$planted" 1 "a ab c slow x y"; done
+  for planted in "a.before a" "slow.before slow" "x.before x" "a c.wrong" "a y.wrong" "a.panic a" "x.clients x" "x.killed x"; do
+    ci "$planted" 1 "a ab c slow x y"
+  done
 }
 
 @test "a second failure fails the run, and the next run includes all tests" {
