@@ -18,6 +18,8 @@ pub enum ProblemReason {
     SplitBrain,
     /// The state has reached its size limit.
     StateFull,
+    /// The number of tokens, sessions or other objects is near its limit, or has reached it.
+    ObjectLimit,
     /// Instances of a service do not work.
     ServiceFailing,
     /// A member does not answer.
@@ -161,6 +163,8 @@ impl ProblemReason {
             }
             Self::StateFull => on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
                 .advice("delete keys, or raise storage.map_size on every node, then check"),
+            Self::ObjectLimit => on_any_server(Quorum, "disk-full.md", "sudo konsulctl metrics")
+                .advice("remove unused objects, then check konsul_state_objects"),
             Self::ServiceFailing => on_any_server(Service, "services-failing.md", "konsulctl services NAME"),
             Self::MemberDown => on_its_host(Member, "node-down.md", "systemctl status konsul"),
             Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),

@@ -18,7 +18,7 @@ pub enum Mutant {
     ForgetsDisks,
     /// A leader renews sessions without asking whether it still leads.
     RenewsUnasked,
-    /// A write does not say how new the permissions were that it was checked against.
+    /// A write does not name the token whose permissions were checked.
     JudgesOnce,
     /// A node that has just joined answers before it has the state of its cluster.
     AnswersAtOnce,

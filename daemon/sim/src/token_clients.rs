@@ -120,34 +120,36 @@ async fn write_anonymously(clients: Clients, seed: u64) {
         let (Ok(AclMode::Off), Ok(known_revocation_index)) = (view.acl_mode(), view.revocation_index()) else {
             continue;
         };
+        // A node sends the basis only if it has opened a view for the check.
+        let basis = view.permission_basis(None, None).ok().filter(|_| rng.random());
         drop(view);
         let set = KvWrite::Set { key: ANONYMOUS_WRITE_KEY, value: b"", flags: rng.random() };
         let mut command = Vec::new();
         if clients.cluster.mutant == Mutant::TrustsOff {
             Command::Kv(set).encode(&mut command);
         } else {
-            AclChecked { known_revocation_index, attribution: None, proposal: &set }.encode(&mut command);
+            AclChecked { known_revocation_index, basis, attribution: None, proposal: &set }.encode(&mut command);
         }
         propose_encoded(&clients, &command).await;
     }
     clients.running_count.fetch_sub(1, Ordering::SeqCst);
 }
 
-/// Writes as konsuld does: the command carries the index up to which the node knew the permissions.
+/// Writes as konsuld does: the command carries the index up to which the node knew the permissions, and what they depend on.
 async fn write_with_token(clients: &Clients, node: &RunningNode, token: u64) -> bool {
     let Ok(view) = node.state_machine.view() else { return false };
     let holder = view.resolve_acl_token(Some(&secret(token)), "dc1").ok().flatten();
     if !holder.is_some_and(|holder| holder.permissions.allows(Resource::Key, b"guarded", Level::Write)) {
         return false;
     }
-    let Ok(known_revocation_index) = view.revocation_index() else { return false };
+    let named_token = (clients.cluster.mutant != Mutant::JudgesOnce).then(|| accessor(token));
+    let (Ok(known_revocation_index), Ok(basis)) = (view.revocation_index(), view.permission_basis(named_token, None))
+    else {
+        return false;
+    };
     drop(view);
     let set = KvWrite::Set { key: b"guarded", value: b"", flags: token };
     let mut command = Vec::new();
-    if clients.cluster.mutant == Mutant::JudgesOnce {
-        Command::Kv(set).encode(&mut command);
-    } else {
-        AclChecked { known_revocation_index, attribution: None, proposal: &set }.encode(&mut command);
-    }
+    AclChecked { known_revocation_index, basis: Some(basis), attribution: None, proposal: &set }.encode(&mut command);
     propose_encoded(clients, &command).await == Some(Outcome::Written(true))
 }

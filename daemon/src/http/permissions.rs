@@ -1,8 +1,8 @@
 //! Checks the permissions of the client for each request, before it reads or changes anything.
 //!
 //! A read is checked against the state that it reads. A change is checked against the state that this node knows, and carries the index of
-//! that state. If permissions were revoked since then, the state machine refuses the change, and it is checked again. This also applies
-//! while access control is off, because this node may not know yet that it was switched on.
+//! that state. If the client's token, roles or policies have changed since then, the state machine refuses the change, and it is checked
+//! again. This also applies while access control is off, because this node may not know yet that it was switched on.
 
 use crate::acl::{AclGuard, AclResolver, Caller, Principal};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
@@ -15,8 +15,8 @@ use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclChecked, Attribution, Author, Index, KeepHistory, Level, Proposal, Resource, StateError,
-    VERSION_OF_AGENTS, View,
+    ANONYMOUS_ACCESSOR, AclChecked, AclWrite, Attribution, Author, Index, KeepHistory, Level, PermissionBasis,
+    Proposal, Resource, StateError, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION, View,
 };
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -28,7 +28,8 @@ const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 const TOKEN_HEADER: &str = "x-consul-token";
 const BEARER_PREFIX: &[u8] = b"bearer ";
 
-/// How often a change is checked again because other clients lost permissions at the same time.
+/// How often a change is checked again because the permissions of its client changed at the same time. Before cluster version 5, those of
+/// any client count.
 const AUTHORIZE_ATTEMPTS_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revoked the permissions.
 const REVOCATION_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -270,14 +271,7 @@ impl MemberContext {
             Client::Agent(host) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
             Client::PlainTcp(_) | Client::Tls(..) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
-        ClientProposer {
-            consensus,
-            acl,
-            caller: request.caller,
-            must_hold_at_apply: false,
-            origin,
-            keep_history: KeepHistory::BestEffort,
-        }
+        ClientProposer { consensus, acl, caller: request.caller, origin, keep_history: KeepHistory::BestEffort }
     }
 }
 
@@ -298,8 +292,6 @@ pub(crate) struct ClientProposer {
     consensus: Consensus,
     acl: AclResolver,
     caller: Caller,
-    /// Whether the conditions of `allows` must also hold when the change is applied, even for administrators.
-    must_hold_at_apply: bool,
     origin: ClientOrigin,
     /// Whether the history keeps the old values of keys.
     keep_history: KeepHistory,
@@ -318,6 +310,8 @@ enum ClientOrigin {
 struct Authorization {
     /// The index of the newest change that revoked permissions.
     revocation_index: Index,
+    /// What the check depends on; `None`: any revocation outdates it.
+    basis: Option<PermissionBasis>,
     /// The accessor of the client's token.
     accessor: Option<[u8; 16]>,
 }
@@ -347,11 +341,6 @@ impl ClientProposer {
         Some(Attribution { author, keep_history: if is_short { KeepHistory::Never } else { self.keep_history } })
     }
 
-    /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
-    pub(crate) fn with_check_at_apply(self) -> ClientProposer {
-        ClientProposer { must_hold_at_apply: true, ..self }
-    }
-
     /// Allows the change for any client, because the request contains its own proof.
     pub(crate) fn with_anonymous_caller(self) -> ClientProposer {
         ClientProposer { caller: Caller::without_address(Principal::Anonymous), ..self }
@@ -366,6 +355,16 @@ impl ClientProposer {
         self.propose_with_grouping(proposal, true, allows).await
     }
 
+    /// Proposes a change of access control. `allows` also applies to administrators, and again if the object of the change is deleted
+    /// meanwhile: a change that is based on older data must not restore it.
+    pub(crate) async fn propose_acl_change(
+        &self,
+        change: &AclWrite<'_>,
+        allows: impl Fn(&AclGuard, &View) -> Result<(), ApiError>,
+    ) -> Result<Committed<bool>, ApiError> {
+        self.check_and_propose(change, true, Some(change), allows).await
+    }
+
     /// `may_share` allows the command to share its log entry with those of other clients, if it supports that.
     pub(crate) async fn propose_with_grouping<P: Proposal, E: From<ApiError> + From<ProposeError>>(
         &self,
@@ -373,24 +372,36 @@ impl ClientProposer {
         may_share: bool,
         allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
+        self.check_and_propose(proposal, may_share, None, allows).await
+    }
+
+    /// `acl_change`: the proposal, if it changes access control.
+    async fn check_and_propose<P: Proposal, E: From<ApiError> + From<ProposeError>>(
+        &self,
+        proposal: &P,
+        may_share: bool,
+        acl_change: Option<&AclWrite<'_>>,
+        allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
+    ) -> Result<Committed<P::Outcome>, E> {
         let mut judged = match self.consensus.state().acl_enforcement() {
-            AclEnforcement::Unsupported if !self.must_hold_at_apply && self.keep_history != KeepHistory::Required => {
+            AclEnforcement::Unsupported if acl_change.is_none() && self.keep_history != KeepHistory::Required => {
                 return Ok(self.submit_to_consensus(proposal, may_share).await?);
             }
-            AclEnforcement::Off { revocation_index } if !self.must_hold_at_apply => {
-                Ok(Authorization { revocation_index, accessor: None })
+            AclEnforcement::Off { revocation_index } if acl_change.is_none() => {
+                Ok(Authorization { revocation_index, basis: None, accessor: None })
             }
-            _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
+            _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows),
         };
         for _ in 0..AUTHORIZE_ATTEMPTS_MAX {
             if judged.is_err() {
                 // This node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
-                judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
+                judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, acl_change, &allows);
             }
-            let Authorization { revocation_index, accessor } = judged?;
+            let Authorization { revocation_index, basis, accessor } = judged?;
             let checked = AclChecked {
                 known_revocation_index: revocation_index,
+                basis,
                 attribution: self.history_attribution(accessor),
                 proposal,
             };
@@ -400,7 +411,7 @@ impl ClientProposer {
             }
             let applied = self.consensus.watches().until_applied(index);
             tokio::time::timeout(REVOCATION_APPLY_TIMEOUT, applied).await.unwrap_or(());
-            judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
+            judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows);
         }
         let text = "the permissions of clients change repeatedly; nothing was changed, try again".to_owned();
         Err(ApiError::conflict(text).into())
@@ -410,14 +421,19 @@ impl ClientProposer {
     fn authorize<E: From<ApiError>>(
         &self,
         view: &View,
+        acl_change: Option<&AclWrite<'_>>,
         allows: &impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Authorization, E> {
         let guard = self.acl.guard_for(self.caller, view).map_err(ApiError::from)?;
-        if self.must_hold_at_apply || !guard.allows_all() {
+        if acl_change.is_some() || !guard.allows_all() {
             allows(&guard, view)?;
         }
         let revocation_index = view.revocation_index().map_err(ApiError::from)?;
-        Ok(Authorization { revocation_index, accessor: guard.accessor() })
+        let accessor = guard.accessor();
+        let has_basis = self.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION;
+        let basis =
+            has_basis.then(|| view.permission_basis(accessor, acl_change)).transpose().map_err(ApiError::from)?;
+        Ok(Authorization { revocation_index, basis, accessor })
     }
 
     async fn submit_to_consensus<P: Proposal>(

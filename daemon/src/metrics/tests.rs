@@ -116,6 +116,8 @@ const NAMES: &[&str] = &[
     "konsul_runtime_lag_seconds gauge",
     "konsul_sessions gauge",
     "konsul_sessions_ended counter",
+    "konsul_state_objects gauge",
+    "konsul_state_objects_max gauge",
     "konsul_store_commit_seconds histogram",
     "konsul_store_free_bytes gauge",
     "konsul_store_free_pages gauge",
@@ -154,6 +156,7 @@ fn busy() -> String {
     for peer in 1..=5 {
         metrics.peer.rtt_seconds.get_or_create(&PeerLabel { peer }).observe(0.001);
     }
+    metrics.http.catalog.set_object_count(konsul_state::RowLimit::Tokens, 3);
     metrics.raft.applied_commands.count_command("kv_set");
     metrics.identity.set_expiries(&[(CertificateMetric::Node, 1_800_000_000_000)]);
     for op in [SnapshotOp::Build, SnapshotOp::Send, SnapshotOp::Install] {

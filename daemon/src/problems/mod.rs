@@ -9,6 +9,7 @@ mod backups;
 mod catalog;
 mod cluster;
 mod disks;
+mod limits;
 mod settings;
 mod split_brain;
 mod summary;
@@ -121,6 +122,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
     ));
     disks::name(&mut found, status, &facts.disk_faults_by_member);
     found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
+    found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);

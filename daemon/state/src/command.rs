@@ -6,16 +6,16 @@
 //! A command borrows the bytes that it was read from, such as an HTTP body or a log record. The node that proposes it encodes it once,
 //! and each node that applies it decodes it once.
 
-use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR};
+use crate::acl::{self, EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, TAG_ACL_CHECKED_WITH_BASIS};
 use crate::codec::{DecodeError, Reader};
 use crate::fields::Decode;
 use crate::proposal::{COMMAND_FORMAT_VERSION, ChangedRows, LogCommand, TAG_GROUP, decode_command, encode_command};
 use crate::writes::Writes;
 use crate::{
     AclWrite, AdmitMember, Attribution, AuditEvent, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetHistory,
-    FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Proposal, PruneAudit, RemoveAgent,
-    Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster, UseJoinToken,
-    WriteClusterRecord, txn,
+    FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PermissionBasis, PreparedQueryWrite, Proposal,
+    PruneAudit, RemoveAgent, Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster,
+    UseJoinToken, WriteClusterRecord, txn,
 };
 
 /// Defines [`Command`] from its rows: the numbers with which the encoded command begins, its type, and whether it makes the state larger or
@@ -29,11 +29,13 @@ macro_rules! commands {
             /// Encoded commands of several clients that share one log entry, and therefore one index. They are applied in order, and each
             /// has the same effect as alone. The outcome is [`Outcome::Group`].
             Group(Vec<&'a [u8]>),
-            /// A command of a client whose permissions were checked. Its outcome is [`Outcome::Outdated`] if permissions were revoked after
-            /// the check, else the outcome of the contained command.
+            /// A command of a client whose permissions were checked. Its outcome is [`Outcome::Outdated`] if the client may have lost
+            /// a permission after the check, else the outcome of the contained command.
             AclChecked {
                 /// The index up to which the checking node knew every revocation of permissions.
                 known: u64,
+                /// What the check depends on; `None`: it depends on every permission of every client.
+                basis: Option<PermissionBasis>,
                 /// The author of the command; `None`: the entry was written before cluster version 4.
                 by: Option<Attribution<'a>>,
                 /// The encoded command. It is neither a group nor another checked command.
@@ -50,8 +52,9 @@ macro_rules! commands {
                 match self {
                     $(Command::$name(command) => command.encode(out),)+
                     Command::Group(members) => encode_command(Some(TAG_GROUP), members, out),
-                    Command::AclChecked { known, by, command } => {
-                        encode_command(None, &EncodedAclChecked { known_revocation_index: *known, attribution: *by, command }, out);
+                    Command::AclChecked { known, basis, by, command } => {
+                        let checked = EncodedAclChecked { known_revocation_index: *known, basis: *basis, attribution: *by, command };
+                        encode_command(None, &checked, out);
                     }
                 }
             }
@@ -65,24 +68,18 @@ macro_rules! commands {
                         *from = after_number.clone();
                         Command::Group(Vec::get(from, "commands")?)
                     }
-                    TAG_ACL_CHECKED => {
+                    tag @ (TAG_ACL_CHECKED | TAG_ACL_CHECKED_WITH_AUTHOR | TAG_ACL_CHECKED_WITH_BASIS) => {
                         *from = after_number.clone();
-                        Command::AclChecked {
-                            known: from.u64("known revocation")?,
-                            by: None,
-                            command: from.bytes("command")?,
-                        }
-                    }
-                    TAG_ACL_CHECKED_WITH_AUTHOR => {
-                        *from = after_number.clone();
-                        Command::AclChecked {
-                            known: from.u64("known revocation")?,
-                            by: Some(Attribution::get(from, "author")?),
-                            command: from.bytes("command")?,
-                        }
+                        let known = from.u64("known revocation")?;
+                        let (basis, by) = match tag {
+                            TAG_ACL_CHECKED => (None, None),
+                            TAG_ACL_CHECKED_WITH_AUTHOR => (None, Some(Attribution::get(from, "author")?)),
+                            _with_basis => (Some(PermissionBasis::get(from, "permissions")?), Option::get(from, "author")?),
+                        };
+                        Command::AclChecked { known, basis, by, command: from.bytes("command")? }
                     }
                     found => {
-                        let known = [$($($number),+),+].into_iter().fold(0, u8::max);
+                        let known = [$($($number),+),+].into_iter().fold(TAG_ACL_CHECKED_WITH_BASIS, u8::max);
                         return Err(DecodeError::unknown("command kind", found, known));
                     }
                 })
@@ -96,17 +93,20 @@ macro_rules! commands {
                 match self {
                     $(Command::$name(command) => command.apply(w, index),)+
                     Command::Group(_) => Err(failed(DecodeError::Invalid { what: "group in a group" })),
-                    Command::AclChecked { known, by, command } => match Command::decode(command).map_err(failed)? {
+                    Command::AclChecked { known, basis, by, command } => match Command::decode(command).map_err(failed)? {
                         Command::Group(_) | Command::AclChecked { .. } => {
                             Err(failed(DecodeError::Invalid { what: "judged command" }))
                         }
-                        command if acl::no_revocation_since(w, *known) => {
+                        command => {
+                            let replaced = if let Command::Acl(change) = &command { change.replaced_row() } else { None };
+                            if !acl::is_check_current(w, *known, *basis, replaced)? {
+                                return Ok(Outcome::Outdated);
+                            }
                             w.history.set_author(&by.unwrap_or_default());
                             let outcome = command.apply(w, index);
                             w.history.set_author(&Attribution::default());
                             outcome
                         }
-                        _outdated => Ok(Outcome::Outdated),
                     },
                 }
             }
@@ -132,7 +132,7 @@ macro_rules! commands {
 }
 
 // A number is never reused, and a new command gets the one after the highest. Entries with times and groups have the numbers 21 and 20,
-// commands with checked permissions 31 and 34.
+// commands with checked permissions 31, 34 and 36.
 commands! {
     /// One write of a key.
     1 => Kv(KvWrite<'a>), adds_data: KvWrite::adds_data;

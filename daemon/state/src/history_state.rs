@@ -1,7 +1,7 @@
 //! The state of the history of keys during a batch: the author of the current command, and what the history may still keep.
 
 use crate::StateError;
-use crate::author::{Attribution, KeepHistory};
+use crate::author::{Attribution, Author, KeepHistory};
 use crate::checksum::WriteTxn;
 use crate::codec::{Reader, Writer};
 use crate::fields::{Decode, Encode, encoded, fields};
@@ -93,6 +93,12 @@ impl HistoryState {
         by.author.put(&mut to);
         self.author = to.into_vec();
         self.keep_old_values = by.keep_history;
+    }
+
+    /// Whether the current command is that of a client, other than an administrator on the admin socket.
+    pub(crate) fn is_author_ordinary_client(&self) -> bool {
+        let author = Author::get(&mut Reader::new(&self.author), "author");
+        matches!(author, Ok(Author::Token(_) | Author::AnonymousViaNode(_)))
     }
 
     pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {

@@ -19,7 +19,7 @@ const FORMAT_ALL_TABLES: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableIndexes {
     newest_by_table: [u64; TABLES.len()],
-    /// The lowest index that a list of keys can have. It is the newest deletion whose tombstone was reaped.
+    /// The lowest index that a list of keys can have. It is the newest deletion whose tombstone was reaped before cluster version 5.
     pub(crate) reaped_tombstone_index: u64,
 }
 

@@ -30,6 +30,7 @@ mod ids;
 mod indexes;
 mod join_token;
 mod kv;
+mod limits;
 mod lock;
 mod members;
 mod open;
@@ -53,10 +54,9 @@ mod view;
 mod writes;
 
 pub use acl::{
-    ACL_ROWS_MAX, ANONYMOUS_ACCESSOR, AUTH_METHODS_OR_RULES_MAX, AclAuthMethod, AclBindType, AclBindingRule,
-    AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID,
-    MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, NodeIdentity, Permissions, ResolvedToken, Resource, Rule,
-    ServiceIdentity,
+    ANONYMOUS_ACCESSOR, AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken,
+    AclWrite, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES,
+    NodeIdentity, PermissionBasis, Permissions, ResolvedToken, Resource, Rule, ServiceIdentity,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
 pub use audit::{
@@ -79,30 +79,31 @@ pub use event::{EVENTS_MAX, Event};
 pub use fields::{Decode, Encode, decode_versioned, encode_versioned, encoded};
 pub use ids::Index;
 pub use join_token::{
-    CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JOIN_TOKENS_MAX, JoinToken,
+    CreateJoinToken, JOIN_TOKEN_NO_EXPIRY, JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinToken,
     JoinTokenRevocation, JoinTokenUse, RevokeJoinToken, UseJoinToken,
 };
 pub use kv::{
-    ChangeKind, DeletionTarget, EXCLUSIONS_MAX, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch,
-    KvBatchOutcome, KvWrite, ListIndexScan, ListLimit, OldValue, STEP_KEYS_MAX, WriteInfo,
+    ChangeKind, DeletionTarget, Entry, EntryList, ForgetHistory, KeyChange, KeyList, KvBatch, KvBatchOutcome, KvWrite,
+    ListIndexScan, ListLimit, OldValue, STEP_KEYS_MAX, WriteInfo,
 };
+pub use limits::RowLimit;
 pub use lock::LockWrite;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
 pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnResult};
-pub use prepared_query::{PREPARED_QUERIES_MAX, PreparedQuery, PreparedQueryWrite};
+pub use prepared_query::{PreparedQuery, PreparedQueryWrite};
 pub use proposal::{NotApplied, Proposal};
 pub use records::RecordLoader;
 pub use restore::{EndSessionsAndRestore, Restore, StagedEntry};
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::KEY_BYTES_MAX;
-pub use session::{ExpireSessions, SESSIONS_MAX, Session, SessionBehavior, SessionWrite};
+pub use session::{ExpireSessions, Session, SessionBehavior, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
 pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
-    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_LOG_SEGMENTS,
-    VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
+    UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CLIENT_ISOLATION,
+    VERSION_OF_LOG_SEGMENTS, VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
 };
 pub use view::{RaftPosition, View};

@@ -13,7 +13,7 @@ impl Store {
     /// Opens the tables and creates missing ones. The environment needs `max_dbs` >= 64.
     pub fn open(env: Env<WithoutTls>) -> Result<Store, StateError> {
         let (root_db, tables) = create_tables(&env)?;
-        let store = Store { env, tables, root_db, detected_damage: Arc::default() };
+        let store = Store { env, tables, root_db, detected_damage: Arc::default(), limit_ceiling: u64::MAX };
         check_or_write_format(&store)?;
         version::check_supported(store.view()?.cluster_version()?)?;
         Ok(store)

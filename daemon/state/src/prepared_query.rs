@@ -5,15 +5,13 @@
 use crate::changes::WatchKind;
 use crate::codec::DecodeError;
 use crate::fields::{fields, variants};
+use crate::limits::RowLimit;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::rows::{self, Row, invalid_name_reason, too_large_reason};
 use crate::schema::{PREPARED_QUERIES, PREPARED_QUERIES_BY_NAME};
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
-
-/// The largest number of prepared queries.
-pub const PREPARED_QUERIES_MAX: u64 = 10_000;
 
 /// A prepared query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -69,10 +67,7 @@ impl<'a> LogCommand<'a> for PreparedQueryWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         match self {
             PreparedQueryWrite::Create(query) => {
-                if w.tables.at(PREPARED_QUERIES).len(&w.txn)? >= PREPARED_QUERIES_MAX {
-                    let why = format!(
-                        "there are {PREPARED_QUERIES_MAX} prepared queries; delete some before you create others"
-                    );
+                if let Some(why) = RowLimit::PreparedQueries.refusal(w)? {
                     return Ok(Outcome::Refused(why));
                 }
                 put(w, index, query)

@@ -89,6 +89,7 @@ impl Encode for EndSessionsAndRestore<'_> {
             // permissions.
             encoded_command(&AclChecked {
                 known_revocation_index: Index::new(u64::MAX),
+                basis: None,
                 attribution: None,
                 proposal: &end,
             })

@@ -57,6 +57,14 @@ pub(crate) fn decode_leading_fields<'a, T: Decode<'a>>(record: &'a [u8]) -> Resu
     T::get(&mut from, "row")
 }
 
+/// Decodes only the index of a row's last change.
+pub(crate) fn decode_modify_index(record: &[u8]) -> Result<Index, DecodeError> {
+    let mut from = Reader::new(record);
+    from.expect_version("row version", RECORD_VERSION)?;
+    from.array::<8>("create index")?;
+    Ok(Index::new(u64::from_le_bytes(from.array("modify index")?)))
+}
+
 /// Writes a row.
 pub(crate) fn put(
     w: &mut Writes<'_>,

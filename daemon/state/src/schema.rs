@@ -30,7 +30,7 @@ tables! {
     KV = 2, "kv";
     /// Deleted keys, with the index of the deletion.
     TOMBSTONES = 3, "tombstones";
-    /// The same keys, ordered by the index of the deletion.
+    /// The same keys, ordered by the index of the deletion, except for folded tombstones.
     TOMBSTONES_BY_INDEX = 4, "tombstones_by_index";
     /// Every node id that was ever granted.
     MEMBERS = 5, "nodes";

@@ -87,7 +87,7 @@ mod tests {
             let (mut plain, mut judged) = (Vec::new(), Vec::new());
             command.encode(&mut plain);
             // Every second command is in the form for checked permissions, as clients send them.
-            Command::AclChecked { known: 7, by: None, command: &plain }.encode(&mut judged);
+            Command::AclChecked { known: 7, basis: None, by: None, command: &plain }.encode(&mut judged);
             [plain, judged]
         });
         let encoded: Vec<[Vec<u8>; 2]> = encoded.collect();
@@ -158,7 +158,7 @@ mod tests {
             command.encode(&mut bytes);
             bytes
         };
-        let checked = |command: &[u8]| encoded(&Command::AclChecked { known: 7, by: None, command });
+        let checked = |command: &[u8]| encoded(&Command::AclChecked { known: 7, basis: None, by: None, command });
         let set = encoded(&Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 0 }));
         let txn = encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }]));
         let mode = encoded(&Command::Acl(AclWrite::Mode(AclMode::On)));

@@ -14,9 +14,16 @@ pub struct Store {
     pub(crate) tables: Tables,
     pub(crate) root_db: RootDatabase,
     pub(crate) detected_damage: Arc<OnceLock<String>>,
+    /// No limit on a number of rows or tombstones is higher.
+    pub(crate) limit_ceiling: u64,
 }
 
 impl Store {
+    /// Lowers the limits on the numbers of rows and tombstones, so that tests reach them. Stores with different limits get different states.
+    pub fn with_limits_lowered_to(self, limit_ceiling: u64) -> Store {
+        Store { limit_ceiling, ..self }
+    }
+
     /// Returns the environment, for sizes and syncing.
     pub fn env(&self) -> &Env<WithoutTls> {
         &self.env

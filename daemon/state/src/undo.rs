@@ -20,7 +20,6 @@ pub(crate) struct UndoLog {
     overwritten_records: Vec<(TableId, Vec<u8>, Option<Vec<u8>>)>,
     bytes: usize,
     pub(crate) indexes: TableIndexes,
-    pub(crate) tombstone_count: u64,
     pub(crate) history_budget: HistoryBudget,
     /// The number of changed keys, trees, rows and sessions before the transaction.
     change_counts_before: [usize; 4],
@@ -28,22 +27,10 @@ pub(crate) struct UndoLog {
 
 impl UndoLog {
     /// Begins to record. Nothing has been overwritten yet.
-    pub(crate) fn begin(
-        indexes: TableIndexes,
-        tombstone_count: u64,
-        history_budget: HistoryBudget,
-        changes: &Changes,
-    ) -> UndoLog {
+    pub(crate) fn begin(indexes: TableIndexes, history_budget: HistoryBudget, changes: &Changes) -> UndoLog {
         let change_counts_before =
             [changes.keys.len(), changes.deleted_prefixes.len(), changes.rows.len(), changes.sessions.len()];
-        UndoLog {
-            overwritten_records: Vec::new(),
-            bytes: 0,
-            indexes,
-            tombstone_count,
-            history_budget,
-            change_counts_before,
-        }
+        UndoLog { overwritten_records: Vec::new(), bytes: 0, indexes, history_budget, change_counts_before }
     }
 
     /// Keeps a record that is about to be overwritten. A single step can write a large amount, because the session that it ends may hold

@@ -6,9 +6,11 @@
 //! | 2 | check points ([`crate::Command::CheckPoint`]), and a cluster version ([`crate::Command::Upgrade`]) |
 //! | 3 | the times of each command ([`crate::CommandTimes`]), locks, sessions, hosts, services and checks |
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
+//! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]) |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
-//! version as well: since version 2 a leader may report that it is cut off.
+//! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
+//! prefix when it reaps tombstones, and the limit of tokens does not apply to administrators.
 //!
 //! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
 //! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because
@@ -24,7 +26,7 @@ use crate::{Index, Outcome, StateError, View};
 /// The oldest cluster version that this binary supports.
 pub const VERSION_MIN: u32 = 1;
 /// The newest cluster version that this binary supports. A new cluster begins with it.
-pub const VERSION_MAX: u32 = 4;
+pub const VERSION_MAX: u32 = 5;
 
 /// The first cluster version whose log may contain check points.
 pub const VERSION_OF_CHECK_POINTS: u32 = 2;
@@ -41,6 +43,9 @@ pub const VERSION_OF_SESSIONS: u32 = 3;
 /// The first cluster version with agents (hosts that use the cluster without being members), and with a history of keys.
 pub const VERSION_OF_AGENTS: u32 = 4;
 
+/// The first cluster version in which the deletion of a token, a policy or a key affects only the clients that use it.
+pub const VERSION_OF_CLIENT_ISOLATION: u32 = 5;
+
 /// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     match version {
@@ -54,6 +59,9 @@ pub fn version_features(version: u32) -> Option<&'static str> {
         ),
         VERSION_OF_AGENTS => Some(
             "agents: hosts that use the cluster without being members; and a history of keys, with which changes can be undone",
+        ),
+        VERSION_OF_CLIENT_ISOLATION => Some(
+            "the deletion of tokens, policies and keys does not affect the writes and blocking queries of other clients",
         ),
         _ => None,
     }

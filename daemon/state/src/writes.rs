@@ -5,7 +5,7 @@ use crate::checksum::{Checksum, WriteTxn};
 use crate::fields::encoded;
 use crate::history_state::HistoryState;
 use crate::indexes::TableIndexes;
-use crate::schema::{AGENTS, CHECKS, NODES, SERVICES, SM, TOMBSTONES, Tables, sm};
+use crate::schema::{AGENTS, CHECKS, NODES, SERVICES, SM, Tables, sm};
 use crate::store::Store;
 use crate::table::TableId;
 use crate::times::CommandTimes;
@@ -17,8 +17,8 @@ pub(crate) struct Writes<'s> {
     pub(crate) tables: Tables,
     pub(crate) txn: WriteTxn<'s>,
     pub(crate) indexes: TableIndexes,
-    /// The number of tombstones. If it is zero, a write of a new key does not look for one.
-    pub(crate) tombstone_count: u64,
+    /// No limit on a number of rows or tombstones is higher.
+    pub(crate) limit_ceiling: u64,
     pub(crate) changes: Changes,
     /// The times at which the current command was accepted.
     pub(crate) times: CommandTimes,
@@ -45,14 +45,13 @@ impl<'s> Writes<'s> {
         let txn = store.write_txn()?;
         let tables = store.tables;
         let indexes = TableIndexes::load(&tables, &txn)?;
-        let tombstone_count = tables.at(TOMBSTONES).len(&txn)?;
         let times = CommandTimes::decode(tables.at(SM).get(&txn, sm::COMMAND_TIMES_KEY)?)?;
         let history = HistoryState::load(&tables, &txn)?;
         Ok(Writes {
             tables,
             txn,
             indexes,
-            tombstone_count,
+            limit_ceiling: store.limit_ceiling,
             changes: Changes::default(),
             times,
             history,
@@ -104,7 +103,7 @@ impl<'s> Writes<'s> {
 
     /// Begins to keep the overwritten records, so that the following writes can be undone.
     pub(crate) fn begin_undoable(&mut self) {
-        self.undo = Some(UndoLog::begin(self.indexes, self.tombstone_count, self.history.budget, &self.changes));
+        self.undo = Some(UndoLog::begin(self.indexes, self.history.budget, &self.changes));
     }
 
     /// Keeps all writes since [`Writes::begin_undoable`].
@@ -115,7 +114,7 @@ impl<'s> Writes<'s> {
     /// Undoes all writes since [`Writes::begin_undoable`].
     pub(crate) fn undo_all(&mut self) -> Result<(), StateError> {
         let Some(undo) = self.undo.take() else { return Ok(()) };
-        (self.indexes, self.tombstone_count) = (undo.indexes, undo.tombstone_count);
+        self.indexes = undo.indexes;
         (self.history.budget, self.history.oldest_change_ms) = (undo.history_budget, None);
         undo.roll_back(&self.tables, &mut self.txn, &mut self.changes)
     }

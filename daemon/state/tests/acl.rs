@@ -103,14 +103,14 @@ fn clients_without_a_token_have_the_anonymous_permissions() {
 }
 
 #[test]
-fn a_command_authorized_before_a_permission_revocation_is_not_applied() {
+fn a_command_without_a_basis_is_not_applied_after_any_revocation() {
     let log = Log::new();
     log.policy(1, KEY);
     log.token(1, AclToken { policies: vec![[1; 16]], ..AclToken::default() });
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
     let judged = |known_revocation_index: Index| {
         let mut command = Vec::new();
-        AclChecked { known_revocation_index, attribution: None, proposal: &write }.encode(&mut command);
+        AclChecked { known_revocation_index, basis: None, attribution: None, proposal: &write }.encode(&mut command);
         log.apply(&Command::decode(&command).unwrap())
     };
     let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
@@ -124,13 +124,96 @@ fn a_command_authorized_before_a_permission_revocation_is_not_applied() {
     assert_eq!(<AclChecked<'_, KvWrite<'_>> as Proposal>::convert_outcome(Outcome::Outdated), Ok(None));
 }
 
+/// Returns a log in which the token 1 has the policy 1, the role 1 with the policy 2, and a deleted policy. The objects 8 and 9 are those of
+/// other clients.
+fn log_with_two_clients() -> Log {
+    let log = Log::new();
+    log.change(AclWrite::Mode(AclMode::On));
+    for id in [1, 2, 8, 9] {
+        log.policy(id, KEY);
+    }
+    log.change(role(1, "own", 2));
+    log.change(role(9, "other", 9));
+    log.change(token(1, vec![[1; 16], [7; 16]], vec![[1; 16]]));
+    log.change(token(8, Vec::new(), Vec::new()));
+    log.change(token(9, vec![[1; 16]], vec![[9; 16]]));
+    log
+}
+
+fn policy(id: u8, name: &str) -> AclWrite<'_> {
+    AclWrite::Policy(AclPolicy { id: [id; 16], name, ..AclPolicy::default() })
+}
+
+fn role(id: u8, name: &str, policy: u8) -> AclWrite<'_> {
+    AclWrite::Role(AclRole { id: [id; 16], name, policies: vec![[policy; 16]], ..AclRole::default() })
+}
+
+fn token(id: u8, policies: Vec<[u8; 16]>, roles: Vec<[u8; 16]>) -> AclWrite<'static> {
+    AclWrite::Token(AclToken { accessor: [id; 16], secret_hash: [id; 32], policies, roles, ..AclToken::default() })
+}
+
+/// Checks a proposal of the token 1, applies other changes, and returns whether the proposal is applied after them.
+fn is_applied_after(log: &Log, proposal: &impl Proposal, own: Option<&AclWrite<'_>>, others: &[AclWrite<'_>]) -> bool {
+    let view = log.store.store.view().unwrap();
+    let known_revocation_index = view.revocation_index().unwrap();
+    let basis = Some(view.permission_basis(Some([1; 16]), own).unwrap());
+    let mut command = Vec::new();
+    AclChecked { known_revocation_index, basis, attribution: None, proposal }.encode(&mut command);
+    others.iter().cloned().for_each(|change| log.change(change));
+    log.apply(&Command::decode(&command).unwrap()) != Outcome::Outdated
+}
+
+#[test]
+fn a_write_is_outdated_only_by_a_change_of_its_own_token_roles_or_policies_or_of_the_settings() {
+    use AclWrite::{DeletePolicy, DeleteRole, DeleteToken};
+    let table = [
+        (vec![DeleteToken([9; 16]), DeleteRole([9; 16]), DeletePolicy([9; 16])], true),
+        (vec![token(9, Vec::new(), Vec::new()), role(9, "other", 1), policy(9, "changed")], true),
+        (vec![DeleteToken([1; 16])], false),
+        (vec![DeleteToken([1; 16]), token(1, vec![[1; 16], [7; 16]], vec![[1; 16]])], false),
+        (vec![token(1, vec![[8; 16]], vec![[1; 16]])], false),
+        (vec![DeleteRole([1; 16])], false),
+        (vec![role(1, "own", 9)], false),
+        (vec![DeletePolicy([1; 16])], false),
+        (vec![DeletePolicy([2; 16])], false),
+        (vec![policy(1, "changed")], false),
+        (vec![policy(2, "changed")], false),
+        (vec![DeletePolicy([2; 16]), policy(7, "restored")], false),
+        (vec![AclWrite::Mode(AclMode::Watch)], false),
+        (vec![AclWrite::LocalAdminOnly(true)], false),
+        (vec![AclWrite::RequireListLevel(true)], false),
+    ];
+    let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
+    for (others, expected) in table {
+        assert_eq!(is_applied_after(&log_with_two_clients(), &write, None, &others), expected, "{others:?}");
+    }
+}
+
+#[test]
+fn an_update_does_not_bring_back_an_object_that_was_deleted_after_its_check() {
+    let method =
+        |display_name| AclWrite::AuthMethod(AclAuthMethod { name: "m", display_name, ..AclAuthMethod::default() });
+    let table = [
+        (policy(9, "changed"), AclWrite::DeletePolicy([9; 16])),
+        (role(9, "changed", 1), AclWrite::DeleteRole([9; 16])),
+        (token(9, Vec::new(), Vec::new()), AclWrite::DeleteToken([9; 16])),
+        (method("changed"), AclWrite::DeleteAuthMethod("m")),
+    ];
+    for (update, deletion) in table {
+        let log = log_with_two_clients();
+        log.change(method(""));
+        assert!(is_applied_after(&log, &update, Some(&update), &[AclWrite::DeleteToken([8; 16])]), "{update:?}");
+        assert!(!is_applied_after(&log, &update, Some(&update), &[deletion]), "{update:?}");
+    }
+}
+
 #[test]
 fn a_command_authorized_before_access_control_was_enabled_is_not_applied() {
     let log = Log::new();
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
     let known_revocation_index = log.store.store.view().unwrap().revocation_index().unwrap();
     let (mut judged, mut plain, mut group) = (Vec::new(), Vec::new(), Vec::new());
-    AclChecked { known_revocation_index, attribution: None, proposal: &write }.encode(&mut judged);
+    AclChecked { known_revocation_index, basis: None, attribution: None, proposal: &write }.encode(&mut judged);
     write.encode(&mut plain);
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Written(true));
     log.change(AclWrite::Mode(AclMode::Watch));

@@ -9,9 +9,8 @@ use heed::CommitOrAbort;
 use heed::types::Bytes;
 use konsul_state::{
     AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AdmitMember, AuditEvent, AuditId, Changes, Command,
-    CreateJoinToken, Index, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX, JoinRole, JoinTokenRefusal, KvWrite, Outcome,
-    RECORD_BYTES_MAX, Record, RecordLoader, RetireMember, RevokeJoinToken, StateError, Store, UseJoinToken,
-    WriteClusterRecord,
+    CreateJoinToken, Index, JOIN_TOKEN_USES_MAX, JoinRole, JoinTokenRefusal, KvWrite, Outcome, RECORD_BYTES_MAX,
+    Record, RecordLoader, RetireMember, RevokeJoinToken, RowLimit, StateError, Store, UseJoinToken, WriteClusterRecord,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -241,17 +240,17 @@ fn oversized_commands_are_refused_and_change_nothing() {
 #[test]
 fn unusable_tokens_are_evicted_first_at_the_limit() {
     let node = TestStore::new();
-    for n in 0..JOIN_TOKENS_MAX {
+    for n in 0..RowLimit::JoinTokens.rows_max() {
         assert_eq!(node.apply(2 + n, &create(numbered(n), 1, 10, 1_000)).0, Outcome::None);
     }
-    let index = 2 + JOIN_TOKENS_MAX;
-    let one_more = create(numbered(JOIN_TOKENS_MAX), 1, 20, 1_000);
+    let index = 2 + RowLimit::JoinTokens.rows_max();
+    let one_more = create(numbered(RowLimit::JoinTokens.rows_max()), 1, 20, 1_000);
     assert!(matches!(node.apply(index, &one_more).0, Outcome::Refused(_)));
     node.apply(index + 1, &revoke(numbered(3), 30));
     node.apply(index + 2, &use_token(numbered(4), 30, 1));
     assert_eq!(node.apply(index + 3, &one_more).0, Outcome::None);
     let view = node.store.view().unwrap();
-    assert_eq!(u64::try_from(view.join_tokens().unwrap().len()).unwrap(), JOIN_TOKENS_MAX - 1);
+    assert_eq!(u64::try_from(view.join_tokens().unwrap().len()).unwrap(), RowLimit::JoinTokens.rows_max() - 1);
     assert!(view.join_token(&numbered(3)).unwrap().is_none() && view.join_token(&numbered(4)).unwrap().is_none());
 }
 

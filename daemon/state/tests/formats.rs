@@ -133,10 +133,11 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("acl-delete-method", Command::Acl(AclWrite::DeleteAuthMethod("nomad"))),
         ("acl-delete-binding", Command::Acl(AclWrite::DeleteBindingRule(ID))),
         ("acl-delete-expired", Command::Acl(AclWrite::DeleteExpiredTokens(300))),
-        ("judged", Command::AclChecked { known: 300, by: None, command: b"\x01\x10" }),
+        ("judged", Command::AclChecked { known: 300, basis: None, by: None, command: b"\x01\x10" }),
         ("judged-by", acl_checked(Author::Token(ID), KeepHistory::Required)),
         ("judged-by-node", acl_checked(Author::AnonymousViaNode("web7"), KeepHistory::BestEffort)),
         ("judged-by-user", acl_checked(Author::UnixUser(300), KeepHistory::Never)),
+        ("judged-with-basis", acl_checked_with_basis()),
         ("forget-history", FORGET_HISTORY),
         (
             "txn-of-all",
@@ -155,7 +156,22 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
 }
 
 fn acl_checked(author: Author<'static>, keep_history: KeepHistory) -> Command<'static> {
-    Command::AclChecked { known: 300, by: Some(Attribution { author, keep_history }), command: b"\x01\x10" }
+    Command::AclChecked {
+        known: 300,
+        basis: None,
+        by: Some(Attribution { author, keep_history }),
+        command: b"\x01\x10",
+    }
+}
+
+fn acl_checked_with_basis() -> Command<'static> {
+    let node = TestStore::new();
+    node.apply(2, &Command::Acl(AclWrite::Mode(AclMode::On)));
+    node.apply(3, &Command::Acl(AclWrite::LocalAdminOnly(true)));
+    node.apply(200, &Command::Acl(AclWrite::Token(AclToken { accessor: ID, ..AclToken::default() })));
+    let basis = node.store.view().unwrap().permission_basis(Some(ID), None).unwrap();
+    let by = Attribution { author: Author::Token(ID), keep_history: KeepHistory::BestEffort };
+    Command::AclChecked { known: 300, basis: Some(basis), by: Some(by), command: b"\x01\x10" }
 }
 
 const FORGET_HISTORY: Command<'_> =

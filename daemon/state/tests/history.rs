@@ -49,6 +49,7 @@ impl Log {
         let mut command = Vec::new();
         AclChecked {
             known_revocation_index: Index::new(u64::MAX),
+            basis: None,
             attribution: Some(Attribution { author, keep_history }),
             proposal,
         }

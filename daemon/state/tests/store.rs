@@ -141,7 +141,7 @@ fn the_longest_key_is_stored_and_a_longer_prefix_matches_nothing() {
 }
 
 #[test]
-fn an_index_never_goes_back_when_old_tombstones_are_reaped() {
+fn before_cluster_version_5_reaped_tombstones_raise_the_index_of_every_list() {
     const DELETED: u32 = 100_500;
     let node = TestStore::new();
     let keys: Vec<Vec<u8>> = (0..DELETED).map(|n| format!("x/{n:06}").into_bytes()).collect();

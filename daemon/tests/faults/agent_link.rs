@@ -1,10 +1,12 @@
 //! All requests of an agent share one connection: many blocking queries, slow clients, and servers that stop or have another version.
 
 use crate::agent_reads::wait_blocking_queries;
-use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready, wait_status};
+use crate::support::agents::{
+    WEB, agents, join, register, token_of, wait_addresses, wait_ready, wait_status, with_dns_on_spare_hosts,
+};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Http, Node, send_as, wait_until};
+use crate::support::{Cluster, Http, Node, Options, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -168,8 +170,12 @@ fn writes_that_were_sent_to_a_paused_agent_succeed() {
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn agents_of_both_versions_serve_while_their_servers_are_rolled_back_and_upgraded() {
     let before = PathBuf::from(std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names a program"));
-    let cluster = agents(3, 1);
+    // A cluster that this version forms has a cluster version that the previous one does not support.
+    let options = Options { nodes: 3, spare: 1, ..Options::default() };
+    let cluster = with_dns_on_spare_hosts(konsulctl::joined_cluster_of(&before, options));
+    rolling_restart(&cluster, &own_binary());
     let agent = &cluster.spare[0];
+    join(agent, &token_of(&cluster.nodes[0]));
     let is_discovered = |address: &str| {
         register(agent, &json!({ "Name": "web", "Address": address }));
         wait_addresses(agent, &[address]);

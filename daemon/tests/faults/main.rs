@@ -47,6 +47,7 @@ mod newcomers;
 mod notifications;
 #[path = "../peer/old_tls.rs"]
 mod old_tls;
+mod other_clients;
 mod outage;
 mod partial_partition;
 mod partition;

@@ -167,7 +167,11 @@ fn a_history_of_servers_with_both_versions_is_linearizable() {
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
-    let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
+    // The previous version reads only the archives of an upgrade that is not finalized.
+    let http = "datacenter = \"fra1\"\n";
+    let source = Cluster::with(Options { nodes: 1, http, binary: Some(previous_binary()), ..Options::default() });
+    swap_binary(&source.nodes[0], &own_binary(), false);
+    source.wait_healthy();
     let archive = source.dir.join("fra1.kbs").display().to_string();
     konsulctl::run_ok(&source.nodes[0], &format!("snapshot save {archive}"));
     let target = Cluster::with(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });

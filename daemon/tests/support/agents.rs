@@ -28,7 +28,10 @@ pub(crate) fn servers(count: usize, hosts: usize) -> Cluster {
 }
 
 fn servers_with(options: Options) -> Cluster {
-    let cluster = joined_cluster(options);
+    with_dns_on_spare_hosts(joined_cluster(options))
+}
+
+pub(crate) fn with_dns_on_spare_hosts(cluster: Cluster) -> Cluster {
     for host in &cluster.spare {
         let dns = SocketAddr::new(host.http.ip(), DNS);
         host.replace_in_config("[http]\n", &format!("[dns]\nlisten = [\"{dns}\"]\n[http]\n"));

@@ -2,7 +2,8 @@
 
 use super::cluster::{Cluster, Formation, Options};
 use super::ctl::konsulctl as program;
-use super::node::Node;
+use super::node::{Node, own_binary};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 /// Runs konsulctl with these arguments against this node, as an administrator of its host.
@@ -54,10 +55,16 @@ pub(crate) fn form_and_join(nodes: &[Node]) {
 /// Starts nodes that wait for commands, and lets them form and join a cluster. `Formation::Custom` has further lines of their
 /// configuration.
 pub(crate) fn joined_cluster(options: Options) -> Cluster {
+    joined_cluster_of(&own_binary(), options)
+}
+
+/// Does the same with another binary on the servers, which also determines the cluster version.
+pub(crate) fn joined_cluster_of(binary: &Path, options: Options) -> Cluster {
     let more = if let Formation::Custom(lines) = &options.formation { lines.as_str() } else { "" };
     let formation = Formation::Custom(format!("form = \"init\"\n{more}"));
     let cluster = Cluster::prepare(Options { formation, ..options });
     for node in &cluster.nodes {
+        node.install(binary);
         node.start();
         node.wait_joinable();
     }

@@ -11,7 +11,7 @@ use crate::http::routes::catalog::own_node;
 use crate::http::routes::cluster::membership;
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
-use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, StateError, View};
+use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, RowLimit, StateError, View};
 use permissions::PermissionChecker;
 
 impl MemberContext {
@@ -158,5 +158,9 @@ fn set_catalog_gauges(context: &MemberContext, view: &View) -> Result<(), StateE
     metrics.nodes.set(view.node_count()?);
     metrics.services.set(view.service_name_count()?);
     metrics.instances.set(view.total_instance_count()?);
+    let now_ms = context.host.clock.wall().as_millis();
+    for limit in RowLimit::ALL {
+        metrics.set_object_count(limit, view.limited_row_count(limit, now_ms)?);
+    }
     metrics.count_checks(view.catalog_index(CatalogTable::Checks)?.get(), || view.check_counts_by_status())
 }

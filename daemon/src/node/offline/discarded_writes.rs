@@ -224,7 +224,7 @@ mod tests {
         let txn =
             encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }, TxnOp::Write(KvWrite::Delete { key: b"\xff" })]));
         let of_node = encoded(&Command::Catalog(CatalogWrite::Register(Registration::default())));
-        let of_client = encoded(&Command::AclChecked { known: 0, by: None, command: &of_node });
+        let of_client = encoded(&Command::AclChecked { known: 0, basis: None, by: None, command: &of_node });
         let group = encoded(&Command::Group(vec![&set, &of_node, &txn, &of_client]));
         let expected = [
             json!({ "op": "set", "key": "a", "value": "dg==", "flags": 7 }),

@@ -1,7 +1,7 @@
 //! Enables access control: sets its mode and creates the first token in one log entry.
 
 use super::row::AclToken;
-use super::view::AclMode;
+use super::settings::AclMode;
 use super::write::AclWrite;
 use crate::codec::Writer;
 use crate::fields::Encode;

@@ -3,13 +3,12 @@
 use super::permission_check::record_acl_change;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
+use crate::limits::RowLimit;
 use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{ACL_BINDINGS, ACL_METHODS, ACL_SECRETS, ACL_TOKENS};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 
-/// The largest number of auth methods, and also of binding rules.
-pub const AUTH_METHODS_OR_RULES_MAX: u64 = 10_000;
 /// The largest number of expired tokens that one command deletes.
 const EXPIRED_PER_COMMAND_MAX: usize = 1_000;
 
@@ -69,11 +68,8 @@ pub(super) fn put_method(w: &mut Writes<'_>, index: Index, method: &AclAuthMetho
     {
         return Ok(Outcome::Refused(why));
     }
-    let at = w.tables.at(ACL_METHODS);
-    if at.len(&w.txn)? >= AUTH_METHODS_OR_RULES_MAX && at.get(&w.txn, method.name.as_bytes())?.is_none() {
-        return Ok(Outcome::Refused(format!(
-            "there are already {AUTH_METHODS_OR_RULES_MAX} auth methods; delete some first"
-        )));
+    if let Some(why) = RowLimit::AuthMethods.refusal_unless_stored(w, method.name.as_bytes())? {
+        return Ok(Outcome::Refused(why));
     }
     if rows::put(w, index, ACL_METHODS, method.name.as_bytes(), method)? != PutEffect::Unchanged {
         record_acl_change(w, index, false);
@@ -95,11 +91,8 @@ pub(super) fn put_binding(
             binding.method
         )));
     }
-    let at = w.tables.at(ACL_BINDINGS);
-    if at.len(&w.txn)? >= AUTH_METHODS_OR_RULES_MAX && at.get(&w.txn, &binding.id)?.is_none() {
-        return Ok(Outcome::Refused(format!(
-            "there are already {AUTH_METHODS_OR_RULES_MAX} binding rules; delete some first"
-        )));
+    if let Some(why) = RowLimit::BindingRules.refusal_unless_stored(w, &binding.id)? {
+        return Ok(Outcome::Refused(why));
     }
     if rows::put(w, index, ACL_BINDINGS, &binding.id, binding)? != PutEffect::Unchanged {
         record_acl_change(w, index, false);

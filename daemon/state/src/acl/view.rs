@@ -4,8 +4,8 @@ use super::login::{AclAuthMethod, AclBindingRule};
 use super::permissions::Permissions;
 use super::row::{AclPolicy, AclRole, AclToken, Identities};
 use super::rule::{Level, Resource, Rule};
+use super::settings::{AclMode, read_bool_setting, read_mode};
 use crate::codec::{DecodeError, Reader};
-use crate::fields::{Decode, variants};
 use crate::indexes::TableIndexes;
 use crate::rows::Row;
 use crate::schema::{
@@ -21,20 +21,6 @@ pub const MANAGEMENT_POLICY_ID: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 
 pub const MANAGEMENT_POLICY_NAME: &str = "global-management";
 /// The accessor of the anonymous token, which applies to clients without a token.
 pub const ANONYMOUS_ACCESSOR: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
-
-/// The mode of access control: what happens to a request that lacks a permission.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
-pub enum AclMode {
-    /// Permissions are not checked.
-    #[default]
-    Off,
-    /// The node records the request and accepts it. Only requests that concern access control itself are refused.
-    Watch,
-    /// The node refuses the request.
-    On,
-}
-
-variants!(AclMode { 0 => Off, 1 => Watch, 2 => On });
 
 /// The token that a client sent, and its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,19 +49,17 @@ session_prefix "" { policy = "write" }
 impl View {
     /// Returns the mode, which says whether permissions are checked.
     pub fn acl_mode(&self) -> Result<AclMode, StateError> {
-        let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_MODE_KEY)?;
-        let mode = record.map(|record| AclMode::get(&mut Reader::new(record), "mode of access control")).transpose();
-        Ok(mode.map_err(|e| SM.damaged(e))?.unwrap_or_default())
+        read_mode(&self.store.tables, &self.txn)
     }
 
     /// Whether only administrators of a host may administer the cluster while access control is off.
     pub fn is_local_admin_only(&self) -> Result<bool, StateError> {
-        Ok(self.store.tables.at(SM).get(&self.txn, sm::LOCAL_ADMIN_ONLY_KEY)?.is_some_and(|record| record == [1]))
+        read_bool_setting(&self.store.tables, &self.txn, sm::LOCAL_ADMIN_ONLY_KEY)
     }
 
     /// Whether a list of keys requires the level `list`.
     pub fn acl_needs_list_level(&self) -> Result<bool, StateError> {
-        Ok(self.store.tables.at(SM).get(&self.txn, sm::ACL_NEEDS_LIST_LEVEL_KEY)?.is_some_and(|record| record == [1]))
+        read_bool_setting(&self.store.tables, &self.txn, sm::ACL_NEEDS_LIST_LEVEL_KEY)
     }
 
     /// Returns the index at which the first token was created.

@@ -1,23 +1,23 @@
 //! Applies changes of access control.
 
 use super::login::{self, AclAuthMethod, AclBindingRule};
-use super::permission_check::record_acl_change;
+use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
 use super::row::{AclPolicy, AclRole, AclToken};
 use super::rule::Rule;
-use super::view::{ANONYMOUS_ACCESSOR, AclMode, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME};
+use super::settings::AclMode;
+use super::view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME};
 use crate::fields::{Encode, encoded, variants};
+use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{
-    ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS, ACL_TOKENS, SM, sm,
+    ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS,
+    ACL_TOKENS, SM, sm,
 };
 use crate::table::TableId;
-use crate::version::VERSION_OF_SESSIONS;
+use crate::version::{self, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError};
-
-/// The largest number of policies, and also of roles and of tokens.
-pub const ACL_ROWS_MAX: u64 = 100_000;
+use crate::{Index, Outcome, StateError, View};
 
 /// A change of access control.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +76,40 @@ variants!(AclWrite<'a> {
 // created the first token.
 proposal!(AclWrite<'_>: 30, "acl", since VERSION_OF_SESSIONS, expect_written -> bool);
 
+impl AclWrite<'_> {
+    /// Returns the row that this change creates or replaces. If that row is deleted after the check, the change must not bring it back.
+    pub(crate) fn replaced_row(&self) -> Option<AclRowKey<'_>> {
+        match self {
+            AclWrite::Policy(policy) => Some((ACL_POLICIES, &policy.id)),
+            AclWrite::Role(role) => Some((ACL_ROLES, &role.id)),
+            AclWrite::Token(token) | AclWrite::Bootstrap(token) => Some((ACL_TOKENS, &token.accessor)),
+            AclWrite::AuthMethod(method) => Some((ACL_METHODS, method.name.as_bytes())),
+            AclWrite::BindingRule(binding) => Some((ACL_BINDINGS, &binding.id)),
+            AclWrite::Mode(_)
+            | AclWrite::LocalAdminOnly(_)
+            | AclWrite::RequireListLevel(_)
+            | AclWrite::DeletePolicy(_)
+            | AclWrite::DeleteRole(_)
+            | AclWrite::DeleteToken(_)
+            | AclWrite::DeleteAuthMethod(_)
+            | AclWrite::DeleteBindingRule(_)
+            | AclWrite::DeleteExpiredTokens(_) => None,
+        }
+    }
+}
+
+impl View {
+    /// Returns what a check of permissions in this view depends on. `token`: the accessor of the client's token. `change`: the checked
+    /// command, if it changes access control.
+    pub fn permission_basis(
+        &self,
+        token: Option<[u8; 16]>,
+        change: Option<&AclWrite<'_>>,
+    ) -> Result<PermissionBasis, StateError> {
+        PermissionBasis::read(&self.store.tables, &self.txn, token, change.and_then(AclWrite::replaced_row))
+    }
+}
+
 impl<'a> LogCommand<'a> for AclWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         match self {
@@ -95,7 +129,7 @@ impl<'a> LogCommand<'a> for AclWrite<'a> {
             }
             AclWrite::Policy(policy) => put_policy(w, index, policy),
             AclWrite::Role(role) => {
-                put_policy_or_role(w, index, (ACL_ROLES, ACL_ROLES_BY_NAME), (role.id, role.name), role)
+                put_policy_or_role(w, index, (RowLimit::Roles, ACL_ROLES_BY_NAME), (role.id, role.name), role)
             }
             AclWrite::Token(token) => put_token(w, index, token),
             AclWrite::DeletePolicy(MANAGEMENT_POLICY_ID) => Ok(Outcome::Refused(
@@ -150,30 +184,22 @@ fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Resul
     if let Err(why) = Rule::parse(policy.rules) {
         return Ok(Outcome::Refused(format!("Invalid Policy: {why}")));
     }
-    put_policy_or_role(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
-}
-
-fn refuse_if_full(w: &Writes<'_>, table: TableId, key: &[u8]) -> Result<Option<Outcome>, StateError> {
-    let at = w.tables.at(table);
-    let is_full = at.len(&w.txn)? >= ACL_ROWS_MAX && at.get(&w.txn, key)?.is_none();
-    Ok(is_full.then(|| {
-        Outcome::Refused(format!("there are already {ACL_ROWS_MAX} of them; delete some before you create others"))
-    }))
+    put_policy_or_role(w, index, (RowLimit::Policies, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
 }
 
 /// Stores a policy or a role.
 fn put_policy_or_role(
     w: &mut Writes<'_>,
     index: Index,
-    (table, by_name): (TableId, TableId),
+    (limit, by_name): (RowLimit, TableId),
     (id, name): ([u8; 16], &str),
     row: &impl Encode,
 ) -> Result<Outcome, StateError> {
     if let Some(why) = empty_or_invalid_name_reason("the name", name).or_else(|| too_large_reason("it", row)) {
         return Ok(Outcome::Refused(why));
     }
-    if let Some(refused) = refuse_if_full(w, table, &id)? {
-        return Ok(refused);
+    if let Some(why) = limit.refusal_unless_stored(w, &id)? {
+        return Ok(Outcome::Refused(why));
     }
     if w.tables.at(by_name).get(&w.txn, name.as_bytes())?.is_some_and(|known| known != id) {
         return Ok(Outcome::Refused(format!("{name:?} is already in use")));
@@ -182,7 +208,7 @@ fn put_policy_or_role(
     for name in stale {
         w.delete(by_name, &name)?;
     }
-    let put = rows::put(w, index, table, &id, row)?;
+    let put = rows::put(w, index, limit.table(), &id, row)?;
     w.put(by_name, name.as_bytes(), &[&id])?;
     if put != PutEffect::Unchanged {
         record_acl_change(w, index, put == PutEffect::Changed);
@@ -220,8 +246,10 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     if let Some(why) = too_large_reason("the token", token) {
         return Ok(Outcome::Refused(why));
     }
-    if let Some(refused) = refuse_if_full(w, ACL_TOKENS, &token.accessor)? {
-        return Ok(refused);
+    // An administrator must be able to create the token with which the others are deleted, and a restore must accept that token.
+    let is_limited = w.history.is_author_ordinary_client() || version::current(w)? < VERSION_OF_CLIENT_ISOLATION;
+    if is_limited && let Some(why) = RowLimit::Tokens.refusal_unless_stored(w, &token.accessor)? {
+        return Ok(Outcome::Refused(why));
     }
     if !token.auth_method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.auth_method.as_bytes())?.is_none() {
         return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.auth_method)));

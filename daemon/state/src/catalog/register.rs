@@ -4,19 +4,14 @@ use super::service::check_ids;
 use super::{Node, Service, put_check, put_node, put_service, remove_check};
 use crate::check::Check;
 use crate::fields::fields;
+use crate::limits::RowLimit;
 use crate::rows::{self, invalid_name_reason, too_large_reason};
-use crate::schema::{CHECKS, NODES, SERVICES};
+use crate::schema::{NODES, SERVICES};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 
 /// The largest number of checks in one registration.
 const REGISTRATION_CHECKS_MAX: usize = 256;
-
-/// The largest number of rows of each kind. It is many times the size of a usual cluster, and limits a client that keeps registering new
-/// names.
-const NODES_MAX: u64 = 250_000;
-const SERVICES_MAX: u64 = 1_000_000;
-const CHECKS_TOTAL_MAX: u64 = 2_000_000;
 
 /// Registers a host, at most one service on it, and checks of both. Rows that do not change keep their indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -75,19 +70,11 @@ pub(crate) fn invalid_reason(registration: &Registration<'_>) -> Option<String> 
 /// Returns the reason why the catalog has no space for the new rows of a registration; `None`: it has space.
 pub(crate) fn capacity_refusal(w: &Writes<'_>, registration: &Registration<'_>) -> Result<Option<String>, StateError> {
     let node = registration.node.name;
-    let rows = std::iter::once((NODES, rows::key(&[node])))
-        .chain(registration.service.iter().map(|service| (SERVICES, rows::key(&[node, service.id]))))
-        .chain(registration.checks.iter().map(|check| (CHECKS, rows::key(&[node, check.id]))));
-    for (table, key) in rows {
-        let (rows_max, what) = match table {
-            NODES => (NODES_MAX, "hosts"),
-            SERVICES => (SERVICES_MAX, "instances of services"),
-            _ => (CHECKS_TOTAL_MAX, "checks"),
-        };
-        let table = w.tables.at(table);
-        if table.len(&w.txn)? >= rows_max && table.get(&w.txn, &key)?.is_none() {
-            let why =
-                format!("the catalog has {rows_max} {what}, which is the limit: deregister those that no longer exist");
+    let rows = std::iter::once((RowLimit::Hosts, rows::key(&[node])))
+        .chain(registration.service.iter().map(|service| (RowLimit::Instances, rows::key(&[node, service.id]))))
+        .chain(registration.checks.iter().map(|check| (RowLimit::Checks, rows::key(&[node, check.id]))));
+    for (limit, key) in rows {
+        if let Some(why) = limit.refusal_unless_stored(w, &key)? {
             return Ok(Some(why));
         }
     }

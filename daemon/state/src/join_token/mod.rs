@@ -11,6 +11,7 @@ pub use record::{JoinToken, JoinTokenRevocation, JoinTokenUse};
 use crate::agent_host::{self, AgentHost};
 use crate::audit::{self, AuditEvent, invalid_text_reason};
 use crate::fields::fields;
+use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::JOIN_TOKENS;
 use crate::version::{VERSION_MIN, VERSION_OF_AGENTS};
@@ -24,8 +25,6 @@ pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
 pub const JOIN_TOKEN_USES_UNLIMITED: u32 = u32::MAX;
 /// Stands for a token without an end. Only tokens for agents have it: those for the hosts of an autoscaling group.
 pub const JOIN_TOKEN_NO_EXPIRY: u64 = u64::MAX;
-/// The largest number of tokens.
-pub const JOIN_TOKENS_MAX: u64 = 1_000;
 
 /// Creates a token and deletes the expired ones. Creating the same token (id and key) again changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -267,12 +266,10 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
         return Ok(Outcome::Refused(format!("another token already has the id {}: create a new one", token.id_text())));
     }
     delete_tokens_if(w, |old| token.created_ms >= old.expires_ms)?;
-    if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
+    if RowLimit::JoinTokens.refusal(w)?.is_some() {
         delete_tokens_if(w, |old| old.is_unusable(token.created_ms))?;
     }
-    if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
-        let why =
-            format!("there are already {JOIN_TOKENS_MAX} valid join tokens: revoke some, or wait until they expire");
+    if let Some(why) = RowLimit::JoinTokens.refusal(w)? {
         return Ok(Outcome::Refused(why));
     }
     put(w, token)?;

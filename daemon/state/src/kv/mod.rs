@@ -10,7 +10,7 @@ mod tree_deletion;
 mod write;
 
 pub use batch::{KvBatch, KvBatchOutcome};
-pub use history::{ChangeKind, EXCLUSIONS_MAX, ForgetHistory, KeyChange, OldValue, WriteInfo};
+pub use history::{ChangeKind, ForgetHistory, KeyChange, OldValue, WriteInfo};
 pub use list::{EntryList, KeyList, ListIndexScan, ListLimit};
 pub use record::Entry;
 pub use tree_deletion::{DeletionTarget, STEP_KEYS_MAX};

@@ -159,7 +159,7 @@ pub(crate) fn newest_kv_index(indexes: &TableIndexes) -> u64 {
 }
 
 /// Returns the index of a list under `prefix` whose newest entry or tombstone has the index `newest`. It never decreases: the floor stands
-/// for reaped tombstones, and an empty list has the index of the table, like the list of all keys.
+/// for tombstones that were reaped without folding, and an empty list has the index of the table, like the list of all keys.
 pub(crate) fn list_index(
     tables: &Tables,
     txn: &RoTxn<'_>,

@@ -13,6 +13,7 @@ use crate::changes::{SessionChange, SessionEndReason, WatchKind};
 use crate::check::{Check, CheckStatus};
 use crate::codec::Writer;
 use crate::fields::{Encode, variants};
+use crate::limits::RowLimit;
 use crate::proposal::{
     ChangeScope, ChangedRows, LogCommand, TAG_GROUP, expect_none_or_written, expect_written, put_group,
 };
@@ -21,9 +22,6 @@ use crate::schema::{CHECKS, KEYS_BY_SESSION, NODES, SESSIONS, SESSIONS_BY_CHECK,
 use crate::version::VERSION_OF_SESSIONS;
 use crate::writes::Writes;
 use crate::{Entry, Index, NotApplied, Outcome, Proposal, StateError, View};
-
-/// The largest number of sessions.
-pub const SESSIONS_MAX: u64 = 250_000;
 
 /// A change of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,11 +113,7 @@ fn create(w: &mut Writes<'_>, index: Index, session: &Session<'_>) -> Result<Out
     if let Some(why) = refusal {
         return Ok(Outcome::Refused(why));
     }
-    if w.tables.at(SESSIONS).get(&w.txn, &session.id)?.is_none() && w.tables.at(SESSIONS).len(&w.txn)? >= SESSIONS_MAX {
-        let why = format!(
-            "there are already {SESSIONS_MAX} sessions, which is the limit: clients have to end their sessions, or use \
-             a TTL"
-        );
+    if let Some(why) = RowLimit::Sessions.refusal_unless_stored(w, &session.id)? {
         return Ok(Outcome::Refused(why));
     }
     if w.tables.at(NODES).get(&w.txn, &rows::key(&[session.node]))?.is_none() {

@@ -196,6 +196,7 @@ fn records_of_the_history_load_and_read_as_they_were_written() {
     let (old, new) = (set(b"old"), set(b"new"));
     let by = |author, command| Command::AclChecked {
         known: 300,
+        basis: None,
         by: Some(Attribution { author, keep_history: KeepHistory::BestEffort }),
         command,
     };

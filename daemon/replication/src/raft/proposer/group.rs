@@ -267,7 +267,7 @@ mod tests {
     fn command(write: KvWrite<'_>) -> Bytes {
         let (mut bytes, mut checked) = (Vec::new(), Vec::new());
         write.encode(&mut bytes);
-        Command::AclChecked { known: 0, by: None, command: &bytes }.encode(&mut checked);
+        Command::AclChecked { known: 0, basis: None, by: None, command: &bytes }.encode(&mut checked);
         Bytes::from(checked)
     }
 

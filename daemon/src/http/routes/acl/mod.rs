@@ -280,12 +280,11 @@ async fn propose_change(
     is_there: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
     let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
-    let changes = context.client_proposer(request).with_check_at_apply();
     let allows = |guard: &AclGuard, view: &View| {
         guard.require_acl_permission(Level::Write)?;
         if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
     };
-    let changed = changes.propose(write, allows).await;
+    let changed = context.client_proposer(request).propose_acl_change(write, allows).await;
     attempt.record_result(&changed);
     changed.map(|changed| changed.index)
 }

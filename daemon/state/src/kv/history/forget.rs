@@ -2,6 +2,7 @@
 
 use super::{change_indexes_of_key, remove_change};
 use crate::fields::fields;
+use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::schema::{KV_HISTORY, KV_UNKEPT, Tables};
 use crate::version::VERSION_OF_AGENTS;
@@ -9,8 +10,6 @@ use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
 use heed::RoTxn;
 
-/// The largest number of keys and prefixes without a history.
-pub const EXCLUSIONS_MAX: u64 = 100;
 /// The largest number of keys whose history one command removes.
 const KEYS_PER_COMMAND_MAX: usize = 1_000;
 /// The first byte of a row for one key, and of a row for a prefix.
@@ -75,11 +74,8 @@ impl ForgetHistory<'_> {
             w.delete(KV_UNKEPT, &row)?;
             return Ok(None);
         }
-        let table = w.tables.at(KV_UNKEPT);
-        if table.len(&w.txn)? >= EXCLUSIONS_MAX && table.get(&w.txn, &row)?.is_none() {
-            return Ok(Some(format!(
-                "there are already {EXCLUSIONS_MAX} keys and prefixes without a history; use a common prefix"
-            )));
+        if let Some(why) = RowLimit::HistoryExclusions.refusal_unless_stored(w, &row)? {
+            return Ok(Some(why));
         }
         w.put(KV_UNKEPT, &row, &[])?;
         Ok(None)

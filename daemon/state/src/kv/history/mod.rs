@@ -11,7 +11,7 @@ mod forget;
 mod read;
 mod stamp;
 
-pub use forget::{EXCLUSIONS_MAX, ForgetHistory};
+pub use forget::ForgetHistory;
 pub(crate) use read::check_change_readable;
 pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
 pub(crate) use stamp::{check_record_readable, stamp_for_restored_value};

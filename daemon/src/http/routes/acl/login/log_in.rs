@@ -86,8 +86,8 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
     drop(view);
     let is_there =
         |view: &View| view.acl_auth_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
-    let changes = context.client_proposer(request).with_check_at_apply().with_anonymous_caller();
-    let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
+    let changes = context.client_proposer(request).with_anonymous_caller();
+    let made = changes.propose_acl_change(&AclWrite::Token(row), |_, view| is_there(view)).await?;
     audited::log_without_audit_row(
         context,
         request,
