@@ -578,3 +578,15 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} answers {{ $value | humanizePercentage }} of the DNS queries with an error"
           description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
           runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+
+      - alert: KonsulDnsRecursorFailing
+        expr: |
+          max by (cluster, cluster_id, node) (konsul_dns_recursors_down) > 0
+            or sum by (cluster, cluster_id, node) (rate(konsul_dns_queries_total{result="recursor_failed"}[5m]))
+              / sum by (cluster, cluster_id, node) (rate(konsul_dns_queries_total{result=~"recursed|recursor_failed"}[5m])) > 0.25
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A DNS recursor of {{ $labels.node }} in {{ $labels.cluster }} fails"
+          description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+          runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md

@@ -423,6 +423,8 @@ SERVICES = {
             query(f"konsul_dns_connections{{{N}}}", "{{node}} connections"),
             query(rate("konsul_dns_truncated_total"), "{{node}} truncated/s"),
         ]),
+        graph("Recursors that do not reply", "By node. Its log names them.", query(f"konsul_dns_recursors_down{{{N}}}"), width=24,
+              runbook="dns-failing"),
         row("Workload identity"),
         graph("Signed tokens", "Requests by result. invalid_client: an old secret, or someone guesses.",
               query(rate("konsul_issuer_requests_total", by="result"), "{{result}}"), unit="reqps", stack=True,

@@ -8,7 +8,7 @@ use hickory_proto::rr::{DNSClass, RecordType};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
-const HEADER_BYTES: usize = 12;
+pub(super) const HEADER_BYTES: usize = 12;
 /// The size of a message over UDP that every client accepts.
 const NON_EDNS_UDP_BYTES_MAX: usize = 512;
 /// The maximum size of any message.
@@ -18,7 +18,7 @@ const QUESTION_OFFSET: u16 = 12;
 /// The greatest offset to which a pointer can refer.
 const POINTER_OFFSET_MAX: usize = 0x3fff;
 const NAME_POINTER_FLAG: u16 = 0xc000;
-const POINTER_BYTES: usize = 2;
+pub(super) const POINTER_BYTES: usize = 2;
 
 /// A valid query.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ fn refuse_query(query: &[u8], code: ResponseCode) -> InvalidQuery {
 
 /// Returns the bytes of the question, if there is exactly one. Its name cannot end with a pointer, because no other name precedes
 /// it.
-fn raw_question(query: &[u8]) -> Option<&[u8]> {
+pub(super) fn raw_question(query: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER_BYTES;
     while let length @ 1..64 = *query.get(end)? {
         end += 1 + usize::from(length);
@@ -389,7 +389,7 @@ fn compression_pointer(at: usize) -> Option<u16> {
     (at <= POINTER_OFFSET_MAX).then(|| to_u16(at))
 }
 
-fn to_u16(number: usize) -> u16 {
+pub(super) fn to_u16(number: usize) -> u16 {
     u16::try_from(number).expect("a message has at most 65,535 bytes, and so fewer records")
 }
 

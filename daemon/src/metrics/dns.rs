@@ -19,6 +19,8 @@ pub struct DnsMetrics {
     pub connections: Gauge,
     /// TCP connections that were too many.
     pub refused_connections: Counter,
+    /// Recursors that do not reply.
+    pub recursors_down: Gauge,
 }
 
 label! {
@@ -53,6 +55,7 @@ impl DnsMetrics {
             truncated_replies: register_default(registry, "dns_truncated", "DNS replies without all answers; clients that need all of them ask again over TCP"),
             connections: register_default(registry, "dns_connections", "Open TCP connections for DNS"),
             refused_connections: register_default(registry, "dns_refused_connections", "Refused TCP connections for DNS; a rise means that clients hold more than dns.tcp_connections_max allows"),
+            recursors_down: register_default(registry, "dns_recursors_down", "Servers in dns.recursors that do not reply, and are asked last; the log names them"),
         };
         // There from the start: alerts look at it.
         dns.count_queries("A", DnsResult::Failed, 0);

@@ -43,6 +43,7 @@ const NAMES: &[&str] = &[
     "konsul_discovery_rounds counter",
     "konsul_dns_connections gauge",
     "konsul_dns_queries counter",
+    "konsul_dns_recursors_down gauge",
     "konsul_dns_refused_connections counter",
     "konsul_dns_truncated counter",
     "konsul_duplicate_processes counter",

@@ -98,7 +98,8 @@ fn external_names_are_resolved_by_the_first_working_recursor_and_only_for_allowe
         wait_answers(host, "1.1.1.10.in-addr.arpa.", &["db.service.dc1.test."]);
         wait_answers(host, "3.3.3.10.in-addr.arpa.", &["web.service.dc1.consul."]);
         assert_eq!(over_tcp(host, &["absent.service.test."])[0].metadata.response_code, ResponseCode::NXDomain);
-        assert!(over_udp("127.0.0.1", host, &["many.service.test."])[0].metadata.truncation);
+        let many = &over_udp("127.0.0.1", host, &["many.service.test."])[0];
+        assert!(many.metadata.truncation && many.answers.len() == 29, "{many:?}");
         assert_eq!(over_tcp(host, &["many.service.test."])[0].answers.len(), 80);
         let stranger = over_udp("127.0.0.2", host, &[FOREIGN])[0].metadata;
         assert!(stranger.response_code == ResponseCode::Refused && !stranger.recursion_available);
@@ -122,4 +123,46 @@ fn a_recursor_loop_ends_with_servfail_and_delays_no_query_for_the_consul_domain(
     }
     let failed = server.metric("konsul_dns_queries_total", "recursor_failed").unwrap();
     assert!((2.0..=12.0).contains(&failed), "{failed} queries");
+    server.wait_log(&["no recursor answered", &dns(agent).to_string()]);
+}
+
+#[test]
+fn a_recursor_that_does_not_reply_is_named_and_skipped_until_it_replies_again() {
+    // The recursors differ in the address of the same service.
+    let recursors = ["10.1.1.1", "10.2.2.2"].map(|address| {
+        let other = servers(1, 0);
+        configure(&other, "domain = \"test\"");
+        register(&other.nodes[0], &json!({ "Name": "db", "Address": address }));
+        other
+    });
+    let [first, second] = recursors.each_ref().map(|other| &other.nodes[0]);
+    let cluster = servers(1, 0);
+    let host = &cluster.nodes[0];
+    configure(&cluster, &format!("recursors = {:?}", [first, second].map(|other| dns(other).to_string())));
+    let wait_down_count = |expected: f64| {
+        wait_until(&format!("{expected} recursors are down"), || {
+            over_udp("127.0.0.1", host, &[FOREIGN]);
+            let count = host.metric("konsul_dns_recursors_down", "")?;
+            ensure(count.total_cmp(&expected).is_eq(), count.to_string())
+        });
+    };
+    first.kill9();
+    let silent = UdpSocket::bind(dns(first)).unwrap();
+    wait_down_count(1.0);
+    host.wait_log(&["a recursor does not reply", &dns(first).to_string()]);
+    silent.set_nonblocking(true).unwrap();
+    let mut attempt = 0;
+    wait_until("a lookup skips the first recursor", || {
+        attempt += 1;
+        let name = format!("absent{attempt}.service.test.");
+        let code = over_udp("127.0.0.1", host, &[&name])[0].metadata.response_code;
+        let mut bytes = [0; 512];
+        let received = std::iter::from_fn(|| silent.recv(&mut bytes).ok().map(|length| bytes[..length].to_vec()));
+        let asked: Vec<_> = received.map(|query| Message::from_vec(&query).unwrap().queries[0].name().to_ascii()).collect();
+        ensure(code == ResponseCode::NXDomain && !asked.contains(&name), format!("{code}, {asked:?}"))
+    });
+    drop(silent);
+    first.start();
+    wait_down_count(0.0);
+    wait_answers(host, FOREIGN, &["10.1.1.1"]);
 }

@@ -193,3 +193,28 @@ tests:
               summary: "n1 of c answers 50% of the DNS queries with an error"
               description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
               runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+
+  - name: recursors that work, one that is down, and a loop
+    interval: 1m
+    input_series:
+      - { series: 'konsul_dns_recursors_down{cluster="calm", node="n1"}', values: "0x30" }
+      - { series: 'konsul_dns_queries_total{cluster="calm", node="n1", type="A", result="recursed"}', values: "0+600x30" }
+      - { series: 'konsul_dns_queries_total{cluster="calm", node="n1", type="A", result="recursor_failed"}', values: "0+6x30" }
+      - { series: 'konsul_dns_recursors_down{cluster="c", node="n1"}', values: "1x30" }
+      - { series: 'konsul_dns_queries_total{cluster="c", node="n2", type="A", result="recursed"}', values: "0+60x30" }
+      - { series: 'konsul_dns_queries_total{cluster="c", node="n2", type="A", result="recursor_failed"}', values: "0+60x30" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KonsulDnsRecursorFailing, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: KonsulDnsRecursorFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, node: n1 }
+            exp_annotations:
+              summary: "A DNS recursor of n1 in c fails"
+              description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+              runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+          - exp_labels: { severity: warning, cluster: c, node: n2 }
+            exp_annotations:
+              summary: "A DNS recursor of n2 in c fails"
+              description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+              runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md

@@ -1,0 +1,201 @@
+//! Sends a question to the recursors, and notices those that do not reply.
+//!
+//! A late reply does not show that a recursor is down, because some names take long. So the recursor is then probed with a question that
+//! needs no other server. If it stays silent, it is asked last until it replies to a probe again.
+
+use super::reply::{self, EncodedReply};
+use crate::dns::message;
+use crate::metrics::Gauge;
+use crate::open_files;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{DNSClass, Name, RecordType};
+use std::cell::Cell;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::TaskTracker;
+
+/// The next recursor is asked too after this time without a reply. A probe waits as long.
+const NEXT_RECURSOR_DELAY: Duration = Duration::from_secs(1);
+/// Stub resolvers give up after five seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The shortest time between two rounds of probes of one recursor.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two warnings about lookups that timed out.
+const TIMEOUT_WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// The largest reply over UDP that is not fragmented on usual paths.
+const UDP_PAYLOAD_BYTES_MAX: u16 = 1_232;
+
+/// The parts of a query that recursors receive.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct RecursorQuestion {
+    pub(super) query: Query,
+    pub(super) dnssec_ok: bool,
+    pub(super) checking_disabled: bool,
+    pub(super) wants_authentic_data: bool,
+}
+
+/// The servers in `dns.recursors`.
+pub(super) struct RecursorServers {
+    servers: Vec<Rc<Server>>,
+    down_count: Gauge,
+    timeout_warned_at: Cell<Option<Instant>>,
+    /// Owns the probes.
+    tasks: TaskTracker,
+}
+
+struct Server {
+    address: SocketAddr,
+    health: Cell<Health>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Up,
+    /// The server has failed a lookup, and is being probed.
+    Suspected,
+    Down,
+}
+
+impl RecursorServers {
+    pub(super) fn new(addresses: &[SocketAddr], down_count: Gauge, tasks: TaskTracker) -> Rc<RecursorServers> {
+        let server = |address: &SocketAddr| Rc::new(Server { address: *address, health: Cell::new(Health::Up) });
+        let servers = addresses.iter().map(server).collect();
+        Rc::new(RecursorServers { servers, down_count, timeout_warned_at: Cell::default(), tasks })
+    }
+
+    /// Returns the first answer; `None`: all recursors have failed.
+    pub(super) async fn look_up(&self, question: &RecursorQuestion) -> Option<EncodedReply> {
+        timeout(LOOKUP_TIMEOUT, self.first_answer(question)).await.unwrap_or_else(|_elapsed| {
+            self.warn_of_timeout();
+            None
+        })
+    }
+
+    fn warn_of_timeout(&self) {
+        if self.timeout_warned_at.get().is_none_or(|at| at.elapsed() >= TIMEOUT_WARNING_INTERVAL) {
+            self.timeout_warned_at.set(Some(Instant::now()));
+            let recursors: Vec<String> = self.servers.iter().map(|server| server.address.to_string()).collect();
+            tracing::warn!(
+                recursors = recursors.join(", "),
+                "no recursor answered a query in time; check that they work, and do not send queries back to this host"
+            );
+        }
+    }
+
+    /// Asks the servers in their order, and then once more, because a datagram may be lost.
+    async fn first_answer(&self, question: &RecursorQuestion) -> Option<EncodedReply> {
+        let mut order: Vec<&Rc<Server>> = self.servers.iter().collect();
+        order.sort_by_key(|server| server.health.get() == Health::Down);
+        let mut servers = order.iter().chain(&order).copied();
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            let newest = servers.next();
+            attempts.extend(newest.map(|server| async move { (server, query_recursor(server.address, question).await) }));
+            let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
+                Err(_elapsed) => newest,
+                Ok(ended) => match ended? {
+                    (_, Ok(answer)) => return Some(answer),
+                    (server, Err(error)) => {
+                        tracing::debug!(recursor = %server.address, %error, "a recursor has no answer");
+                        Some(server)
+                    }
+                },
+            };
+            if let Some(server) = failed.filter(|server| server.health.get() == Health::Up) {
+                server.health.set(Health::Suspected);
+                self.tasks.spawn_local(Rc::clone(server).probe_until_up(question.clone(), self.down_count.clone()));
+            }
+        }
+    }
+}
+
+impl Server {
+    /// `failed`: the question that the server did not answer. It is the second probe, for servers that ignore the first one.
+    async fn probe_until_up(self: Rc<Server>, failed: RecursorQuestion, down_count: Gauge) {
+        let recursor = self.address;
+        // Servers answer or refuse this question themselves (RFC 4892).
+        let mut query = Query::query(Name::from_ascii("id.server.").expect("the name is valid"), RecordType::TXT);
+        query.set_query_class(DNSClass::CH);
+        let own_name = RecursorQuestion { query, ..failed };
+        while is_silent(recursor, &own_name).await && is_silent(recursor, &failed).await {
+            if self.health.replace(Health::Down) != Health::Down {
+                down_count.inc();
+                tracing::warn!(%recursor, "a recursor does not reply; it is asked last until it replies again");
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+        if self.health.replace(Health::Suspected) == Health::Down {
+            down_count.dec();
+            tracing::info!(%recursor, "a recursor replies again");
+        }
+        sleep(PROBE_INTERVAL).await;
+        self.health.set(Health::Up);
+    }
+}
+
+/// Returns whether the server sends no reply of any kind. A lack of sockets on this host says nothing about the server.
+async fn is_silent(server: SocketAddr, question: &RecursorQuestion) -> bool {
+    let (Ok(socket), Ok(query)) = (open_socket(server).await, encode_query(question)) else { return false };
+    !matches!(timeout(NEXT_RECURSOR_DELAY, exchange_over_udp(socket, server, &query)).await, Ok(Ok(_)))
+}
+
+fn encode_query(question: &RecursorQuestion) -> io::Result<Vec<u8>> {
+    let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+    query.metadata.recursion_desired = true;
+    query.metadata.checking_disabled = question.checking_disabled;
+    query.metadata.authentic_data = question.wants_authentic_data;
+    let mut edns = Edns::new();
+    edns.set_max_payload(UDP_PAYLOAD_BYTES_MAX).set_dnssec_ok(question.dnssec_ok);
+    query.add_query(question.query.clone()).set_edns(edns);
+    query.to_vec().map_err(io::Error::other)
+}
+
+async fn query_recursor(server: SocketAddr, question: &RecursorQuestion) -> io::Result<EncodedReply> {
+    let query = encode_query(question)?;
+    let mut bytes = exchange_over_udp(open_socket(server).await?, server, &query).await?;
+    if reply::is_truncated(&bytes) {
+        bytes = exchange_over_tcp(server, &query).await?;
+    }
+    if let Some(code) = reply::error_code(&bytes) {
+        return Err(io::Error::other(code.to_string()));
+    }
+    EncodedReply::parse(bytes).ok_or_else(|| io::Error::other("the reply is incomplete, or has an error of EDNS"))
+}
+
+/// Opens a new port for each query, so that a forged reply has to match both the port and the id.
+async fn open_socket(server: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    if open_files::uses_reserved_fd(&socket) {
+        return Err(io::Error::other("too many queries for the limit of open files"));
+    }
+    Ok(socket)
+}
+
+async fn exchange_over_udp(socket: UdpSocket, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    socket.connect(server).await?;
+    socket.send(query).await?;
+    let mut bytes = vec![0; usize::from(UDP_PAYLOAD_BYTES_MAX)];
+    loop {
+        let length = socket.recv(&mut bytes).await?;
+        if reply::is_reply_to(query, &bytes[..length]) {
+            bytes.truncate(length);
+            return Ok(bytes);
+        }
+    }
+}
+
+async fn exchange_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(&message::with_length_prefix(query)).await?;
+    let mut bytes = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut bytes).await?;
+    if reply::is_reply_to(query, &bytes) { Ok(bytes) } else { Err(io::Error::other("the reply does not match the query")) }
+}
