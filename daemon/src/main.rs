@@ -145,7 +145,7 @@ async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangu
     };
     let end = running.wait_for_exit_reason(&stop).await;
     if end.needs_drain() {
-        running.drain().await;
+        running.drain(end).await;
     }
     exit_or_restart(end, &stop)
 }
@@ -166,7 +166,7 @@ async fn run_agent(
     };
     let end = running.until_stopped(&stop).await;
     // An operator may have given a token for the next start to a host that leaves.
-    let has_token = running.drain().await;
+    let has_token = running.drain(end).await;
     exit_or_restart(if has_token && end == ExitReason::LeftCluster { ExitReason::RestartToJoin } else { end }, &stop)
 }
 

@@ -23,6 +23,11 @@ pub trait Catalog: Send + Sync {
         true
     }
 
+    /// Returns whether a client should wait for its write. Otherwise this host may not write for some seconds, even if there is a leader.
+    fn takes_writes_soon(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
     /// Writes a change. Returns when it is committed and this node can read it.
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>>;
 

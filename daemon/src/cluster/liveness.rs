@@ -147,7 +147,8 @@ impl AgentLiveness {
     }
 
     /// Returns as soon as this process is known to run on no copy, because the leader has not heard an older one of the host lately.
-    pub async fn until_known_as_original(&self, name: &str, process: AgentProcess) {
+    /// `ended`: the numbers of its predecessors that have stopped in order.
+    pub async fn until_known_as_original(&self, name: &str, process: AgentProcess, ended: &[u64]) {
         self.record_heartbeat(name, process);
         let heard = self.clock.now();
         let name = name.to_ascii_lowercase();
@@ -156,7 +157,10 @@ impl AgentLiveness {
         self.host_heard_again.send_replace(());
         let is_first = |settled: &CompleteCloneFindings| {
             settled.covers_heartbeats_until > heard
-                && settled.oldest_process_by_host.get(&name).is_none_or(|first| *first == process.random_id)
+                && settled
+                    .oldest_process_by_host
+                    .get(&name)
+                    .is_none_or(|first| *first == process.random_id || ended.contains(first))
         };
         // The sender exists as long as this value.
         drop(settled.wait_for(is_first).await);
@@ -385,7 +389,7 @@ mod tests {
         let liveness = AgentLiveness::new(Clock::start());
         let is_first = async |random_id| {
             let process = AgentProcess { random_id, age: Duration::ZERO };
-            timeout(Duration::from_millis(10), liveness.until_known_as_original("Web7", process)).await.is_ok()
+            timeout(Duration::from_millis(10), liveness.until_known_as_original("Web7", process, &[5])).await.is_ok()
         };
         assert!(!is_first(7).await, "no leader has heard it yet");
         let covers_heartbeats_until = liveness.clock.now().plus(REPORT_INTERVAL * 60);
@@ -395,6 +399,11 @@ mod tests {
             .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until });
         assert!(is_first(7).await);
         assert!(!is_first(8).await, "it may run on a copy");
+        let oldest_process_by_host = BTreeMap::from([("web7".to_owned(), 5)]);
+        liveness
+            .complete_findings
+            .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until });
+        assert!(is_first(8).await, "the older one has stopped in order");
         liveness
             .complete_findings
             .send_replace(CompleteCloneFindings { oldest_process_by_host: BTreeMap::new(), covers_heartbeats_until });

@@ -133,6 +133,8 @@ pub struct HostContext {
     pub dns_domain: Option<String>,
     /// The sockets on which this node listens.
     pub sockets: Arc<[ListenSocket]>,
+    /// Set when the node stops, unless its ports stay open for the next process.
+    pub are_ports_closing: Arc<AtomicBool>,
     /// A directory for files that exist only during a request.
     pub work_dir: PathBuf,
     pub clock: Clock,

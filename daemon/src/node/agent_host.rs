@@ -9,6 +9,7 @@ use super::power_off;
 use super::reload::Reloader;
 use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
+use super::supervise::AGENT_LAG_PROBE_INTERVAL;
 use super::{
     ExitReason, HttpServer, NodeError, build, data_dir, host_address, listen, read_token_file, rejoin, supervise,
     tls_ports,
@@ -58,6 +59,7 @@ pub struct AdmittedAgent {
 /// An agent that serves.
 pub struct RunningAgent {
     upstream: Upstream,
+    catalog: Arc<RemoteCatalog>,
     pending_changes: PendingChanges,
     /// `None` until the host has lost its place in the cluster.
     departure_handler: watch::Receiver<Option<DepartureHandler>>,
@@ -178,18 +180,17 @@ impl StartingAgent {
         let Self { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock } = self;
         let configured = Box::new(loaded_config.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        let probe_interval = supervise::AGENT_LAG_PROBE_INTERVAL;
-        supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, probe_interval, &stop);
+        supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, AGENT_LAG_PROBE_INTERVAL, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
         let host = build::http_host_context(&config, &limits, &metrics, clock, ports.listen_addresses)?;
-        let reloads = metrics.supervision.reload.clone();
-        let reloader = Reloader::new(loaded_config, &host, None, reloads, supervisor.clone());
+        let reloader =
+            Reloader::new(loaded_config, &host, None, metrics.supervision.reload.clone(), supervisor.clone());
         let reload = reloader.create_handle(&hangups);
         tasks.spawn(reloader.run(hangups, stop.clone()));
         let tls = AgentTls::new(&identity.key_pem, &identity.name).map_err(TransportError::from)?;
         let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
-        let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity));
+        let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
@@ -199,7 +200,7 @@ impl StartingAgent {
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
         init_or_join.set_activity("using a cluster through its agent", true);
         let parts = AgentResources {
-            host,
+            host: host.clone(),
             host_checks,
             catalog: catalog.clone(),
             upstream: upstream.with_server_wait_timeout(config.raft.hold),
@@ -223,14 +224,16 @@ impl StartingAgent {
         spawn_background_tasks(&config, &catalog, &upstream, connected, &tasks, &stop);
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let membership = DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter };
+        let membership =
+            DepartureWatcher { catalog: catalog.clone(), server_search, join_requests, is_leaving, datacenter };
         Ok(RunningAgent {
             upstream,
+            catalog,
             pending_changes,
             departure_handler: membership.spawn(&tasks, &stop),
             tasks,
             stop,
-            http: HttpServer { task, stop: stop_http },
+            http: HttpServer { task, stop: stop_http, host },
             config: configured,
             supervisor,
             admin_socket: ports.admin_socket_file,
@@ -426,16 +429,19 @@ impl RunningAgent {
     }
 
     /// Stops the parts of this host in order. Returns whether an operator has given it a token for its next start.
-    pub async fn drain(mut self) -> bool {
+    pub async fn drain(mut self, end: ExitReason) -> bool {
         self.supervisor.report_stopping();
         supervise::report_shutdown_step(&self.supervisor, "completing the requests in progress");
-        self.http.close().await;
+        self.http.close(end).await;
         drop(self.admin_socket);
         self.stop.cancel();
         // Closed first, because requests in progress are sent again on new connections. Those are not kept any more then.
         self.tasks.close();
         self.upstream.disconnect();
         self.tasks.wait().await;
+        if end == ExitReason::Requested {
+            self.catalog.record_stop(&self.config.storage.data_dir);
+        }
         rejoin::load_token(&self.config.storage.data_dir).is_ok_and(|token| token.is_some())
     }
 }

@@ -197,6 +197,7 @@ pub(super) fn http_host_context(
         node_name: config.node.name.clone(),
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
         sockets: listening.into(),
+        are_ports_closing: Arc::default(),
         work_dir: config.storage.data_dir.join("tmp"),
         clock,
     })

@@ -92,6 +92,12 @@ impl BoundSockets {
     }
 }
 
+/// Returns whether the service manager holds the ports of the API, so that they stay open during a restart.
+pub(super) fn are_api_ports_passed(sockets: &[ListenSocket]) -> bool {
+    let is_of_api = |socket: &&ListenSocket| [HTTP_FD_NAME, HTTPS_FD_NAME].contains(&socket.name);
+    sockets.iter().filter(is_of_api).all(|socket| socket.is_from_systemd)
+}
+
 /// Takes the socket for other nodes that was passed to a cluster of one.
 fn adopt_unused_rpc_socket(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, NodeError> {
     let Some(first) = passed.into_iter().next() else { return Ok(None) };

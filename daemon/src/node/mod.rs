@@ -8,6 +8,7 @@ mod client_gate;
 mod damaged_log;
 mod data_dir;
 mod datacenter;
+mod ended_processes;
 mod enter;
 mod former_members;
 mod handler;
@@ -39,7 +40,7 @@ use crate::cluster::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use crate::cluster::token::{BadToken, Purpose, Token};
 use crate::cluster::{self, local_address};
 use crate::config::{Config, LoadedConfig};
-use crate::http::{AdminSocketError, PortKind, TlsPort};
+use crate::http::{AdminSocketError, HostContext, PortKind, TlsPort};
 use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
@@ -57,6 +58,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use supervise::{ReadyConditions, StatusSources};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -98,11 +100,19 @@ pub struct RunningNode {
 struct HttpServer {
     task: JoinHandle<()>,
     stop: CancellationToken,
+    host: HostContext,
 }
 
 impl HttpServer {
     /// Completes the requests in progress.
-    async fn close(&mut self) {
+    async fn close(&mut self, end: ExitReason) {
+        let may_restart = match end {
+            ExitReason::Requested => !power_off::is_stop_without_restart(),
+            ExitReason::RestartToJoin | ExitReason::Failed => true,
+            ExitReason::LeftCluster | ExitReason::Removed | ExitReason::Excluded | ExitReason::BinaryTooOld => false,
+        };
+        let stay_open = may_restart && listen::are_api_ports_passed(&self.host.sockets);
+        self.host.are_ports_closing.store(!stay_open, Ordering::Relaxed);
         self.stop.cancel();
         if let Err(error) = (&mut self.task).await {
             tracing::error!(%error, "the HTTP server ended with an error");
@@ -383,14 +393,14 @@ impl RunningNode {
     }
 
     /// Stops the parts of the node in order.
-    pub async fn drain(mut self) {
+    pub async fn drain(mut self, end: ExitReason) {
         self.supervisor.report_stopping();
         supervise::report_shutdown_step(&self.supervisor, "transferring leadership");
         // First, while everything still works: pending writes are then forwarded to the new leader and not lost.
         begin_drain(&self.consensus).await;
-        // Blocking queries return with the current index, and other requests are completed.
+        // Blocking queries end, and other requests are completed.
         supervise::report_shutdown_step(&self.supervisor, "completing the requests in progress");
-        self.http.close().await;
+        self.http.close(end).await;
         drop(self.admin_socket);
         // Before consensus stops, so that no peer gets a response from a core that is shutting down.
         supervise::report_shutdown_step(&self.supervisor, "closing the storage");

@@ -1,4 +1,4 @@
-//! Lets an agent leave its cluster when its host is powered off (`cluster.leave_on_shutdown`).
+//! Distinguishes a stop from a restart, and lets an agent leave its cluster when its host is powered off (`cluster.leave_on_shutdown`).
 //!
 //! An upgrade stops the process with the same signal. So `ExecStop=` of the unit asks systemd for the reason, and leaves a mark in the
 //! runtime directory, which systemd deletes after each stop.
@@ -19,11 +19,20 @@ pub(super) fn leave_marker_path(config: &Config) -> Option<PathBuf> {
     if !config.cluster.leaves_on_shutdown {
         return None;
     }
-    let dirs = std::env::var_os("RUNTIME_DIRECTORY");
-    if dirs.is_none() {
+    let path = marker_path("power-off");
+    if path.is_none() {
         tracing::warn!("cluster.leave_on_shutdown has no effect without konsul.service; use `konsulctl cluster leave`");
     }
-    Some(std::env::split_paths(&dirs?).next()?.join("power-off"))
+    path
+}
+
+/// Returns whether systemd stops this process without starting another one. It may then close the sockets, too.
+pub(super) fn is_stop_without_restart() -> bool {
+    marker_path("no-restart").is_some_and(|mark| mark.exists())
+}
+
+fn marker_path(name: &str) -> Option<PathBuf> {
+    Some(std::env::split_paths(&std::env::var_os("RUNTIME_DIRECTORY")?).next()?.join(name))
 }
 
 /// Returns whether the cluster has confirmed that this host has left.

@@ -3,6 +3,7 @@
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
 //! change. During an outage the last rows stay in use, so that health checks continue.
 
+use super::ended_processes;
 use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
@@ -45,6 +46,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Silence of all servers that is logged. Changing the server usually takes less time, and is no event.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(10);
+/// After an orderly restart, a registration waits this long for the first response of a server before it is queued.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The rows of this host, as a server has sent them last.
 pub struct RemoteCatalog {
@@ -52,6 +55,8 @@ pub struct RemoteCatalog {
     host_name: String,
     /// A random number that distinguishes this process from others with the same identity.
     process_identity: u64,
+    /// The numbers of the processes before this one, as far as they have stopped in order.
+    ended_processes: Vec<u64>,
     /// Started with this process.
     clock: Clock,
     upstream: Upstream,
@@ -115,6 +120,7 @@ impl RemoteCatalog {
         RemoteCatalog {
             host_name: host.to_owned(),
             process_identity: rand::random(),
+            ended_processes: Vec::new(),
             clock,
             upstream,
             server_wait_timeout,
@@ -129,6 +135,16 @@ impl RemoteCatalog {
             self.upstream.confirmed_not_cloned().set(()).expect("nothing was written yet");
         }
         self
+    }
+
+    /// Continues after the process that used this directory before.
+    pub(super) fn resume_in(self, data_dir: &Path) -> RemoteCatalog {
+        RemoteCatalog { ended_processes: ended_processes::take(data_dir), ..self }
+    }
+
+    /// Records for the next process that this one has stopped in order.
+    pub(super) fn record_stop(&self, data_dir: &Path) {
+        ended_processes::store(data_dir, [self.process_identity].into_iter().chain(self.ended_processes.clone()));
     }
 
     /// Keeps the rows current until the cluster refuses this host. Stores the servers and the datacenter when they change. Returns whether this
@@ -299,7 +315,8 @@ impl RemoteCatalog {
 
     /// Waits until a server confirms that this host is no copy of another one.
     async fn confirm_not_cloned(&self) -> Result<(), CatalogError> {
-        let path = format!("/v1/internal/agent/first?{}", self.process_query_params());
+        let ended: Vec<String> = self.ended_processes.iter().map(u64::to_string).collect();
+        let path = format!("/v1/internal/agent/first?{}&ended={}", self.process_query_params(), ended.join(","));
         self.call(Method::POST, &path, Vec::new()).await.map(drop)
     }
 
@@ -341,6 +358,15 @@ fn learn_datacenter(headers: &HeaderMap, identity: &mut AgentIdentity, datacente
 impl Catalog for RemoteCatalog {
     fn can_read_other_hosts(&self) -> bool {
         false
+    }
+
+    fn takes_writes_soon(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            // After a crash, the servers need some seconds to rule out a copy.
+            self.upstream.confirmed_not_cloned().initialized()
+                || (!self.ended_processes.is_empty()
+                    && timeout(FIRST_RESPONSE_TIMEOUT, self.wait_for_rows()).await.is_ok())
+        })
     }
 
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {

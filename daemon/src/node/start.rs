@@ -10,8 +10,8 @@ use super::listen::{BoundSockets, SocketFileGuard};
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation, datacenter, enter,
-    member_tasks, recovered, supervise, tls_ports,
+    ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation,
+    datacenter, enter, member_tasks, recovered, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
 use crate::clock::Clock;
@@ -122,7 +122,7 @@ impl Node {
         let identified = self.identity_or_enter_cluster(&mut open, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedOtherDatacenter { .. }) = &identified {
             // The client that requested it receives its response before this process ends.
-            open.http.close().await;
+            open.http.close(ExitReason::RestartToJoin).await;
         }
         let (identity, requested) = identified?;
         conditions.joined_cluster.mark_met();
@@ -175,7 +175,7 @@ impl Node {
         let answering = dns::start(parts, state, work.stop_peers.clone());
         work.tasks.spawn(answering.map_err(|source| NodeError::StartDnsThread { source })?);
         let (http, dns_state_sender, admin_socket) =
-            (HttpServer { task, stop }, Some(dns_state_sender), ports.admin_socket_file);
+            (HttpServer { task, stop, host: host.clone() }, Some(dns_state_sender), ports.admin_socket_file);
         Ok(ListeningNode {
             acl,
             peer_pool,

@@ -158,7 +158,8 @@ fn a_recursor_that_does_not_reply_is_named_and_skipped_until_it_replies_again() 
         let code = over_udp("127.0.0.1", host, &[&name])[0].metadata.response_code;
         let mut bytes = [0; 512];
         let received = std::iter::from_fn(|| silent.recv(&mut bytes).ok().map(|length| bytes[..length].to_vec()));
-        let asked: Vec<_> = received.map(|query| Message::from_vec(&query).unwrap().queries[0].name().to_ascii()).collect();
+        let asked: Vec<_> =
+            received.map(|query| Message::from_vec(&query).unwrap().queries[0].name().to_ascii()).collect();
         ensure(code == ResponseCode::NXDomain && !asked.contains(&name), format!("{code}, {asked:?}"))
     });
     drop(silent);

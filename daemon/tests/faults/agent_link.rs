@@ -13,12 +13,10 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const WATCHERS: u32 = 150;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// The status of a blocking query if its agent stops, and the server does not send the current data in time.
-const TOO_LATE: &str = "500";
 
 fn send_request(host: &Node, line: &str, headers: &str) -> TcpStream {
     let mut client = TcpStream::connect(host.http).unwrap();
@@ -131,26 +129,22 @@ fn no_blocking_query_delays_a_stop_even_if_the_other_side_is_paused() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     for (stopped, paused, expected) in
-        [(agent, None, Some("404")), (agent, Some(server), Some(TOO_LATE)), (server, Some(agent), None)]
+        [(agent, None, Some("503")), (agent, Some(server), Some("503")), (server, Some(agent), None)]
     {
-        // A stopping agent allows its server less than a second for the current data. A busy machine can miss that, but not at every stop.
-        wait_until(&format!("a stop of {} gives every client {expected:?}", stopped.name), || {
-            wait_blocking_queries(server, 0);
-            let clients = ["", "&consistent"].map(|mode| start_watchers(agent, 2, mode));
-            wait_blocking_queries(server, 4);
-            paused.into_iter().for_each(Node::pause);
-            stopped.terminate();
-            assert!(!stopped.log_text().contains("within the grace period"), "{}", stopped.name);
-            let answered = expected.map_or(Ok(()), |expected| {
-                let statuses: Vec<String> = clients.iter().flatten().map(status).collect();
-                assert!(statuses.iter().all(|status| status == expected || status == TOO_LATE), "{statuses:?}");
-                ensure(statuses.iter().all(|status| status == expected), format!("{statuses:?}"))
-            });
-            paused.into_iter().for_each(Node::resume);
-            stopped.start();
-            wait_ready(agent);
-            answered
-        });
+        wait_blocking_queries(server, 0);
+        let clients = ["", "&consistent"].map(|mode| start_watchers(agent, 2, mode));
+        wait_blocking_queries(server, 4);
+        paused.into_iter().for_each(Node::pause);
+        let began = Instant::now();
+        stopped.terminate();
+        println!("{} stopped in {:?}", stopped.name, began.elapsed());
+        assert!(!stopped.log_text().contains("within the grace period"), "{}", stopped.name);
+        if let Some(expected) = expected {
+            assert!(clients.iter().flatten().map(status).all(|status| status == expected));
+        }
+        paused.into_iter().for_each(Node::resume);
+        stopped.start();
+        wait_ready(agent);
     }
 }
 

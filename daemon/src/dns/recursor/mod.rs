@@ -187,7 +187,8 @@ impl PendingReply {
             EncodedReply::encode(&own)?
         };
         // The reply of this host repeats the size that the client accepts.
-        let bytes_max = if is_tcp { usize::MAX } else { usize::from(own.max_payload()).min(self.recursor.udp_bytes_max) };
+        let bytes_max =
+            if is_tcp { usize::MAX } else { usize::from(own.max_payload()).min(self.recursor.udp_bytes_max) };
         let has_edns = own.edns.is_some();
         let bytes = reply.fit(ClientLimits { bytes_max, has_edns, dnssec_ok: self.question.dnssec_ok });
         if reply::is_truncated(&bytes) {

@@ -97,7 +97,8 @@ impl RecursorServers {
         let mut attempts = FuturesUnordered::new();
         loop {
             let newest = servers.next();
-            attempts.extend(newest.map(|server| async move { (server, query_recursor(server.address, question).await) }));
+            attempts
+                .extend(newest.map(|server| async move { (server, query_recursor(server.address, question).await) }));
             let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
                 Err(_elapsed) => newest,
                 Ok(ended) => match ended? {
@@ -197,5 +198,9 @@ async fn exchange_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u
     stream.write_all(&message::with_length_prefix(query)).await?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut bytes).await?;
-    if reply::is_reply_to(query, &bytes) { Ok(bytes) } else { Err(io::Error::other("the reply does not match the query")) }
+    if reply::is_reply_to(query, &bytes) {
+        Ok(bytes)
+    } else {
+        Err(io::Error::other("the reply does not match the query"))
+    }
 }

@@ -45,6 +45,7 @@ use konsul_state::Index;
 use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
@@ -241,6 +242,8 @@ async fn handle_route_match(
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
             let answered = dispatch_by_node_state(node, route, &mut request, body).await;
+            let answered =
+                if is_cut_off_by_stop(node.host(), route, &request) { Err(ApiError::stopping()) } else { answered };
             let mut response = answered.unwrap_or_else(|error| {
                 record_refused_request(node, client, &request, &error);
                 error.to_response(route.error_format == ErrorFormat::Json)
@@ -270,6 +273,15 @@ async fn handle_route_match(
         }
         RouteMatch::MissingTrailingSlash | RouteMatch::UnknownPath => (None, ApiError::UnknownPath.to_response(false)),
     }
+}
+
+/// Returns whether a blocking query gets an error instead of its response. After a response, a client such as fabio reads the details, and
+/// would treat each refused connection as a missing service. Agents change their server instead.
+fn is_cut_off_by_stop(host: &HostContext, route: &Route, request: &ApiRequest<'_>) -> bool {
+    host.are_ports_closing.load(Ordering::Relaxed)
+        && request.client.agent().is_none()
+        && (route.method, route.error_format) == (RouteMethod::Get, ErrorFormat::Text)
+        && (request.query.has("index") || request.query.has("hash"))
 }
 
 async fn dispatch_by_node_state(

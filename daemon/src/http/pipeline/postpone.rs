@@ -24,6 +24,7 @@ use futures_util::future::{BoxFuture, join_all};
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::{Method, Uri};
 use konsul_api::headers::TOKEN;
+use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -42,7 +43,7 @@ pub(crate) trait HostChangeBackend: Sync {
     fn pending_changes(&self) -> &PendingChanges;
 
     /// Returns whether it is worth trying a change while its client waits.
-    fn should_try_write_now(&self) -> bool;
+    fn should_try_write_now(&self) -> BoxFuture<'_, bool>;
 
     /// Returns whether the stored changes can be made now.
     fn reaches_leader(&self) -> BoxFuture<'_, bool>;
@@ -60,8 +61,8 @@ impl HostChangeBackend for AgentNode {
         &self.pending_changes
     }
 
-    fn should_try_write_now(&self) -> bool {
-        expects_leader(self) && self.upstream.confirmed_not_cloned().initialized()
+    fn should_try_write_now(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.catalog.takes_writes_soon().await && expects_leader(self) })
     }
 
     fn reaches_leader(&self) -> BoxFuture<'_, bool> {
@@ -82,10 +83,10 @@ impl HostChangeBackend for MemberContext {
         &self.cluster.pending_changes
     }
 
-    fn should_try_write_now(&self) -> bool {
+    fn should_try_write_now(&self) -> BoxFuture<'_, bool> {
         let contact = self.leader_contact();
         let uptime = || self.host.clock.now().since(Timestamp::from_start(Duration::ZERO));
-        contact.is_leader_known || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX
+        Box::pin(ready(contact.is_leader_known || contact.since_heard.unwrap_or_else(uptime) < ELECTION_WAIT_MAX))
     }
 
     fn reaches_leader(&self) -> BoxFuture<'_, bool> {
@@ -112,7 +113,7 @@ pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiR
     // Older changes of the same service come first.
     let others_wait = !node.pending_changes().is_empty();
     let now = || change::apply(node.context(), request, &changes);
-    let answered = if !others_wait && node.should_try_write_now() {
+    let answered = if !others_wait && node.should_try_write_now().await {
         Some(now().await)
     } else if let [RequestedChange::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.

@@ -20,7 +20,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
-        .params(&[PROCESS_NONCE, PROCESS_AGE_MS])
+        .params(&[PROCESS_NONCE, PROCESS_AGE_MS, ENDED_PROCESSES])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_host_not_cloned(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
         .params(&[CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
@@ -65,6 +65,8 @@ const KNOWN_CLUSTER_INFO: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
 const PROCESS_AGE_MS: Param = Param::new("age", "The time since that start, in milliseconds.");
+const ENDED_PROCESSES: Param =
+    Param::new("ended", "The numbers of the processes before it that have stopped in order, separated by commas.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
 const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");

@@ -65,9 +65,12 @@ pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>
 /// Answers as soon as the host is known not to be a copy. A copy must not change anything, because the rows belong to the first host.
 pub(super) async fn confirm_host_not_cloned(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let process = parse_agent_process(request)?;
+    let ended = request.query.text("ended");
+    let ended: Result<Vec<u64>, _> = ended.split_terminator(',').map(str::parse).collect();
+    let ended = ended.map_err(|_invalid| ApiError::bad_request("ended is not a list of numbers"))?;
     tokio::select! {
         error = until_clone_detected(context, request, process) => Err(error),
-        () = context.cluster.liveness.until_known_as_original(request.node_name, process) => Ok(headers::empty_ok()),
+        () = context.cluster.liveness.until_known_as_original(request.node_name, process, &ended) => Ok(headers::empty_ok()),
         () = sleep(CLONE_DETECTION_TIMEOUT) => {
             let text = "the cluster does not know yet whether this host is a copy of another one; retry later";
             Err(ApiError::no_cluster(text))
