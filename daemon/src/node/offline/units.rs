@@ -134,9 +134,7 @@ fn header_comment(config: Result<&Config, &str>) -> String {
 /// Returns settings that only newer versions of systemd support.
 fn newer_systemd_options(systemd: u32) -> String {
     let mut text = String::new();
-    if systemd >= 254 {
-        text.push_str("RestartSteps=6\nRestartMaxDelaySec=30s\n");
-    }
+    // Not RestartSteps=: systemd does not reset its count after a good run, so every later restart would have the longest delay.
     if systemd >= 257 {
         // The daemon identifies clients of the admin socket by their user id, which must therefore stay the same.
         text.push_str("PrivateUsers=identity\n");
@@ -299,7 +297,7 @@ mod tests {
 
     #[test]
     fn each_version_of_systemd_gets_only_the_options_that_it_supports() {
-        let table = [(252, 0), (253, 0), (254, 2), (256, 2), (257, 3), (260, 3)];
+        let table = [(252, 0), (254, 0), (256, 0), (257, 1), (260, 1)];
         for (systemd, lines) in table {
             assert_eq!(newer_systemd_options(systemd).lines().count(), lines, "{systemd}");
         }
