@@ -7,8 +7,25 @@ pub(crate) mod silent_agents;
 use crate::client::{ApiRequest, Client};
 use hyper::StatusCode;
 use konsul_api::health;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// The time limit for the restart of a host that has joined as an agent.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(15);
+const AGENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the health. Status 503 is a valid response here, not an error.
 pub(crate) async fn fetch_health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
     Ok(client.send_allowing_status(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
+}
+
+/// Waits until a host that has just joined has started again as an agent, so that the next command does not meet the ending process. Returns
+/// whether it has.
+pub(crate) async fn wait_for_agent(client: &Client) -> bool {
+    let started = async {
+        while !fetch_health(client, "/health/ready").await.is_ok_and(|health| health.server.is_some()) {
+            sleep(AGENT_POLL_INTERVAL).await;
+        }
+    };
+    timeout(AGENT_START_TIMEOUT, started).await.is_ok()
 }

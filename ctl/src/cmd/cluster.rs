@@ -286,7 +286,11 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
             entered.name, entered.node_id, entered.cluster_id
         )
     };
-    context.send_and_print(&request, text).await
+    let entered: JoinedResponse = context.client.send_for_json(&request).await?;
+    if entered.node_id == 0 && !entered.restarts && !cluster::wait_for_agent(&context.client).await {
+        context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
+    }
+    context.output.print_result(&entered, || text(&entered))
 }
 
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {
