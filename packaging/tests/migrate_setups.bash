@@ -226,9 +226,9 @@ clients_see() {
       named+="|^n$n ($pattern): "
     done
   fi
-  for n in $HOSTS; do [[ $(on "$n" ss --listening --udp --numeric --processes "sport = $DNS_PORT") == *"\"$process\""* ]]; done
+  for n in $HOSTS; do [[ $(on "$n" ss --listening --udp --numeric --processes "sport = $DNS_PORT") == *"\"$process\""* ]] || return 1; done
   observe >"$now"
-  diff <(grep --invert-match --extended-regexp "$named" "$before") <(grep --invert-match --extended-regexp "$named" "$now")
+  diff <(grep --invert-match --extended-regexp "$named" "$before") <(grep --invert-match --extended-regexp "$named" "$now") || return 1
   ! grep --extended-regexp "$named" "$now" | grep --line-regexp --fixed-strings --file="$before"
 }
 

@@ -117,5 +117,6 @@ tell() {
   done
   wait_until "Konsul accepts writes" 60 cli 1 kv put probe
   wait_until "the services pass" 60 all_resolve
-  clients_see konsul
+  # Each check is critical from its host's return until its first result.
+  wait_until "clients see the same as before" 60 clients_see konsul
 }

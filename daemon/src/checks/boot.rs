@@ -1,46 +1,100 @@
 //! Distinguishes a reboot of the host, which has ended its applications, from a restart of this process.
+//!
+//! The kernel's boot id shows most reboots. It stays the same after a soft reboot, and the sandbox of the service hides that of a
+//! container. So `systemd-tmpfiles` also writes a mark at each boot, whose time shows these. Each sign has a file of its own, because
+//! earlier versions compare the whole file of the boot id.
 
 use crate::durable;
 use crate::telemetry::chain;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+/// Missing until the first boot after the installation, and without the package.
+pub(super) const BOOT_MARK_PATH: &str = "/run/konsul/boot";
 
-/// A boot of this host whose id is not stored yet.
+/// A boot of this host whose signs are not stored yet.
 pub(super) struct NewBoot {
-    path: PathBuf,
-    id: Vec<u8>,
-    /// Whether the file has another id. It is missing on a new host, and after an upgrade from 0.4.0, which must not change any status.
+    /// The files that have to be written, with their content.
+    signs: Vec<(PathBuf, Vec<u8>)>,
+    /// Whether a file has another sign. It is missing on a new host, and after an upgrade, which must not change any status.
     pub(super) is_reboot: bool,
 }
 
 impl NewBoot {
-    /// Returns `None` if the file has the id of the present boot, or if the kernel does not show it.
-    pub(super) fn detect(path: PathBuf) -> Option<NewBoot> {
-        let warn = |path: &Path, error: &std::io::Error| {
-            tracing::warn!(path = %path.display(), %error, "cannot detect a reboot; checks keep their status until they run");
+    /// Returns `None` if the files have the signs of the present boot. `id_path`: the file for the boot id.
+    pub(super) fn detect(id_path: PathBuf, boot_mark: &Path) -> Option<NewBoot> {
+        let mark_path = id_path.with_file_name("boot-mark");
+        let id = read_or_warn(Path::new(BOOT_ID_PATH), fs::read(BOOT_ID_PATH));
+        let mark = match fs::metadata(boot_mark) {
+            // Stored too, so that the first mark counts as a reboot.
+            Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
+            found => {
+                read_or_warn(boot_mark, found).map(|mark| format!("{}.{}", mark.mtime(), mark.mtime_nsec()).into())
+            }
         };
-        let id = fs::read(BOOT_ID_PATH).inspect_err(|error| warn(Path::new(BOOT_ID_PATH), error)).ok()?;
-        match fs::read(&path) {
-            Ok(stored) => (stored != id).then_some(NewBoot { path, id, is_reboot: true }),
-            Err(error) => {
-                if error.kind() != ErrorKind::NotFound {
-                    warn(&path, &error);
-                }
-                Some(NewBoot { path, id, is_reboot: false })
+        let mut boot = NewBoot { signs: Vec::new(), is_reboot: false };
+        for (path, sign) in [(id_path, id), (mark_path, mark)] {
+            let Some(sign) = sign else { continue };
+            let stored = match fs::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                read => read_or_warn(&path, read),
+            };
+            if stored.as_ref() != Some(&sign) {
+                boot.is_reboot |= stored.is_some() && !sign.is_empty();
+                boot.signs.push((path, sign));
             }
         }
+        (!boot.signs.is_empty()).then_some(boot)
     }
 
     /// Records that the catalog has no status from an earlier boot any more.
     pub(super) async fn store_boot_id(self) {
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::write(&self.path, &self.id)).await {
+        let write = move || self.signs.iter().try_for_each(|(path, sign)| durable::write(path, sign));
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
             tracing::warn!(
                 error = chain(&error),
                 "cannot store the boot id; the next start may misjudge whether the host has rebooted"
             );
         }
+    }
+}
+
+fn read_or_warn<T>(path: &Path, read: io::Result<T>) -> Option<T> {
+    let warn = |error: &io::Error| {
+        tracing::warn!(path = %path.display(), %error, "cannot detect a reboot; checks keep their status until they run");
+    };
+    read.inspect_err(warn).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::{Duration, SystemTime};
+
+    #[tokio::test]
+    async fn a_new_boot_mark_is_a_reboot_although_the_boot_id_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let mark = dir.path().join("boot");
+        let is_reboot = async || {
+            let Some(boot) = NewBoot::detect(dir.path().join("boot-id"), &mark) else { return false };
+            let is_reboot = boot.is_reboot;
+            boot.store_boot_id().await;
+            is_reboot
+        };
+        assert!(!is_reboot().await, "the package was just installed");
+        for second in [1, 2] {
+            fs::File::create(&mark)
+                .unwrap()
+                .set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second))
+                .unwrap();
+            assert_eq!([is_reboot().await, is_reboot().await], [true, false]);
+        }
+        fs::remove_file(dir.path().join("boot-mark")).unwrap();
+        assert!(!is_reboot().await, "0.5.0 has no such file");
+        fs::remove_file(&mark).unwrap();
+        assert!(!is_reboot().await, "no boot removes the mark");
     }
 }

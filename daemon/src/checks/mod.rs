@@ -178,7 +178,7 @@ impl ChecksTask {
 impl HostChecks {
     pub fn new(host: HostChecksSetup, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
         let HostChecksSetup { catalog, node, host_registration_timeout, reload, deadlines_path, boot_id_path } = host;
-        let boot = NewBoot::detect(boot_id_path);
+        let boot = NewBoot::detect(boot_id_path, boot::BOOT_MARK_PATH.as_ref());
         let has_rebooted = boot.as_ref().is_some_and(|boot| boot.is_reboot);
         let (refresh_requests, requests) = mpsc::channel(REFRESH_QUEUE_CAPACITY);
         let (definitions, _) = watch::channel(None);
