@@ -12,8 +12,9 @@ use super::protocol::{ConnectionPurpose, FrameKind};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
-    AppendEntriesRequest, ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
-    TransferLeaderRequest, TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResponse, ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN,
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest,
+    VoteResponse,
 };
 use crate::storage::SnapshotFile;
 use crate::telemetry::chain;
@@ -119,6 +120,17 @@ impl PeerClient {
     }
 }
 
+/// Replaces a higher vote that names this leader by one that names no node. This node has forgotten that term, because its disk was
+/// restored. openraft would lead it again without an election, and write other entries with the same ids.
+fn without_own_leadership(response: AppendResponse, own: Vote) -> AppendResponse {
+    match response {
+        AppendResponse::HigherVote(higher) if higher.leader_id.node_id == own.leader_id.node_id => {
+            AppendResponse::HigherVote(Vote::new(higher.leader_id.term, 0))
+        }
+        AppendResponse::HigherVote(_) | AppendResponse::Accepted | AppendResponse::Conflict => response,
+    }
+}
+
 fn unreachable_error(node_id: u64, text: &str) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(format!("node {node_id}: {text}")))
 }
@@ -157,6 +169,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         let last_sent = rpc.entries[..sent].last().map(|entry| entry.log_id).max(rpc.prev_log_id);
         let response = self.map_decode_error(codec::decode_append_response(&response))?;
+        let response = without_own_leadership(response, rpc.vote);
         let result = response.to_result(rpc.prev_log_id, last_sent);
         let result = self.map_decode_error(result.ok_or(DecodeError::Invalid { what: "append answer" }))?;
         if let Ok(last_log_id) = result {

@@ -59,7 +59,7 @@ use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{DiskStateTracker, Pool};
 use crate::raft_types::{Entry, NodeInfo};
-use crate::storage::{Identity, SpaceMonitor, StateStore, Storage};
+use crate::storage::{Identity, SpaceMonitor, StateStore, Storage, position_of};
 use crate::systemd::WatchedThread;
 use crate::telemetry::events;
 use crate::watch::Watches;
@@ -444,6 +444,8 @@ async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
     if let Ok(applied) = state.view().and_then(|view| view.applied_index()) {
         state.watches().publish(applied, &konsul_state::Changes::default());
     }
+    let applied = state.view().and_then(|view| position_of(&view)).ok().and_then(|(applied, _)| applied);
+    let participation = Participation::new(clock.now(), applied.max(storage.log.committed()));
     let fenced = storage.fence.reason();
     metrics.raft.fenced.set(u64::from(fenced.is_some()));
     if let Some(why) = fenced {
@@ -462,6 +464,6 @@ async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
         metrics,
         tasks,
         leadership: Leadership::new(clock, config.election_max),
-        participation: Participation::new(clock.now()),
+        participation,
     })
 }

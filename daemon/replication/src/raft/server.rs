@@ -12,7 +12,7 @@ use super::messages::{
 };
 use super::proposer::Proposer;
 use super::reads::ReadGate;
-use super::replica::Replica;
+use super::replica::{Replica, check_leader_log, check_not_diverged};
 use super::sessions::SessionRenewer;
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{
@@ -44,6 +44,9 @@ impl PeerServer {
         leader: LeaderQuorumStatus,
     ) -> Result<AppendResponse, String> {
         self.check_no_rollback()?;
+        let named = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let last_named = named.clone().next_back();
+        check_leader_log(&self.replica, request.vote.leader_id, named, request.leader_commit).await?;
         self.replica.progress_meter().record_commit_index(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_disk_full() {
             // Sending no response is better than a failed flush, which stops the node.
@@ -57,6 +60,9 @@ impl PeerServer {
         let response = handlers::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
         self.rollback_monitor.track_append_conflicts(response, has_entries);
+        if response == AppendResponse::Accepted {
+            self.replica.participation.log_agreement.record_accepted(last_named);
+        }
         if leader == LeaderQuorumStatus::Acknowledged && !matches!(response, AppendResponse::HigherVote(_)) {
             self.replica.leadership.record_leader_message();
         }
@@ -71,12 +77,14 @@ impl PeerServer {
     /// Answers a candidate that asks for a vote.
     pub async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
         self.check_not_fenced()?;
+        check_not_diverged(&self.replica, request.vote.leader_id.node_id)?;
         handlers::handle_vote(&self.replica.raft, request, cause).await.map_err(|e| e.to_string())
     }
 
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
         self.check_not_fenced()?;
+        check_not_diverged(&self.replica, request.vote.leader_id.node_id)?;
         self.replica.storage.log.election_grace().check_pre_vote_allowed()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
@@ -103,6 +111,7 @@ impl PeerServer {
         file: SnapshotFile,
     ) -> Result<SnapshotResponse, String> {
         self.check_no_rollback()?;
+        check_leader_log(&self.replica, vote.leader_id, meta.last_log_id.into_iter(), None).await?;
         self.replica.leadership.record_leader_message();
         let snapshot = Snapshot { meta, snapshot: file };
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())

@@ -157,3 +157,69 @@ fn one_of_three_voters_rejoins_under_a_new_id_even_if_its_restored_disk_lists_on
     let status = cluster.wait_healthy_of(&cluster.nodes.iter().chain(&cluster.spare).collect::<Vec<_>>());
     assert!(id(node) > before, "it votes under its old id {before}: {status:?}");
 }
+
+/// The keys that are written before each copy, and after the restore.
+const OVERWRITTEN_KEYS: usize = 10;
+
+fn set_all(node: &Node, value: &str) {
+    for key in 0..OVERWRITTEN_KEYS {
+        wait_until("a write", || {
+            let reply =
+                node.client().put(&format!("k/{key}"), "", value.as_bytes()).map_err(|error| error.to_string())?;
+            ensure(reply.is_true(), reply.to_string())
+        });
+    }
+}
+
+/// Saves three disks one after the other, restores all, and starts the servers in this order. The last one starts after further writes.
+/// `elections`: how many there are before the last disk is saved.
+fn restore_all_disks(boot_order: [usize; 3], elections: usize) {
+    let cluster = Cluster::with(Options { nodes: 3, raft: "compare_interval = \"0s\"", ..Options::default() });
+    let mut saved = Vec::new();
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        for _ in (0..elections).filter(|_| at == 2) {
+            wait_until("another server leads", || {
+                let reply = node.client().request("PUT", "/v1/cluster/transfer-leadership", b"{}");
+                let reply = reply.map_err(|error| error.to_string())?;
+                ensure(reply.status == 200, reply.to_string())
+            });
+        }
+        (0..2).for_each(|_| set_all(node, &format!("before the copy of {}", node.name)));
+        cluster.assert_digests_equal();
+        node.terminate();
+        saved.push(save(&cluster, node));
+        node.start();
+        cluster.wait_healthy();
+    }
+    cluster.nodes.iter().for_each(Node::kill9);
+    cluster.nodes.iter().zip(&saved).for_each(|(node, saved)| restore_disk(node, saved));
+    let [first, second, last] = boot_order.map(|at| &cluster.nodes[at]);
+    first.start();
+    second.start();
+    set_all(first, "after the restore");
+    last.start();
+    wait_until(&format!("{} answers consistent reads", last.name), || {
+        let reply = last.get("/v1/kv/k/0?raw&consistent").map_err(|error| error.to_string())?;
+        assert!(reply.status >= 500 || reply.text() == "after the restore", "{}: {reply}", last.name);
+        ensure(reply.status == 200, reply.to_string())
+    });
+    cluster.wait_healthy();
+    cluster.assert_digests_equal();
+}
+
+/// Only the orders in which the newest disk is the last overwrite entries. `KONSUL_TEST_QUIET_MACHINE=1` adds the other four.
+#[test]
+fn three_disks_that_were_saved_one_after_the_other_agree_again_in_every_boot_order() {
+    let orders = [[0, 1, 2], [1, 0, 2], [0, 2, 1], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+    let has_all = std::env::var_os("KONSUL_TEST_QUIET_MACHINE").is_some();
+    std::thread::scope(|scope| {
+        for boot_order in orders.into_iter().filter(|order| has_all || order[2] == 2) {
+            scope.spawn(move || restore_all_disks(boot_order, 0));
+        }
+    });
+}
+
+#[test]
+fn a_restored_disk_with_a_later_term_does_not_overwrite_what_the_majority_has_committed_since() {
+    restore_all_disks([0, 1, 2], 4);
+}

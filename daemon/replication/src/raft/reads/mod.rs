@@ -305,6 +305,7 @@ impl ReadGate {
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
         let last_vote = self.replica.last_vote().filter(|_| consistency == Consistency::Strong);
         let request = Request::ReadIndex { consistency, last_vote };
-        self.replica.call(&leader, &request, self.replica.settings.lease * 2).await.ok()
+        let index = self.replica.call(&leader, &request, self.replica.settings.lease * 2).await.ok()?;
+        self.replica.participation.log_agreement.is_comparable(index).then_some(index)
     }
 }

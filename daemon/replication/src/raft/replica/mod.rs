@@ -3,7 +3,9 @@
 //! Every other part of consensus builds on it. It proposes nothing and permits no reads.
 
 mod disk;
+mod divergence;
 mod leadership;
+mod log_agreement;
 mod log_ends;
 mod participation;
 mod progress;
@@ -12,6 +14,7 @@ mod tasks;
 
 use disk::DiskSpeedMeter;
 pub(super) use disk::STALL_THRESHOLD;
+pub(super) use divergence::{check_leader_log, check_not_diverged};
 pub(super) use leadership::{Leadership, OwnVoterRole, RETRY_BACKOFF_MIN};
 pub(super) use log_ends::LogEndHistory;
 pub(super) use participation::Participation;

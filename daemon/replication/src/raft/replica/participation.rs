@@ -1,7 +1,9 @@
 //! Tracks how far this node and the others take part in the cluster: whether they may campaign, keep up, are fenced, or have to leave.
 
+use super::log_agreement::LogAgreement;
 use super::progress::ProgressMeter;
 use crate::clock::Timestamp;
+use crate::raft_types::LogId;
 use konsul_api::sync::lock;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -29,10 +31,11 @@ pub(in crate::raft) struct Participation {
     /// The fenced members, as far as the leader knows.
     fenced_members: Mutex<BTreeSet<u64>>,
     pub(super) progress_meter: ProgressMeter,
+    pub(in crate::raft) log_agreement: LogAgreement,
 }
 
 impl Participation {
-    pub(in crate::raft) fn new(started_at: Timestamp) -> Participation {
+    pub(in crate::raft) fn new(started_at: Timestamp, applied_at_start: Option<LogId>) -> Participation {
         Participation {
             departure_reason: watch::Sender::new(None),
             is_leaving: AtomicBool::new(false),
@@ -44,6 +47,7 @@ impl Participation {
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
+            log_agreement: LogAgreement::new(applied_at_start),
         }
     }
 

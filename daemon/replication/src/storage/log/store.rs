@@ -68,6 +68,11 @@ impl LogStore {
         self.shared.lock().last.is_none()
     }
 
+    /// Returns the last entry that openraft reported as committed.
+    pub fn committed(&self) -> Option<LogId> {
+        self.shared.lock().committed_and_is_dirty.0
+    }
+
     /// Returns the last commit index that openraft reported. It reports the index before it applies the entries.
     pub fn committed_index(&self) -> u64 {
         self.shared.committed_index()
@@ -169,7 +174,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.shared.lock().committed_and_is_dirty.0)
+        Ok(self.committed())
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed) -> Result<(), io::Error>
