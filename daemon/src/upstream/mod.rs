@@ -7,7 +7,6 @@ mod connection;
 mod connectivity;
 mod dialer;
 mod freshness;
-mod http1_pool;
 mod last_responses;
 mod leader_search;
 mod link;
@@ -33,8 +32,8 @@ use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
 pub use leader_search::is_no_leader_error;
+use link::ServerLink;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
-use link::{ServerLink, Transport};
 use rustix::time::{ClockId, clock_gettime};
 use servers::RankedServers;
 use std::collections::{BTreeSet, HashMap};
@@ -118,6 +117,8 @@ struct ConnectionState {
     connect_attempt: Option<ConnectAttempt>,
     /// For each server: cancelled when it is given up, which ends its connections.
     stop_tokens_by_server: HashMap<String, CancellationToken>,
+    /// For each server: when its link last fell silent, in the time of [`time_since_boot`].
+    silent_link_times_by_server: HashMap<String, Duration>,
     /// Cancelled when this host uses another server. The former one may have lost its contact to the cluster, and never notice a change.
     server_switch_token: CancellationToken,
     /// When servers last answered, in the time of [`time_since_boot`].
@@ -135,15 +136,6 @@ impl ConnectionState {
     fn switch_server(&mut self) {
         (self.heartbeat_connection, self.link) = (None, None);
         std::mem::take(&mut self.server_switch_token).cancel();
-    }
-
-    /// Records that a server with a leader answers, and closes the idle connections.
-    fn record_leader_contact(&mut self, now: Duration) {
-        self.last_contact.with_leader = Some(now);
-        self.all_connects_failed = false;
-        if let Some(Transport::Http1(connections)) = self.link.as_ref().map(|link| &link.transport) {
-            connections.close_idle(now);
-        }
     }
 
     /// Stops using a broken link. Returns `false` if another request has noticed it first.
@@ -191,6 +183,7 @@ impl Upstream {
             link: None,
             connect_attempt: None,
             stop_tokens_by_server: HashMap::new(),
+            silent_link_times_by_server: HashMap::new(),
             server_switch_token: CancellationToken::new(),
             last_contact: LastContact::default(),
             revocation_index: Index::ZERO,
@@ -291,7 +284,9 @@ impl Upstream {
 
     /// Records that a server answers that has a leader.
     pub fn record_leader_contact(&self) {
-        self.state().record_leader_contact(time_since_boot());
+        let mut state = self.state();
+        state.last_contact.with_leader = Some(time_since_boot());
+        state.all_connects_failed = false;
     }
 
     /// Records that a server answers that has not shown a leader.
@@ -387,18 +382,13 @@ impl Upstream {
         Upstream { is_for_blocking_queries: true, ..self.clone() }
     }
 
-    /// Returns whether the server in use is older than 0.5.0.
-    pub fn lacks_http2(&self) -> bool {
-        self.state().link.as_ref().is_some_and(|link| matches!(link.transport, Transport::Http1(_)))
-    }
-
     /// Returns a token that is cancelled when this host uses another server, so that blocking queries follow it.
     pub fn server_switch_token(&self) -> CancellationToken {
         self.state().server_switch_token.clone()
     }
 
-    /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost, it is sent once more if
-    /// that does no harm.
+    /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost or this host has left
+    /// its server, it is sent once more if that does no harm.
     pub fn send(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Incoming>, UpstreamError>> {
         self.send_with_retries(request, true)
     }
@@ -411,8 +401,15 @@ impl Upstream {
         let mut again = clone_if_idempotent(&request);
         for _ in 0..SEND_ATTEMPTS_MAX {
             let link = self.link().await?;
-            let _counted = if is_limited { Some(link.acquire_slot(self.is_for_blocking_queries).await?) } else { None };
-            request = match link.send(request, self.is_for_blocking_queries).await {
+            let _counted = if is_limited { Some(link.acquire_slot(self.is_for_blocking_queries)?) } else { None };
+            // A server that is cut off would hold the request for `raft.hold`. Blocking queries follow this host by themselves.
+            let may_follow = again.is_some() && !self.is_for_blocking_queries;
+            let moved = may_follow.then(|| self.server_switch_token());
+            let sent = match moved {
+                Some(moved) => moved.run_until_cancelled(link.send(request)).await,
+                None => Some(link.send(request).await),
+            };
+            request = match sent.unwrap_or(Err(SendFailure::StreamReset)) {
                 Ok(response) => {
                     if closes_connection(&response) {
                         self.switch_away_from(&link.server);
@@ -476,11 +473,13 @@ impl Upstream {
         while untried > 0 {
             let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
             let Some(server) = self.current_server() else { break };
-            let opened = moved.run_until_cancelled(Box::pin(Transport::open(self.dialer(&server), limit))).await;
+            let (upstream, silent) = (self.clone(), server.clone());
+            let open = ServerLink::open(self.dialer(&server), limit, move || upstream.avoid_server(&silent));
+            let opened = moved.run_until_cancelled(Box::pin(open)).await;
             let mut state = self.state();
             match opened.filter(|_| !moved.is_cancelled()) {
-                Some(Ok(transport)) => {
-                    let link = Arc::new(ServerLink::new(&server, transport));
+                Some(Ok(link)) => {
+                    let link = Arc::new(link);
                     state.link = Some(Arc::clone(&link)).filter(|_| !self.shared.tasks.is_closed());
                     (state.connect_attempt, state.all_connects_failed) = (None, false);
                     return Ok(link);

@@ -2,7 +2,7 @@
 //!
 //! Among the near ones, a host returns to the one that it ranks first. Otherwise the server that was restarted last would have no agents.
 
-use super::{CONNECT_TIMEOUT, Upstream};
+use super::{CONNECT_TIMEOUT, Upstream, time_since_boot};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,8 +14,21 @@ const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CHECKS_PER_MEASUREMENT_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
 const LATENCY_MARGIN: Duration = Duration::from_millis(10);
+/// A server is ranked last for this time after its link fell silent. A measurement would not show the fault: its packets are small.
+const AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 impl Upstream {
+    /// Leaves a server whose link has fallen silent. For a while, this host returns only if the others fail.
+    pub(super) fn avoid_server(&self, server: &str) {
+        tracing::warn!(
+            server,
+            "the link to this server fell silent, so this host prefers others; check firewalls and the MTU"
+        );
+        let mut state = self.state();
+        state.silent_link_times_by_server.insert(server.to_owned(), time_since_boot());
+        state.switch_away_from(server);
+    }
+
     /// Measures at intervals how long each server takes to accept a connection, and uses the near ones first.
     pub async fn prefer_near_servers(self) {
         let mut backoff = 1;
@@ -45,8 +58,13 @@ impl Upstream {
         }
     }
 
-    /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
+    /// Returns the time to connect. A server that is avoided or has no leader has none, so that this host does not return to one that it had
+    /// to leave.
     async fn measure_connect_time(&self, server: String) -> (String, Option<Duration>) {
+        let silent_at = self.state().silent_link_times_by_server.get(&server).copied();
+        if silent_at.is_some_and(|at| time_since_boot().saturating_sub(at) < AVOIDANCE_PERIOD) {
+            return (server, None);
+        }
         let began = Instant::now();
         let connected = self.dialer(&server).connect(CONNECT_TIMEOUT).await;
         let time = began.elapsed();

@@ -1,7 +1,6 @@
 //! Tests of the connections to servers, over streams in memory.
 
 use super::connection::HeartbeatStream;
-use super::http1_pool::{Http1Pool, IDLE_TIMEOUT};
 use super::*;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -40,38 +39,6 @@ async fn during_shutdown_a_server_connection_closes_after_its_response() {
     let upstream = upstream(&tasks);
     let _server = exchange(&upstream).await;
     timeout(Duration::from_secs(10), tasks.wait()).await.expect("the connection is still open");
-}
-
-#[tokio::test]
-async fn a_connection_that_no_request_needs_is_closed() {
-    let upstream = upstream(&TaskTracker::new());
-    let mut server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeat_connection.take().unwrap().requests);
-    upstream.state().link = Some(Arc::new(ServerLink::new(SERVER, Transport::Http1(idle))));
-    upstream.record_leader_contact();
-    assert!(timeout(Duration::from_millis(20), server.read_u8()).await.is_err(), "it is closed at once");
-    upstream.state().record_leader_contact(time_since_boot() + IDLE_TIMEOUT);
-    let closed = timeout(Duration::from_secs(10), server.read_to_end(&mut Vec::new())).await;
-    closed.expect("the connection is still open").unwrap();
-}
-
-#[tokio::test]
-async fn a_blocking_query_beyond_the_limit_queues_for_a_slot_and_delays_no_other_request() {
-    let upstream = upstream(&TaskTracker::new());
-    let _server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeat_connection.take().unwrap().requests);
-    let link = ServerLink::new(SERVER, Transport::Http1(idle));
-    tokio::time::pause();
-    let mut waiting = Vec::new();
-    while let Ok(permit) = link.acquire_slot(true).await {
-        waiting.push(permit);
-    }
-    assert_eq!(waiting.len(), 1_856);
-    let refusal = link.acquire_slot(true).await.unwrap_err().to_string();
-    assert_eq!(refusal, "1856 requests of this host are already waiting for a server");
-    assert!(link.acquire_slot(false).await.is_ok());
-    let (queued, ()) = tokio::join!(link.acquire_slot(true), sleep(Duration::from_secs(5)).map(|()| waiting.clear()));
-    assert!(queued.is_ok());
 }
 
 #[tokio::test]

@@ -61,6 +61,7 @@ mod recovery;
 mod recovery_mistakes;
 mod refusals;
 mod reload;
+mod request_path;
 mod restore_mistakes;
 mod restored_locks;
 mod second_cluster;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// The timeout of a client that repeats its request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A value that needs more than one packet.
-const LARGE: [u8; 3_000] = [b'v'; 3_000];
+pub(crate) const LARGE: [u8; 3_000] = [b'v'; 3_000];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -32,7 +32,7 @@ enum Fault {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
+pub(crate) enum Role {
     Leader,
     Follower,
 }
@@ -61,30 +61,30 @@ fn stall_apply(server: &Node) -> StoppedThreads {
 }
 
 /// Sends one request, and returns the body of a successful response.
-fn attempt(node: &Node, method: &str, path: &str, body: &[u8]) -> Result<String, String> {
+pub(crate) fn attempt(node: &Node, method: &str, path: &str, body: &[u8]) -> Result<String, String> {
     let reply = Http::with_timeout(node.http, ATTEMPT_TIMEOUT).request(method, path, body);
     let reply = reply.map_err(|error| format!("{method} {path}: {error}"))?;
     ensure(reply.status == 200, format!("{method} {path}: {reply}")).map(|()| reply.text())
 }
 
-fn put_repeatedly(node: &Node, pause: Duration, path: String, body: &'static [u8]) -> Repeated {
+pub(crate) fn put_repeatedly(node: &Node, pause: Duration, path: String, body: &'static [u8]) -> Repeated {
     let address = node.http;
     Repeated::start(pause, move || drop(Http::with_timeout(address, ATTEMPT_TIMEOUT).request("PUT", &path, body)))
 }
 
-fn set_address(node: &Node, address: &str) {
+pub(crate) fn set_address(node: &Node, address: &str) {
     let service = json!({ "Node": "outside", "Address": address, "Service": { "Service": "web" } }).to_string();
     wait_until("the service is registered", || attempt(node, "PUT", "/v1/catalog/register", service.as_bytes()));
 }
 
 /// Returns the position of the server that the agent uses.
-fn server_of(cluster: &Cluster) -> usize {
+pub(crate) fn server_of(cluster: &Cluster) -> usize {
     let server = cluster.spare[0].get("/health/ready").unwrap().json::<Health>().server.unwrap();
     cluster.nodes.iter().position(|node| server.starts_with(&format!("{}:", node.http.ip()))).unwrap()
 }
 
 /// Gives this role to the server of the agent, and returns its position.
-fn assign_role(cluster: &Cluster, role: Role) -> usize {
+pub(crate) fn assign_role(cluster: &Cluster, role: Role) -> usize {
     wait_until(&format!("the agent uses a {role:?}"), || {
         cluster.wait_healthy();
         let at = server_of(cluster);

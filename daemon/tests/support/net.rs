@@ -5,7 +5,7 @@ use rustix::process::geteuid;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::process::{Command, Stdio};
 
@@ -147,15 +147,33 @@ impl Net {
         run("ip", &format!("-n {} {args}", self.netns(node)));
     }
 
-    fn nft(&self, rules: &str) {
-        let mut child = Command::new("ip")
-            .args(["netns", "exec", &format!("{}sw", self.prefix), "nft", "-f", "-"])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child.stdin.take().unwrap().write_all(rules.as_bytes()).unwrap();
-        assert!(child.wait().unwrap().success(), "nft refused:\n{rules}");
+    /// Adds a rule to the firewall of the node's host. `chain`: its kind, such as `filter hook input`.
+    pub(crate) fn add_host_rule(&self, node: usize, chain: &str, rule: &str) {
+        let name = chain.replace(' ', "_");
+        nft(
+            &self.netns(node),
+            &format!("table ip host {{\nchain {name} {{\ntype {chain} priority 0;\n{rule}\n}}\n}}\n"),
+        );
     }
+
+    /// Returns the local ports of the connections from one node to this address.
+    pub(crate) fn connection_ports(&self, node: usize, to: SocketAddr) -> Vec<u16> {
+        let arguments = ["-N", &self.netns(node), "-Htn", "state", "established", "dst", &to.to_string()];
+        let listed = String::from_utf8(Command::new("ss").args(arguments).output().unwrap().stdout).unwrap();
+        let local = listed.lines().map(|line| line.split_whitespace().nth(2).unwrap());
+        local.map(|address| address.parse::<SocketAddr>().unwrap().port()).collect()
+    }
+
+    fn nft(&self, rules: &str) {
+        nft(&format!("{}sw", self.prefix), rules);
+    }
+}
+
+fn nft(netns: &str, rules: &str) {
+    let mut child =
+        Command::new("ip").args(["netns", "exec", netns, "nft", "-f", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(rules.as_bytes()).unwrap();
+    assert!(child.wait().unwrap().success(), "nft refused:\n{rules}");
 }
 
 impl Drop for Net {

@@ -27,8 +27,7 @@ use tokio_util::task::TaskTracker;
 /// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
 /// window to other responses.
 const STREAMED_RESPONSES_MAX: usize = 2_048;
-/// How long the query may take that keeps a response current. Servers answer it after a minute at the latest, but a proxy may have dropped
-/// it without closing the connection.
+/// How long the query may take that keeps a response current. Servers answer it after a minute at the latest.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 10;
@@ -92,10 +91,6 @@ impl Relay {
     ) -> Result<Response<Body>, RelayError> {
         match self.send_until_server_switch(read.request(), cache_key).await {
             None | Some(Err(RelayError::ConnectionLost)) => self.read_without_blocking(&read, cache_key).await,
-            // An older server has a low limit. The queries beyond it poll.
-            Some(Err(RelayError::TooManyInFlight(_))) if self.upstream.lacks_http2() => {
-                self.read_without_blocking(&read, cache_key).await
-            }
             Some(response) => response,
         }
     }
@@ -106,7 +101,7 @@ impl Relay {
         read: &ForwardedRead,
         cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, RelayError> {
-        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.for_blocking_queries() };
+        let relay = self.for_blocking_queries();
         // On the heap, so that a query stays small while it waits.
         Box::pin(relay.send_without_queueing(read.non_blocking().request(), RESPONSE_BYTES_MAX, cache_key)).await
     }

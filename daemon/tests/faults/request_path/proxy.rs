@@ -1,0 +1,84 @@
+//! A TCP proxy that can forget its connections. It keeps them open and discards their data, so TCP notices nothing.
+
+use crate::support::net::Net;
+use crate::support::wait::retry_on_eintr;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+/// The protocol that the link of an agent names in its handshake, which is not encrypted.
+const LINK_PROTOCOL: &[u8] = b"konsul-agent/2";
+
+struct Connection {
+    source: IpAddr,
+    is_link: bool,
+    is_forgotten: Arc<AtomicBool>,
+}
+
+/// Accepts connections until it is dropped. Each one ends with the process at either side.
+pub(super) struct Proxy {
+    pub(super) address: SocketAddr,
+    connections: Arc<Mutex<Vec<Connection>>>,
+}
+
+impl Proxy {
+    pub(super) fn start(target: SocketAddr) -> Proxy {
+        let listener = TcpListener::bind((Net::test_address(), 0)).unwrap();
+        let proxy = Proxy { address: listener.local_addr().unwrap(), connections: Arc::default() };
+        let connections = Arc::downgrade(&proxy.connections);
+        thread::spawn(move || {
+            while let (Ok((client, from)), Some(connections)) = (listener.accept(), connections.upgrade()) {
+                let Ok(server) = TcpStream::connect(target) else { continue };
+                let is_forgotten = Arc::new(AtomicBool::new(false));
+                let connection = Connection {
+                    source: from.ip(),
+                    is_link: is_link(&client),
+                    is_forgotten: Arc::clone(&is_forgotten),
+                };
+                connections.lock().unwrap().push(connection);
+                relay(client.try_clone().unwrap(), server.try_clone().unwrap(), Arc::clone(&is_forgotten));
+                relay(server, client, is_forgotten);
+            }
+        });
+        proxy
+    }
+
+    /// Forgets the present connections from this address, and returns their number. `only_links`: spares the heartbeats of an agent, which
+    /// would notice the fault for its link.
+    pub(super) fn forget(&self, source: IpAddr, only_links: bool) -> usize {
+        let connections = self.connections.lock().unwrap();
+        let chosen = connections.iter().filter(|known| known.source == source && (known.is_link || !only_links));
+        chosen.inspect(|known| known.is_forgotten.store(true, Ordering::Relaxed)).count()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.connections = Arc::default();
+        // Wakes the thread, which then ends.
+        drop(TcpStream::connect(self.address));
+    }
+}
+
+fn is_link(client: &TcpStream) -> bool {
+    let mut hello = [0; 4_096];
+    let length = retry_on_eintr(|| client.peek(&mut hello)).unwrap_or_default();
+    hello[..length].windows(LINK_PROTOCOL.len()).any(|part| part == LINK_PROTOCOL)
+}
+
+fn relay(mut from: TcpStream, mut to: TcpStream, is_forgotten: Arc<AtomicBool>) {
+    to.set_nodelay(true).unwrap();
+    thread::spawn(move || {
+        let mut buffer = [0; 16 << 10];
+        while let Ok(length @ 1..) = retry_on_eintr(|| from.read(&mut buffer)) {
+            if !is_forgotten.load(Ordering::Relaxed) && to.write_all(&buffer[..length]).is_err() {
+                break;
+            }
+        }
+        if !is_forgotten.load(Ordering::Relaxed) {
+            drop(to.shutdown(Shutdown::Both));
+        }
+    });
+}
