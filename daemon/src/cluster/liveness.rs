@@ -2,15 +2,19 @@
 //! connected to it, and reports them to the leader. The leader answers which agents run on copies of a host, and which may do so. Every
 //! server refuses the heartbeats of copies, and takes no changes from an agent before it is known to be none.  Knows nothing about: the
 //! catalog, HTTP.
+//!
+//! The reports of a server may fail to reach the leader. So the leader asks all members about an agent before it turns critical.
 
 use super::cloned_hosts::{AgentProcess, HEARTBEAT_TIMEOUT, HostProcesses};
 use crate::clock::{Clock, Timestamp};
 use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
 use konsul_state::{DecodeError, Reader, Writer};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -20,6 +24,10 @@ use tokio_util::sync::CancellationToken;
 /// First byte of each report. It distinguishes reports from the requests of other services.
 pub const MESSAGE_TAG: u8 = b'a';
 const REPORT_FORMAT_VERSION: u8 = 3;
+/// The first bytes of an inquiry, and of its response. Versions before 0.6.0 take it for a report that they cannot read.
+pub const INQUIRY_PREFIX: [u8; 2] = [MESSAGE_TAG, b'?'];
+/// The silence during which the leader asks about a host. A heartbeat and its report take up to 3.5 seconds.
+const INQUIRY_WINDOW: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
 /// The longest pause between two reports, and the time limit for one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause while hosts return.
@@ -172,6 +180,9 @@ impl AgentLiveness {
         // The id of the leader, and since when it has answered every report.
         let mut led_since: Option<(u64, Timestamp)> = None;
         while stop.run_until_cancelled(rounds.tick()).await.is_some() {
+            if consensus.leader_contact().is_leader {
+                stop.run_until_cancelled(self.inquire_about_overdue_hosts(&consensus)).await;
+            }
             let now = self.clock.now();
             let report = self.encode_report(std::mem::replace(&mut reported, now));
             let leader = consensus.leader();
@@ -194,6 +205,54 @@ impl AgentLiveness {
             if led_since.is_some_and(|(_, since)| now.since(since) >= HEARTBEAT_TIMEOUT) {
                 self.complete_findings
                     .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until: now });
+            }
+        }
+    }
+
+    /// Asks the other members when they last heard the hosts that this leader misses.
+    async fn inquire_about_overdue_hosts(&self, consensus: &Consensus) {
+        let now = self.clock.now();
+        let is_overdue = |(_, host): &(&String, &HostLiveness)| INQUIRY_WINDOW.contains(&now.since(host.last_heard_at));
+        let overdue: Vec<String> = lock(&self.heard).iter().filter(is_overdue).map(|(name, _)| name.clone()).collect();
+        if overdue.is_empty() {
+            return;
+        }
+        let inquiry = &self.encode_silences(&overdue);
+        let others = consensus.status().members.into_iter().filter(|member| !member.is_leader);
+        join_all(others.map(async |member| {
+            // A member that does not answer has lost its agents, too.
+            if let Ok(response) = consensus.call_member(&member.peer, inquiry, REPORT_INTERVAL).await {
+                self.record_silences(&response);
+            }
+        }))
+        .await;
+    }
+
+    /// Returns when this server last heard the hosts in an inquiry of the leader.
+    pub fn handle_inquiry(&self, inquiry: &[u8]) -> Bytes {
+        let names: Vec<String> = decode_silences(inquiry).into_iter().map(|(name, _)| name.to_owned()).collect();
+        self.encode_silences(&names).into()
+    }
+
+    /// Encodes the time since each of these hosts was heard, as an inquiry or its response.
+    fn encode_silences(&self, names: &[String]) -> Vec<u8> {
+        let known: Vec<_> = names.iter().filter_map(|name| Some((name, self.time_since_heard(name)?))).collect();
+        let mut out = Writer::new();
+        out.raw(&INQUIRY_PREFIX);
+        out.usize(known.len());
+        for (name, silence) in known {
+            out.str(name);
+            out.u64(millis(silence));
+        }
+        out.into_vec()
+    }
+
+    fn record_silences(&self, response: &[u8]) {
+        let uptime = self.clock.now().since_clock_start();
+        let mut heard = lock(&self.heard);
+        for (name, silence) in decode_silences(response) {
+            if let Some(host) = heard.get_mut(name) {
+                host.last_heard_at = host.last_heard_at.max(Timestamp::from_start(uptime.saturating_sub(silence)));
             }
         }
     }
@@ -281,6 +340,14 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
     found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
+/// Decodes an inquiry or its response. Any other message, such as the response of an earlier version, names no host.
+fn decode_silences(message: &[u8]) -> Vec<(&str, Duration)> {
+    let Some(list) = message.strip_prefix(&INQUIRY_PREFIX) else { return Vec::new() };
+    let silences =
+        Reader::new(list).list("hosts", |from| Ok((from.str("name")?, Duration::from_millis(from.u64("silence")?))));
+    silences.inspect_err(|error| tracing::debug!(%error, "an inquiry about agents cannot be read")).unwrap_or_default()
+}
+
 /// Decodes the hosts in a report.
 fn decode_report(report: &[u8]) -> Result<Vec<ReportedHost<'_>>, DecodeError> {
     let mut from = Reader::new(report);
@@ -354,6 +421,22 @@ mod tests {
         let later = follower.clock.now().plus(Duration::from_secs(1));
         assert!(decode_report(&follower.encode_report(later).unwrap()).unwrap().is_empty(), "it was reported before");
         crate::mangled::fuzz(&[report], |bytes| drop(leader.handle_report(bytes)));
+    }
+
+    #[test]
+    fn an_inquiry_renews_only_the_hosts_that_another_server_has_heard() {
+        let [follower, leader] = [(); 2].map(|()| AgentLiveness::new(Clock::start()));
+        let names = ["web7", "db1"].map(str::to_owned);
+        lock(&leader.heard).extend(names.clone().map(|name| (name, HostLiveness::default())));
+        while leader.clock.now().as_millis() == 0 {}
+        follower.record_request("Web7");
+        let inquiry = leader.encode_silences(&names);
+        let is_heard = |name: &String| lock(&leader.heard)[name].last_heard_at > Timestamp::default();
+        leader.record_silences(&follower.handle_report(&inquiry));
+        assert_eq!(names.each_ref().map(is_heard), [false, false], "an earlier version answers like this");
+        leader.record_silences(&follower.handle_inquiry(&inquiry));
+        assert_eq!(names.each_ref().map(is_heard), [true, false]);
+        crate::mangled::fuzz(&[inquiry], |bytes| leader.record_silences(&follower.handle_inquiry(bytes)));
     }
 
     #[test]

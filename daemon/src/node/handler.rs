@@ -15,7 +15,7 @@ use crate::issuer::{Issuer, MESSAGE_TAG};
 use crate::peer::{
     AgentConnection, DiskStateTracker, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity,
 };
-use crate::raft::{Consensus, MemberRequestHandler, RequestingMember};
+use crate::raft::{Consensus, MemberRequestHandler, RequestingMember, is_outpaced};
 use crate::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
@@ -31,6 +31,7 @@ use tokio::sync::mpsc;
 
 /// Services for other members, apart from consensus.
 pub(super) struct PeerServices {
+    pub(super) consensus: Consensus,
     /// `None` if the certificates come from files.
     pub(super) ca: Option<ClusterCa>,
     pub(super) issuer: Issuer,
@@ -45,6 +46,9 @@ impl MemberRequestHandler for PeerServices {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
             Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
+            // An outpaced server sends its agents away. One that stays may be unable to report its checks.
+            Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) && is_outpaced(&self.consensus) => Bytes::new(),
+            Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) => self.agent_liveness.handle_inquiry(&request),
             Some(&liveness::MESSAGE_TAG) => self.agent_liveness.handle_report(&request),
             Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
             Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.desired_address().await.encode(),

@@ -363,6 +363,7 @@ impl StartingMember {
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
         let services = PeerServices {
+            consensus: consensus.clone(),
             ca: ca.clone(),
             issuer: issuer.clone(),
             agent_liveness: liveness.clone(),

@@ -1,14 +1,14 @@
-//! Members without progress, the disks that explain that, and a state that has reached its size limit.
+//! Members without progress, the disks that explain that, the faults that members observe on their hosts, and a state that has reached its size limit.
 
 use super::cluster::member_problem_id;
-use crate::raft::MemberFault;
+use crate::raft::{LocalFault, MemberFault};
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use std::collections::BTreeMap;
 
 /// Adds the faults that members report of themselves. Such a member is also silent or behind, and its report is the better description.
-pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BTreeMap<String, MemberFault>) {
-    for (name, fault) in faults {
+pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BTreeMap<String, Vec<MemberFault>>) {
+    for (name, fault) in faults.iter().flat_map(|(name, faults)| faults.iter().map(move |fault| (name, fault))) {
         let disk = |condition| format!("the disk of {name} is {condition}");
         let (text, writes, cause, reason) = match fault {
             MemberFault::DiskFull => (disk("full"), "fail", String::new(), ProblemReason::DiskFull),
@@ -22,6 +22,10 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
                     cause,
                     ProblemReason::NoProgress,
                 )
+            }
+            MemberFault::Local { subject, fault } => {
+                add_local_fault(found, status, name, subject, fault);
+                continue;
             }
             // No member makes progress without a leader.
             MemberFault::NoProgress(_) if status.leader.is_none() => continue,
@@ -48,6 +52,22 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
     }
 }
 
+fn add_local_fault(found: &mut Vec<Problem>, status: &ClusterStatus, name: &str, subject: &str, fault: &LocalFault) {
+    let id = if fault.prevents_serving { member_problem_id(name) } else { format!("{subject}/{name}") };
+    found.retain(|problem| problem.id != id);
+    // This node has not asked the leader. The members that it misses are probably well.
+    if fault.prevents_serving && name == status.node.name && status.leader.is_some() && status.healthy.is_none() {
+        found.retain(|problem| problem.reason != Some(ProblemReason::MemberDown));
+    }
+    found.push(Problem {
+        name: name.to_owned(),
+        hosts: vec![name.to_owned()],
+        output: fault.cause.clone(),
+        explanation: Explanation { cause: fault.cause.clone(), ..Explanation::default() },
+        ..Problem::new(id, ProblemReason::LocalFault, Severity::Warning, format!("the member {name} {}", fault.text))
+    });
+}
+
 /// `why`: the message with which writes are refused.
 pub(super) fn state_full_problem(why: &str) -> Problem {
     let text = "the state is full: writes fail".to_owned();
@@ -67,7 +87,7 @@ mod tests {
     fn problems_with_fault(states: &[&str], left: u32, member: &str, disk: MemberFault) -> Vec<Problem> {
         let status = status(states, left, true);
         let mut found = member_problems(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
-        name(&mut found, &status, &BTreeMap::from([(member.to_owned(), disk)]));
+        name(&mut found, &status, &BTreeMap::from([(member.to_owned(), vec![disk])]));
         found
     }
 
@@ -84,6 +104,19 @@ mod tests {
         let reserve = ("the next failure stops the cluster", Severity::Critical);
         assert_eq!(texts(&of_silent), [reserve, ("the disk of n3 is stalled", Severity::Warning)]);
         assert_eq!(of_silent[0].explanation.explained_by.as_ref(), Some(&of_silent[1].id));
+    }
+
+    #[test]
+    fn a_local_fault_explains_an_unhealthy_member_only_if_it_prevents_serving() {
+        let found = |prevents_serving| {
+            let fault = LocalFault { text: "has a fault".into(), cause: "why".into(), prevents_serving };
+            let fault = MemberFault::Local { subject: "address".into(), fault };
+            let found = problems_with_fault(&["alive", "alive", "unhealthy"], 0, "n3", fault);
+            assert_eq!(found.last().unwrap().text, "the member n3 has a fault");
+            found.into_iter().map(|problem| problem.id).collect::<Vec<_>>()
+        };
+        assert_eq!(found(true), ["quorum", "member/n3"]);
+        assert_eq!(found(false), ["member/n3", "quorum", "address/n3"]);
     }
 
     #[test]

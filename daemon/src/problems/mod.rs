@@ -39,8 +39,8 @@ pub(crate) const PROBLEMS_MAX: usize = 100;
 /// What the response depends on besides the replicated state.
 pub(crate) struct ProblemInputs {
     pub(crate) status: ClusterStatus,
-    /// The members with a full or stalled disk, by name.
-    pub(crate) disk_faults_by_member: BTreeMap<String, MemberFault>,
+    /// The faults that members report of themselves, by name.
+    pub(crate) faults_by_member: BTreeMap<String, Vec<MemberFault>>,
     /// The description of a state that has reached its size limit.
     pub(crate) state_full_message: Option<String>,
     pub(crate) cert_expiries: CertificateExpiries,
@@ -120,7 +120,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
         &facts.permanent_learner_ids,
         *now_ms,
     ));
-    disks::name(&mut found, status, &facts.disk_faults_by_member);
+    disks::name(&mut found, status, &facts.faults_by_member);
     found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);

@@ -97,7 +97,7 @@ pub(crate) fn assign_role(cluster: &Cluster, role: Role) -> usize {
     })
 }
 
-fn wait_reported(requested: &Node, server: &Node) -> String {
+pub(crate) fn wait_reported(requested: &Node, server: &Node) -> String {
     wait_until(&format!("the headline of {} names {}", requested.name, server.name), || {
         let reply = requested.get("/v1/cluster/problems").map_err(|error| error.to_string())?;
         ensure(reply.status == 200, reply.to_string())?;
@@ -106,7 +106,7 @@ fn wait_reported(requested: &Node, server: &Node) -> String {
     })
 }
 
-fn wait_restart_refused(requested: &Node, server: &Node) {
+pub(crate) fn wait_restart_refused(requested: &Node, server: &Node) {
     wait_until(&format!("{} may not restart", requested.name), || {
         let output = konsulctl::run(requested, "cluster can-restart");
         let text = String::from_utf8_lossy(&output.stdout);

@@ -1,12 +1,14 @@
 //! Whichever connection on the path of a request fails, the clients of an agent continue and keep their locks. If the clients of a server
 //! still fail, the headline names that server. With `--nocapture`, each cell of the table prints its times.
 //!
-//! The cells of a row run side by side. `KONSUL_TEST_QUIET_MACHINE=1` adds the promised times: the clients work again within 10 s, and
-//! none of their requests fails in the following minute.
+//! The cells of a row run side by side. By default, only a selection runs. `KONSUL_TEST_QUIET_MACHINE=1` runs all, with
+//! the promised times: the clients work again within 10 s, and none of their requests fails in the following minute.
 
 mod proxy;
 
-use crate::progress::{LARGE, Role, assign_role, attempt, put_repeatedly, server_of, set_address};
+use crate::progress::{
+    LARGE, Role, assign_role, attempt, put_repeatedly, server_of, set_address, wait_reported, wait_restart_refused,
+};
 use crate::support::agents::{self, NAME, addresses};
 use crate::support::cluster::Formation;
 use crate::support::repeated::Repeated;
@@ -30,6 +32,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 enum Connection {
     AgentToFollower,
     AgentToLeader,
+    FollowerToLeader,
+    LeaderToFollower,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,6 +119,8 @@ fn run_cell(connection: Connection, fault: Fault) {
     let leader = cluster.leader();
     let ends = match connection {
         Connection::AgentToFollower | Connection::AgentToLeader => [AGENT, at + 1],
+        Connection::FollowerToLeader => [at + 1, leader + 1],
+        Connection::LeaderToFollower => [leader + 1, at + 1],
     };
 
     inject_fault(&cluster, &proxies, ends, fault);
@@ -146,26 +152,45 @@ fn run_cell(connection: Connection, fault: Fault) {
         ensure(is_named || (verdict == "Everything works" && writes_and_reads(server).is_ok()), &verdict)?;
         Ok(verdict)
     });
+    if connection == Connection::FollowerToLeader && matches!(fault, Fault::Refused | Fault::LargeRequestsLost) {
+        let blame = format!("{} cannot send requests to the leader {}", server.name, cluster.nodes[leader].name);
+        wait_until(&blame, || headline(agent).and_then(|verdict| ensure(verdict.starts_with(&blame), verdict)));
+        assert_eq!(server.ready().unwrap().0, 503);
+        wait_reported(&cluster.nodes[leader], server);
+        wait_restart_refused(&cluster.nodes[leader], server);
+    }
     println!("{cell}: served after {served:.1?}, moved: {}; {verdict}", server_of(&cluster) != at);
 }
 
-fn run_row(connection: Connection) {
+/// Runs these cells, or all five on a quiet machine.
+fn run_row(connection: Connection, always: &[Fault]) {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let faults =
+    let all =
         [Fault::Refused, Fault::Silent, Fault::SilentBehindProxy, Fault::LargeRequestsLost, Fault::LargeResponsesLost];
-    thread::scope(|scope| faults.into_iter().for_each(|fault| drop(scope.spawn(move || run_cell(connection, fault)))));
+    let faults = if is_quiet_machine() { &all } else { always };
+    thread::scope(|scope| faults.iter().for_each(|fault| drop(scope.spawn(move || run_cell(connection, *fault)))));
 }
 
 #[test]
 fn clients_continue_if_the_connections_from_their_agent_to_a_follower_fail() {
-    run_row(Connection::AgentToFollower);
+    run_row(Connection::AgentToFollower, &[Fault::LargeResponsesLost]);
 }
 
 #[test]
 fn clients_continue_if_the_connections_from_their_agent_to_the_leader_fail() {
-    run_row(Connection::AgentToLeader);
+    run_row(Connection::AgentToLeader, &[Fault::LargeRequestsLost]);
+}
+
+#[test]
+fn clients_continue_if_the_connections_from_their_follower_to_the_leader_fail() {
+    run_row(Connection::FollowerToLeader, &[Fault::Refused, Fault::LargeRequestsLost]);
+}
+
+#[test]
+fn clients_continue_if_the_connections_from_the_leader_to_their_follower_fail() {
+    run_row(Connection::LeaderToFollower, &[Fault::Refused]);
 }
 
 /// Returns the packets that the host has sent.

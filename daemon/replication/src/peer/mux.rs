@@ -29,6 +29,9 @@ const QUEUED_REQUESTS_MAX: usize = 4096;
 const COALESCED_WRITE_BYTES: usize = 256 << 10;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A connection that has brought no response for this time takes no further requests, which then open a new one. TCP does not notice
+/// a connection that a proxy has forgotten.
+const SILENCE_THRESHOLD: Duration = Duration::from_secs(2);
 /// How often a connection that takes no more requests is checked for unanswered ones.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -94,11 +97,19 @@ struct QueuedCall {
 
 /// Requests that were written and not answered yet.
 #[derive(Debug, Clone, Default)]
-struct PendingCalls(Arc<Mutex<HashMap<u64, ReplySender>>>);
+struct PendingCalls {
+    replies: Arc<Mutex<HashMap<u64, ReplySender>>>,
+    /// The time since which a response is due and none has arrived. It also counts requests whose callers have given up.
+    silent_since: Arc<Mutex<Option<Instant>>>,
+}
 
 impl PendingCalls {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, ReplySender>> {
-        lock(&self.0)
+        lock(&self.replies)
+    }
+
+    fn is_silent(&self) -> bool {
+        lock(&self.silent_since).is_some_and(|since| since.elapsed() >= SILENCE_THRESHOLD)
     }
 
     fn is_empty(&self) -> bool {
@@ -143,7 +154,7 @@ impl Mux {
 
     /// Returns whether this connection is still usable and leads to that node.
     pub(super) fn is_usable_for(&self, target: &DialTarget) -> bool {
-        self.target == *target && !self.queue.is_closed()
+        self.target == *target && !self.queue.is_closed() && !self.pending.is_silent()
     }
 
     /// Sends the request and waits for its response. If the future is dropped, the request may still be sent, and its response is
@@ -300,6 +311,7 @@ fn register_and_encode_call(out: &mut Vec<u8>, call: QueuedCall, pending: &Pendi
         pending.lock().remove(&call.id);
         return;
     }
+    lock(&pending.silent_since).get_or_insert_with(Instant::now);
     let put = frame::encode_into(out, FrameKind::Forward, call.id, |out| out.extend_from_slice(&call.request));
     put.expect("its length was checked before it was queued");
 }
@@ -321,7 +333,9 @@ async fn read_responses(read: &mut FrameReader, pending: &PendingCalls) -> Strin
             other => return format!("the peer sent {other:?} on a forward connection"),
         };
         // `None` means that the caller gave up.
-        if let Some(reply) = { pending.lock().remove(&frame.id) } {
+        let reply = pending.lock().remove(&frame.id);
+        *lock(&pending.silent_since) = (!pending.is_empty()).then(Instant::now);
+        if let Some(reply) = reply {
             reply_to(reply, response);
         }
     }

@@ -40,15 +40,16 @@ pub use membership::{
     Membership, ObservedMember, ObservedMembership, RecordWriteError, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
-    Committed, ComparisonResult, Completion, DiskSpeed, EntryRefusal, FenceStatus, MemberDigest, MemberReport,
-    MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus, NotCommitted, Progress,
+    Committed, ComparisonResult, Completion, DiskSpeed, EntryRefusal, FenceStatus, LocalFault, LocalFaultsBySubject,
+    MemberDigest, MemberReport, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus,
+    NotCommitted, Progress,
 };
 pub use propose_at::propose_at_address;
 pub use proposer::ProposeError;
 pub use quorum_contact::QuorumContact;
 pub use reachability::probe_member;
 pub use reads::{ReadError, ReadPermit};
-pub use replica::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
+pub use replica::{LeaderContact, LocalFaults, MemberStatus, Peer, Role, Status, node_uuid};
 pub use server::PeerServer;
 pub use sessions::SessionRenewer;
 pub use snapshot::SnapshotInfo;
@@ -363,12 +364,17 @@ pub fn lag_time(consensus: &Consensus, index: u64) -> Option<Duration> {
     consensus.inner.gauges.lag_time(index)
 }
 
-/// Whether this node is stalled while another server is clearly faster.
+/// Returns the faults that this node reports of its own host. Any part of the daemon may add one.
+pub fn local_faults(consensus: &Consensus) -> &LocalFaults {
+    &consensus.inner.replica.participation.local_faults
+}
+
+/// Whether this node is stalled while another server is clearly faster, or its requests do not reach the leader.
 pub fn is_outpaced(consensus: &Consensus) -> bool {
     consensus.inner.replica.progress_meter().is_outpaced()
 }
 
-/// Waits until this node is stalled while another server is clearly faster.
+/// Waits until this node is outpaced.
 pub async fn until_outpaced(consensus: &Consensus) {
     consensus.inner.replica.progress_meter().until_outpaced().await;
 }

@@ -19,7 +19,7 @@ pub(super) async fn reachability(replica: &Replica) -> BTreeMap<u64, Result<(), 
         // Any response suffices. This request is cheap, and every released version supports it.
         let request = Bytes::from(Request::AutopilotReport.encode());
         let response = replica.pool.call(peer.id, &peer.info, request, PROBE_TIMEOUT).await;
-        (peer.id, response.map(drop).map_err(|error| unreachable_reason(&error)))
+        (peer.id, response.map(drop).map_err(|error| unreachable_reason(&error, PROBE_TIMEOUT)))
     });
     future::join_all(requested).await.into_iter().collect()
 }
@@ -32,11 +32,11 @@ pub async fn probe_member(pool: &Pool, address: &str, limit: Duration) -> Result
 }
 
 /// Returns only the innermost cause, without the error number of the operating system. The users who read it know which node is meant.
-fn unreachable_reason(error: &CallError) -> String {
+pub(super) fn unreachable_reason(error: &CallError, limit: Duration) -> String {
     match error {
         CallError::NotSent { reason: NotSentReason::TimedOut { .. }, .. }
         | CallError::NoResponse { reason: NoResponseReason::TimedOut { .. }, .. } => {
-            format!("no response within {} ms", PROBE_TIMEOUT.as_millis())
+            format!("no response within {} ms", limit.as_millis())
         }
         CallError::NotSent { .. } | CallError::NoResponse { .. } => {
             let text = root_cause_text(error);

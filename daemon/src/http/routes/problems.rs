@@ -76,7 +76,7 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
 async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
     let member_disks = context.cluster.consensus.member_disks();
     let member_datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
-    let (status, disk_faults_by_member, member_datacenters) = tokio::join!(
+    let (status, faults_by_member, member_datacenters) = tokio::join!(
         Box::pin(describe_cluster(context)),
         Box::pin(member_disks.faults_by_member()),
         member_datacenters
@@ -84,7 +84,7 @@ async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, probl
     ProblemInputs {
         permanent_learner_ids: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
-        disk_faults_by_member,
+        faults_by_member,
         state_full_message: member_disks.state_full_message(),
         cert_expiries: CertificateExpiries::from_status(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),

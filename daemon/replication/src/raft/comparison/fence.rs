@@ -35,6 +35,7 @@ impl StateComparer {
             has_space: Some(self.replica.space.disk_full_reason().is_none()),
             disk_speed: Some(self.replica.disk_meter().speed()),
             progress: Some(self.replica.progress()),
+            local_faults: self.replica.participation.local_faults.all(),
         }
     }
 

@@ -439,6 +439,7 @@ mod tests {
             has_space: None,
             disk_speed: None,
             progress: None,
+            local_faults: [].into(),
         };
         let mut member = PolledMember { digest: None, ..polled_member(1, true, Some(1)) };
         member.record_report(Index::new(9), &examined(8));

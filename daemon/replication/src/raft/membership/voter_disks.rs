@@ -1,6 +1,8 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
-use super::super::messages::{DiskSpeed, EntryRefusal, MemberReport, PeerRefusal, PeerResult, Progress, Request};
+use super::super::messages::{
+    DiskSpeed, EntryRefusal, LocalFault, LocalFaultsBySubject, MemberReport, PeerRefusal, PeerResult, Progress, Request,
+};
 use super::super::replica::{CallFailed, MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
 use crate::raft_types::FLUSH_TIME_MAX;
 use futures_util::future::join_all;
@@ -24,7 +26,7 @@ pub(super) enum DiskCondition {
     Full,
     /// The disk has space, but is stalled.
     Stalled,
-    /// The disk shows no fault, but the member does not keep up.
+    /// The disk shows no fault, but the member does not keep up or is not ready.
     MemberLagging,
     /// The member does not answer.
     MemberSilent,
@@ -39,6 +41,7 @@ pub(super) struct MemberDisk {
     pub(super) condition: DiskCondition,
     speed: Option<DiskSpeed>,
     progress: Option<Progress>,
+    local_faults: LocalFaultsBySubject,
 }
 
 impl MemberDisk {
@@ -49,11 +52,19 @@ impl MemberDisk {
             Some(true) if speed.as_ref().is_some_and(|speed| speed.stall_description.is_some()) => {
                 DiskCondition::Stalled
             }
-            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => DiskCondition::MemberLagging,
+            Some(true) if progress.is_some_and(|progress| progress.is_stalled() || progress.is_blocked_locally) => {
+                DiskCondition::MemberLagging
+            }
             Some(true) => DiskCondition::Healthy,
         };
         self.speed = speed;
         self.progress = progress;
+    }
+
+    /// Returns the local faults first, and then that of the disk or the progress.
+    fn into_faults(mut self) -> Vec<MemberFault> {
+        let local = std::mem::take(&mut self.local_faults).into_iter();
+        local.map(|(subject, fault)| MemberFault::Local { subject, fault }).chain(self.into_fault()).collect()
     }
 
     fn into_fault(self) -> Option<MemberFault> {
@@ -62,7 +73,7 @@ impl MemberDisk {
             DiskCondition::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
             DiskCondition::Full => Some(MemberFault::DiskFull),
             DiskCondition::Stalled => self.speed?.stall_description.map(MemberFault::DiskStalled),
-            DiskCondition::MemberLagging => self.progress.map(MemberFault::NoProgress),
+            DiskCondition::MemberLagging => self.progress.filter(Progress::is_stalled).map(MemberFault::NoProgress),
             DiskCondition::Healthy => {
                 Some(self.progress?.recent_handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
             }
@@ -100,6 +111,10 @@ pub enum MemberFault {
     NoProgress(Progress),
     /// The member was stalled as the leader this many times in the last ten minutes.
     RepeatedHandovers(usize),
+    Local {
+        subject: String,
+        fault: LocalFault,
+    },
 }
 
 /// The disks of all members. Cheap to clone.
@@ -115,16 +130,18 @@ impl MemberDiskMonitor {
         MemberDiskMonitor { replica, has_space_elsewhere: Arc::default() }
     }
 
-    /// Returns the members that report a fault, by name. This works on every node.
-    pub async fn faults_by_member(&self) -> BTreeMap<String, MemberFault> {
+    /// Returns the faults that the members report, by name. This works on every node.
+    pub async fn faults_by_member(&self) -> BTreeMap<String, Vec<MemberFault>> {
         let members = self.replica.status().members;
         let disks =
             join_all(members.into_iter().map(|member| fetch_member_disk(&self.replica, member, RESPONSE_TIMEOUT)))
                 .await;
-        disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.into_fault()?))).collect()
+        let faults = disks.into_iter().map(|disk| (disk.peer.info.name.clone(), disk.into_faults()));
+        // While a member is replaced, two have its name.
+        faults.filter(|(_, faults)| !faults.is_empty()).collect()
     }
 
-    /// Returns the fault that one member reports.
+    /// Returns the fault that one member reports of its disk or its progress.
     pub async fn fault_of(&self, member: MemberStatus) -> Option<MemberFault> {
         fetch_member_disk(&self.replica, member, RESPONSE_TIMEOUT).await.into_fault()
     }
@@ -184,18 +201,28 @@ pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) 
 
 async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
     let MemberStatus { peer, lag_entries, progress, .. } = member;
-    let mut disk =
-        MemberDisk { peer, lag_entries, condition: DiskCondition::MemberSilent, speed: None, progress: None };
+    let mut disk = MemberDisk {
+        peer,
+        lag_entries,
+        condition: DiskCondition::MemberSilent,
+        speed: None,
+        progress: None,
+        local_faults: BTreeMap::new(),
+    };
     if disk.peer.id == replica.identity.node_id {
         disk.update(
             Some(replica.space.disk_full_reason().is_none()),
             Some(replica.disk_meter().speed()),
             Some(replica.progress()),
         );
+        disk.local_faults = replica.participation.local_faults.all();
         return disk;
     }
     match replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {
-        Ok(examined) => disk.update(examined.has_space, examined.disk_speed, examined.progress.or(progress)),
+        Ok(examined) => {
+            disk.update(examined.has_space, examined.disk_speed, examined.progress.or(progress));
+            disk.local_faults = examined.local_faults;
+        }
         Err(CallFailed::Refused(_)) => disk.condition = DiskCondition::Unknown,
         Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => {}
     }
@@ -252,6 +279,7 @@ mod tests {
     fn sample_disks(reports: &[(DiskCondition, Option<u64>)]) -> Vec<MemberDisk> {
         let disk = |(id, (condition, slowest_ms)): (u64, &(DiskCondition, Option<u64>))| MemberDisk {
             progress: None,
+            local_faults: BTreeMap::new(),
             peer: Peer { id, info: NodeInfo::default() },
             lag_entries: Some(0),
             condition: *condition,

@@ -1,5 +1,6 @@
 //! The reports of members about their states and programs, and the messages with the result of a comparison of states.
 
+use super::local_fault::{LocalFaultsBySubject, put_local_faults, read_local_faults};
 use super::progress::Progress;
 use crate::storage::IndexedDigest;
 use konsul_api::time::millis;
@@ -22,6 +23,7 @@ pub struct MemberReport {
     pub disk_speed: Option<DiskSpeed>,
     /// `None` for versions before 0.5.0.
     pub progress: Option<Progress>,
+    pub local_faults: LocalFaultsBySubject,
 }
 
 /// The report of a member about the speed of its disk.
@@ -138,11 +140,12 @@ impl MemberReport {
         self.has_space.into_iter().for_each(|has_room| out.bool(has_room));
         self.disk_speed.iter().for_each(|speed| speed.put(out));
         self.progress.iter().for_each(|progress| progress.put(out));
+        put_local_faults(out, &self.local_faults);
     }
 
     /// Reads the known fields. Any further fields belong to a newer version and are ignored.
     pub(super) fn read(from: &mut Reader<'_>) -> Result<MemberReport, DecodeError> {
-        Ok(MemberReport {
+        let mut report = MemberReport {
             binary_version: from.str("binary version")?.to_owned(),
             supported_versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
             digest: read_optional(from, "digest", read_digest)?,
@@ -150,7 +153,12 @@ impl MemberReport {
             has_space: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
             disk_speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
             progress: if from.rest().is_empty() { None } else { Some(Progress::read(from)?) },
-        })
+            local_faults: read_local_faults(from)?,
+        };
+        if let Some(progress) = &mut report.progress {
+            progress.is_blocked_locally = report.local_faults.values().any(|fault| fault.prevents_serving);
+        }
+        Ok(report)
     }
 }
 

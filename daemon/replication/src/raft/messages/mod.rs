@@ -4,6 +4,7 @@
 //! types, never openraft's.
 
 mod comparison;
+mod local_fault;
 mod membership;
 mod progress;
 mod proposal;
@@ -11,6 +12,7 @@ mod response;
 
 pub use comparison::{ComparisonResult, DiskSpeed, FenceStatus, MemberDigest, MemberReport};
 pub(super) use comparison::{MajorityDigest, NotComparedReason};
+pub use local_fault::{LocalFault, LocalFaultsBySubject};
 pub(super) use membership::ProcessRunId;
 pub use membership::{
     Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus,
@@ -64,7 +66,7 @@ pub(super) enum Request<'a> {
     CompareStates,
     /// Asks for the leader that the node last voted for. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     LastVote,
-    /// Asks for the process number of the node. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks for the process number of the node. A probe may append padding. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ProcessRunId,
     /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ShareDiskStates { disk_by_node: Vec<(u64, DiskState)> },

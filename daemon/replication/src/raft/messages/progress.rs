@@ -16,6 +16,8 @@ pub struct Progress {
     /// How often it gave up leadership for lack of progress in the last ten minutes. The next leader discards the entries that waited, so
     /// only this number shows a fault that concerns some writes.
     pub recent_handovers: usize,
+    /// Whether one of its local faults prevents it from serving. Only the faults are sent.
+    pub is_blocked_locally: bool,
 }
 
 /// The reason why a member stores no entries.
@@ -40,7 +42,7 @@ impl Progress {
         match self.next_entry_refusal {
             Some(EntryRefusal::DiskFull) => Some("its disk is full".to_owned()),
             Some(EntryRefusal::DiskReadOnly) => Some("its disk is read-only".to_owned()),
-            None => self.stall_description(),
+            None => self.stall_description().or_else(|| self.is_blocked_locally.then(|| "it is not ready".to_owned())),
         }
     }
 
@@ -66,6 +68,7 @@ impl Progress {
                 found => return Err(DecodeError::Unknown { what: "refusal", found: found.into(), known_max: 2 }),
             },
             recent_handovers: from.usize("hand-overs")?,
+            is_blocked_locally: false,
         })
     }
 }

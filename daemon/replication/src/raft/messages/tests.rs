@@ -13,7 +13,12 @@ const NO_PROGRESS: Progress = Progress {
     stall_threshold: Duration::from_millis(7),
     next_entry_refusal: Some(EntryRefusal::DiskReadOnly),
     recent_handovers: 3,
+    is_blocked_locally: false,
 };
+
+fn one_local_fault(prevents_serving: bool) -> LocalFaultsBySubject {
+    [("s".to_owned(), LocalFault { text: "t".into(), cause: "c".into(), prevents_serving })].into()
+}
 
 fn stalled_disk() -> DiskSpeed {
     DiskSpeed {
@@ -117,6 +122,7 @@ fn comparison_messages_have_a_stable_encoding() {
         has_space,
         disk_speed: None,
         progress: None,
+        local_faults: LocalFaultsBySubject::new(),
     };
     let compared =
         |name: &str, digest, is_fenced| MemberDigest { id: 3, name: name.into(), is_voter: true, digest, is_fenced };
@@ -138,6 +144,15 @@ fn comparison_messages_have_a_stable_encoding() {
             ..of(None, FenceStatus::Unfenced, Some(true))
         },
         "01140131010200 00 01 ac02 07 010177 ac02 07 02 03",
+    );
+    assert_encoding(
+        MemberReport {
+            disk_speed: Some(stalled_disk()),
+            progress: Some(Progress { is_blocked_locally: true, ..NO_PROGRESS }),
+            local_faults: one_local_fault(true),
+            ..of(None, FenceStatus::Unfenced, Some(true))
+        },
+        "01140131010200 00 01 ac02 07 010177 ac02 07 02 03 01 0173 0174 0163 01",
     );
     assert_encoding(IsFenced(true), "011501");
     assert_encoding(PeerAddresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
@@ -251,6 +266,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         has_space: Some(false),
         disk_speed: Some(stalled_disk()),
         progress: Some(NO_PROGRESS),
+        local_faults: one_local_fault(false),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     decode_mutated(Committed { index: Index::new(300), outcome });

@@ -5,6 +5,7 @@
 mod disk;
 mod divergence;
 mod leadership;
+mod local_faults;
 mod log_agreement;
 mod log_ends;
 mod participation;
@@ -16,6 +17,7 @@ use disk::DiskSpeedMeter;
 pub(super) use disk::STALL_THRESHOLD;
 pub(super) use divergence::{check_leader_log, check_not_diverged};
 pub(super) use leadership::{Leadership, OwnVoterRole, RETRY_BACKOFF_MIN};
+pub use local_faults::LocalFaults;
 pub(super) use log_ends::LogEndHistory;
 pub(super) use participation::Participation;
 pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter, UNREPORTED_PROGRESS};
@@ -105,6 +107,7 @@ impl Replica {
             stall_threshold: self.progress_meter().stall_threshold(self.disk_meter().last_write_time()),
             next_entry_refusal: self.space.is_disk_full().then_some(refusal),
             recent_handovers: self.progress_meter().recent_handovers(self.clock.now()),
+            is_blocked_locally: !self.participation.local_faults.not_ready_reasons().is_empty(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tracks how far this node and the others take part in the cluster: whether they may campaign, keep up, are fenced, or have to leave.
 
+use super::local_faults::LocalFaults;
 use super::log_agreement::LogAgreement;
 use super::progress::ProgressMeter;
 use crate::clock::Timestamp;
@@ -32,6 +33,7 @@ pub(in crate::raft) struct Participation {
     fenced_members: Mutex<BTreeSet<u64>>,
     pub(super) progress_meter: ProgressMeter,
     pub(in crate::raft) log_agreement: LogAgreement,
+    pub(in crate::raft) local_faults: LocalFaults,
 }
 
 impl Participation {
@@ -48,6 +50,7 @@ impl Participation {
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
             log_agreement: LogAgreement::new(applied_at_start),
+            local_faults: LocalFaults::default(),
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! A server is *stalled* if that wait exceeds its limit. Then it is a problem, and does not count towards the failure tolerance. It is
 //! *outpaced* if other servers are clearly faster, too. Only then do its agents and its leadership move, because during a large restore or on
-//! slow storage all servers wait alike.
+//! slow storage all servers wait alike. A follower whose requests do not reach the leader counts as outpaced, too.
 
 use super::super::messages::Progress;
 use super::disk::STALL_THRESHOLD;
@@ -30,6 +30,7 @@ pub(in crate::raft) const UNREPORTED_PROGRESS: Progress = Progress {
     stall_threshold: STALL_THRESHOLD,
     next_entry_refusal: None,
     recent_handovers: 0,
+    is_blocked_locally: false,
 };
 /// The value of a time while no entry waits.
 const NO_ENTRY_WAITING: u64 = u64::MAX;
@@ -61,7 +62,9 @@ impl MemberProgress {
     /// Whether this member works, and is clearly faster than a node that has waited for this long.
     pub(in crate::raft) fn is_faster(&self, waited: Duration) -> bool {
         let enough = self.longest_wait.saturating_mul(OUTPACED_FACTOR).min(self.longest_wait + OUTPACED_MARGIN);
-        self.progress.unhealthy_reason().is_none() && waited >= enough
+        // A stalled leader may itself be the reason why the requests of this member do not reach it.
+        let progress = Progress { is_blocked_locally: false, ..self.progress };
+        progress.unhealthy_reason().is_none() && waited >= enough
     }
 }
 

@@ -225,6 +225,7 @@ impl Replica {
         reasons.extend(
             self.space.disk_full_reason().or_else(|| self.disk_meter().stalled_write().map(|stall| stall.to_string())),
         );
+        reasons.extend(self.participation.local_faults.not_ready_reasons());
         reasons.extend(status.fence_reason.map(|why| format!("the node is fenced: {why}")));
         reasons
     }

@@ -4,6 +4,7 @@ mod campaign;
 mod follow;
 mod gauges;
 mod housekeeping;
+mod leader_path;
 mod liveness;
 mod pace;
 
@@ -27,6 +28,7 @@ pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gaug
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
     replica.tasks.spawn(pace::collect_progress_reports(Arc::clone(replica)));
+    replica.tasks.spawn(leader_path::watch_path_to_leader(Arc::clone(replica)));
     replica.tasks.spawn(super::snapshot::verify_periodically(Arc::clone(replica)));
     replica.tasks.spawn(async move { in_touch.run().await });
 }

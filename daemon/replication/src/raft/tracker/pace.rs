@@ -3,6 +3,7 @@
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
+use super::leader_path::LEADER_PATH;
 use crate::peer::HealthProbeLink;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -54,18 +55,19 @@ async fn fetch_report(replica: &Replica, mut probe: HealthProbeLink, peer: Peer)
 pub(super) fn update_outpaced(replica: &Replica) {
     let now = replica.clock.now();
     let waited = replica.progress_meter().apply_wait(now);
-    let is_outpaced = waited >= replica.progress().stall_threshold && {
+    let is_behind = waited >= replica.progress().stall_threshold && {
         let members = replica.progress_meter().member_reports(now);
         // Whatever keeps entries away may keep reports away, too. Then it suffices that a leader has committed the entries.
         let is_left_out =
             members.is_empty() && !replica.claims_leadership() && replica.leader_contact().is_leader_known;
         is_left_out || members.values().any(|member| member.is_faster(waited))
     };
+    let is_outpaced = is_behind || replica.participation.local_faults.contains(LEADER_PATH);
     if !replica.progress_meter().set_outpaced(is_outpaced) {
         return;
     }
     if is_outpaced {
-        tracing::warn!(?waited, "this node is behind the other servers, so its agents use another one");
+        tracing::warn!(?waited, "other servers work better than this node, so its agents use another one");
     } else {
         tracing::info!("this node serves agents again");
     }

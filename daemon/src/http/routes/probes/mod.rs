@@ -7,6 +7,7 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, value};
 use crate::http::route::{Handler, Route, RouteBuilder};
+use crate::raft;
 use hyper::Response;
 use konsul_api::health::Health;
 use konsul_api::number::to_u64;
@@ -73,6 +74,7 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
     }
     reasons.extend(context.cluster.certificates.not_ready_reason());
     let mut warnings = context.cluster.certificates.warnings();
+    warnings.extend(raft::local_faults(&context.cluster.consensus).warnings());
     warnings.extend(context.cluster.pending_changes.summary());
     respond(
         request,

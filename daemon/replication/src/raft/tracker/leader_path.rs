@@ -1,0 +1,74 @@
+//! Probes the connection on which a follower forwards the requests of its clients. Entries and heartbeats arrive on other connections, which
+//! the leader opens, so they prove nothing about it.
+
+use super::super::messages::{LocalFault, Request};
+use super::super::reachability::unreachable_reason;
+use super::super::replica::{Peer, Replica};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+
+/// The subject of the local fault.
+pub(super) const LEADER_PATH: &str = "leader-path";
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Longer than the time after which a silent connection is replaced, so the next probe uses a new one.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The path has a fault when probes have failed for this long. One lost connection or one pause of this process is not enough.
+const FAILURE_TIME_MAX: Duration = PROBE_TIMEOUT.saturating_mul(2);
+/// After a failure, a probe needs more than one jumbo frame. Small ones would pass a wrong MTU until the next large write.
+const PADDED_PROBE_BYTES: usize = 10 << 10;
+
+/// Keeps the fault current until the node stops.
+pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
+    let mut tick = tokio::time::interval(PROBE_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rounds = async {
+        loop {
+            tick.tick().await;
+            let Some(leader) = other_leader(&replica) else { continue };
+            let mut failed_for = Duration::ZERO;
+            // A node that hears no leader is not ready for that reason, and a new leader has another path.
+            while other_leader(&replica).is_some_and(|now| now.id == leader.id) {
+                let began = Instant::now();
+                let failure = probe(&replica, &leader, !failed_for.is_zero()).await.err();
+                let took = began.elapsed().clamp(PROBE_INTERVAL, PROBE_TIMEOUT);
+                failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
+                report(&replica, &leader, failure.filter(|_| failed_for >= FAILURE_TIME_MAX));
+                tick.tick().await;
+            }
+            report(&replica, &leader, None);
+        }
+    };
+    replica.tasks.stop.run_until_cancelled(rounds).await;
+}
+
+fn other_leader(replica: &Replica) -> Option<Peer> {
+    replica.leader().filter(|leader| leader.id != replica.identity.node_id)
+}
+
+/// Any response suffices. The leader answers this request from memory.
+async fn probe(replica: &Replica, leader: &Peer, is_padded: bool) -> Result<(), String> {
+    let mut request = Request::ProcessRunId.encode();
+    if is_padded {
+        request.resize(PADDED_PROBE_BYTES, 0);
+    }
+    let response = replica.pool.call(leader.id, &leader.info, Bytes::from(request), PROBE_TIMEOUT).await;
+    response.map(drop).map_err(|error| unreachable_reason(&error, PROBE_TIMEOUT))
+}
+
+fn report(replica: &Replica, leader: &Peer, failure: Option<String>) {
+    let name = &leader.info.name;
+    let fault = failure.as_ref().map(|why| LocalFault {
+        text: format!("cannot send requests to the leader {name}"),
+        cause: format!("{why}; check firewalls, name resolution and the MTU toward {}", leader.info.peer_address),
+        prevents_serving: true,
+    });
+    if !replica.participation.local_faults.set(LEADER_PATH, fault) {
+        return;
+    }
+    match failure {
+        Some(why) => tracing::warn!(leader = name, why, "the requests of this node do not reach the leader"),
+        None => tracing::info!(leader = name, "the fault on the path to the leader has ended"),
+    }
+}
