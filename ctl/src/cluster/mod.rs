@@ -5,8 +5,10 @@ pub(crate) mod leaderless;
 pub(crate) mod silent_agents;
 
 use crate::client::{ApiRequest, Client};
+use crate::path::Path;
 use hyper::StatusCode;
 use konsul_api::health;
+use konsul_api::problems::Problems;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -17,6 +19,13 @@ const AGENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Returns the health. Status 503 is a valid response here, not an error.
 pub(crate) async fn fetch_health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
     Ok(client.send_allowing_status(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
+}
+
+/// Returns what fails now, or `None` if the server does not report it. Also answers without a leader.
+pub(crate) async fn fetch_problems(client: &Client) -> Option<Problems> {
+    let path = Path::new("/v1/cluster/problems").with_flag("stale", true);
+    // An older server does not judge.
+    client.get(path).await.ok().filter(|response: &Problems| !response.headline.is_empty())
 }
 
 /// Waits until a host that has just joined has started again as an agent, so that the next command does not meet the ending process. Returns

@@ -25,6 +25,7 @@ use konsul_api::{
         LeaderTransferResponse, Member, MemberState, NodeStatus, Role, SnapshotResponse,
     },
     number::majority,
+    problems::Problems,
     token::Token,
 };
 use std::{path::PathBuf, time::Duration};
@@ -296,9 +297,11 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     let agent = if status.agents.is_some() { describe_agent(context).await } else { None };
+    let has_headline = !status.members.is_empty() && !context.output.is_json();
+    let problems = if has_headline { cluster::fetch_problems(&context.client).await } else { None };
     context.output.print_result(&status, || match status.members.as_slice() {
-        [] => status_summary(&status, agent),
-        them => format!("{}\n\n{}", status_summary(&status, agent), members_table(them)),
+        [] => status_summary(&status, problems, agent),
+        them => format!("{}\n\n{}", status_summary(&status, problems, agent), members_table(them)),
     })?;
     context.has_printed_reachability.set(true);
     Ok(Exit::Done)
@@ -313,7 +316,7 @@ async fn describe_agent(context: &Context) -> Option<String> {
 }
 
 /// `agent`: the description of the answering host if it is an agent.
-fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
+fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Option<String>) -> String {
     let node = &status.node;
     if let Some(waiting) = &node.waiting {
         let mut pairs = vec![("Cluster", "none yet".to_owned()), ("Node", node.name.clone())];
@@ -323,7 +326,10 @@ fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
         }
         return output::format_fields(&pairs);
     }
-    let mut pairs = vec![
+    let headline =
+        |found: Problems| if found.count > 0 { problem_cell(found.headline) } else { Cell::new(found.headline) };
+    let mut pairs = Vec::from_iter(problems.map(|found| ("Status", headline(found))));
+    pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),
         ("Term", Cell::new(node.term)),
@@ -335,7 +341,7 @@ fn status_summary(status: &ClusterStatus, agent: Option<String>) -> String {
             Cell::new(format!("{} ({}, version {})", node.name, responding_node_role(status), node.version)),
         ),
         ("Index", Cell::new(index(node))),
-    ];
+    ]);
     // Everything before it is here, also if no leader answers.
     pairs.extend(node.newest_write.as_ref().map(|time| ("Newest write", Cell::new(with_age(time, now_ms())))));
     if let Some(agents) = &status.agents {

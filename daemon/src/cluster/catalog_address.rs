@@ -3,7 +3,7 @@
 //! The leader asks each member for it. A member does not write it itself, because a leader up to 0.4.0 would undo each such write.
 
 use super::local_address;
-use crate::raft::Consensus;
+use crate::raft::{Consensus, LocalFault, local_faults};
 use bytes::Bytes;
 use ipnet::IpNet;
 use std::fmt;
@@ -19,6 +19,7 @@ pub const MESSAGE_TAG: u8 = b'h';
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of the member, which may have to wait for its resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
+const FAULT_SUBJECT: &str = "address";
 /// The limit of Linux.
 const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
@@ -110,8 +111,8 @@ pub struct CatalogAddressResolver {
     selector: Option<AddressSelector>,
     /// The value of `peer.listen`.
     peer_listen: SocketAddr,
-    /// Whether the last lookup has failed. Locked during a lookup, so that a resolver that hangs occupies only one thread.
-    has_last_lookup_failed: Arc<Mutex<bool>>,
+    /// Locked during a lookup, so that a resolver that hangs occupies only one thread.
+    lookup_lock: Arc<Mutex<()>>,
 }
 
 impl CatalogAddressResolver {
@@ -120,26 +121,34 @@ impl CatalogAddressResolver {
         selector: Option<AddressSelector>,
         peer_listen: SocketAddr,
     ) -> CatalogAddressResolver {
-        CatalogAddressResolver { consensus, selector, peer_listen, has_last_lookup_failed: Arc::default() }
+        CatalogAddressResolver { consensus, selector, peer_listen, lookup_lock: Arc::default() }
     }
 
     /// Returns the address that this member wants.
     pub async fn desired_address(&self) -> DesiredCatalogAddress {
         let advertised = self.consensus.status().node.info.peer_or_client_address().to_owned();
         if self.selector.is_none() && advertised.parse::<SocketAddr>().is_ok() {
+            local_faults(&self.consensus).set(FAULT_SUBJECT, None);
             return DesiredCatalogAddress::SameAsPeerAddress;
         }
-        let Ok(mut has_failed) = Arc::clone(&self.has_last_lookup_failed).try_lock_owned() else {
+        let Ok(turn) = Arc::clone(&self.lookup_lock).try_lock_owned() else {
             return DesiredCatalogAddress::Unknown;
         };
         let CatalogAddressResolver { selector, peer_listen, .. } = self.clone();
+        let faults = local_faults(&self.consensus).clone();
         let lookup = spawn_blocking(move || {
+            let _turn = turn;
             let found = match &selector {
                 Some(selector) => selector.select(&local_address::permanent_addresses()),
                 None => resolve(&advertised, peer_listen),
             };
-            if !std::mem::replace(&mut *has_failed, found.is_none()) && found.is_none() {
-                let sought = selector.map_or(advertised, |selector| selector.to_string());
+            let sought = selector.map_or(advertised, |selector| selector.to_string());
+            let fault = found.is_none().then(|| LocalFault {
+                text: "finds no address for the catalog".to_owned(),
+                cause: format!("nothing matches {sought}, so DNS returns its former address; check node.address"),
+                prevents_serving: false,
+            });
+            if faults.set(FAULT_SUBJECT, fault) && found.is_none() {
                 tracing::warn!(
                     sought,
                     "this host finds no IP address for the catalog, and keeps its present one; check node.address"

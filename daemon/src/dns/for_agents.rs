@@ -64,6 +64,8 @@ enum Job {
         frame_sender: FrameSender,
         stop: CancellationToken,
     },
+    /// Is done as soon as the thread drops it.
+    Probe(oneshot::Sender<()>),
 }
 
 type FrameSender = mpsc::Sender<io::Result<Bytes>>;
@@ -103,6 +105,13 @@ impl DnsForAgents {
         // If the thread has ended, the job is dropped with its sender.
         drop(self.0.send((host, Job::Resolve { query, protocol, reply_sender })).await);
         response.await.map_err(|_ended| ReadError::Stopping)?
+    }
+
+    /// Returns when the thread has taken a job, or has ended.
+    pub async fn probe(&self) {
+        let (done, taken) = oneshot::channel();
+        drop(self.0.send((RequestingAgent { name: String::new(), overrides: None }, Job::Probe(done))).await);
+        drop(taken.await);
     }
 
     /// Returns the answers to these questions, and each one again when it changes. They end when `stop` is cancelled, or when this node may
@@ -145,6 +154,7 @@ impl Worker {
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
         let resolver = self.resolver(host.overrides.clone().unwrap_or_default());
         match job {
+            Job::Probe(done) => drop(done),
             // The host has given up.
             Job::Resolve { reply_sender, .. } if reply_sender.is_closed() => {}
             Job::Resolve { query, protocol, reply_sender } => {

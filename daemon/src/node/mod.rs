@@ -24,6 +24,7 @@ mod recovered;
 mod rejoin;
 mod reload;
 mod remote_catalog;
+mod self_check;
 mod server_search;
 mod start;
 mod supervise;

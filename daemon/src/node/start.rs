@@ -9,6 +9,7 @@ use super::handler::{PeerRequestHandler, PeerServices};
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
+use super::self_check::SelfCheck;
 use super::{
     ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation,
     datacenter, enter, member_tasks, recovered, supervise, tls_ports,
@@ -422,6 +423,8 @@ impl StartingMember {
         let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
         tasks.spawn(answering);
+        let self_check = SelfCheck::new(&consensus, &certificates, &agent_dns, &config.storage.data_dir);
+        tasks.spawn(stop_peers.clone().run_until_cancelled_owned(Box::pin(self_check.run())));
         let cluster = ClusterHandles {
             consensus: consensus.clone(),
             acl,

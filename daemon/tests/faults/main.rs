@@ -38,6 +38,7 @@ mod host_names;
 mod https;
 mod key_history;
 mod linearizability;
+mod local_faults;
 mod locks;
 mod many_agents;
 mod membership;

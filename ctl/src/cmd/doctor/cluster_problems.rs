@@ -1,7 +1,7 @@
-//! Fetches the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
+//! Describes the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
 
 use super::finding::{Finding, FindingLevel, SUDO_REMEDY, ok, unknown, warning};
-use crate::{context::Context, output::with_age, path::Path};
+use crate::output::with_age;
 use konsul_api::{
     problems::{Problem, ProblemKind, ProblemReason, Problems},
     time::rfc3339,
@@ -10,13 +10,6 @@ use konsul_api::{
 const CHECK_NAME: &str = "failures";
 /// The most problems that are listed.
 const LISTED_PROBLEMS_MAX: usize = 10;
-
-/// Returns `None` if the server does not report it. Also answers without a leader.
-pub(super) async fn fetch(context: &Context) -> Option<Problems> {
-    let path = Path::new("/v1/cluster/problems").with_flag("stale", true);
-    // An older server does not judge.
-    context.client.get(path).await.ok().filter(|response: &Problems| !response.headline.is_empty())
-}
 
 /// Returns whether the response is from the time without a leader. An agent may have cached an older one.
 pub(super) fn reports_no_leader(response: &Problems) -> bool {

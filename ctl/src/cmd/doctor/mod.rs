@@ -82,7 +82,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     findings.extend(cluster.findings);
     let mut failures = None;
     if responses {
-        failures = cluster_problems::fetch(context)
+        failures = crate::cluster::fetch_problems(&context.client)
             .await
             .filter(|response| !cluster.is_leaderless || cluster_problems::reports_no_leader(response));
         findings.extend(definitions::check(context, failures.as_mut()).await);

@@ -72,7 +72,6 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
     if context.stop.is_cancelled() {
         reasons.push(STOPPING_MESSAGE.to_owned());
     }
-    reasons.extend(context.cluster.certificates.not_ready_reason());
     let mut warnings = context.cluster.certificates.warnings();
     warnings.extend(raft::local_faults(&context.cluster.consensus).warnings());
     warnings.extend(context.cluster.pending_changes.summary());
