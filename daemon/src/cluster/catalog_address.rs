@@ -48,10 +48,13 @@ impl AddressSelector {
         is_interface.then(|| AddressSelector::Interface(text.to_owned()))
     }
 
-    /// Selects among the addresses of a host: the first that matches, and IPv4 before IPv6.
+    /// Selects among the addresses of a host: the first that matches, and IPv4 before IPv6. Addresses on `lo` and on bridges for
+    /// containers come last, because other hosts usually have them, too.
     pub fn select(&self, own: &[(String, IpAddr)]) -> Option<IpAddr> {
         let first = |matches: &dyn Fn(&str, &IpAddr) -> bool| {
-            own.iter().filter(|(name, ip)| matches(name, ip)).map(|(_, ip)| *ip).min_by_key(IpAddr::is_ipv6)
+            let is_shared = |name: &str| name == "lo" || local_address::is_container_bridge(name);
+            let matching = own.iter().filter(|(name, ip)| matches(name, ip));
+            matching.min_by_key(|(name, ip)| (is_shared(name), ip.is_ipv6())).map(|(_, ip)| *ip)
         };
         match self {
             AddressSelector::Fixed(ip) => Some(*ip),
@@ -186,6 +189,14 @@ fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_network_selects_an_address_on_the_loopback_interface_or_a_container_bridge_last() {
+        let own = [("lo", 1), ("podman0", 2), ("eth0", 3)]
+            .map(|(name, last)| (name.to_owned(), IpAddr::from([10, 0, 0, last])));
+        let network = AddressSelector::parse("10.0.0.0/8").unwrap();
+        assert_eq!([network.select(&own), network.select(&own[..1])], [Some(own[2].1), Some(own[0].1)]);
+    }
 
     #[test]
     fn an_address_is_given_or_selected_by_interface_or_network() {

@@ -83,7 +83,7 @@ fn interface_addresses() -> Vec<(String, LocalAddress)> {
 }
 
 /// Returns whether this is the name of a bridge for containers. Other bridges, such as `br0`, often have the only address of a host.
-fn is_container_bridge(name: &str) -> bool {
+pub(super) fn is_container_bridge(name: &str) -> bool {
     // Docker names further networks by their id.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     CONTAINER_BRIDGE_PREFIXES.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)

@@ -10,14 +10,14 @@ use crate::upstream::Upstream;
 use konsul_state::{CatalogWrite, Node, Registration};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// Pause between two reads of the addresses of this host.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause until the leader has registered this host, and after a write, which a concurrent one of the same row may undo.
 const CATALOG_RECHECK_DELAY: Duration = Duration::from_millis(250);
-/// Pause after a refusal. Behind NAT, servers see another address than this host has.
+/// Pause before a refused address is proposed again. Behind NAT, servers see another address than this host has.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(600);
 const EARLIER_ADDRESSES_MAX: usize = 8;
 
@@ -46,19 +46,31 @@ impl EarlierAddresses {
     }
 }
 
+/// The address that a server has refused last. Only that one waits: while a host has no route to a server, it may propose an address that
+/// is wrong a moment later.
+#[derive(Default)]
+struct RefusedAddress(Option<(String, Instant)>);
+
+impl RefusedAddress {
+    fn allows(&self, address: &str, now: Instant) -> bool {
+        self.0.as_ref().is_none_or(|(refused, at)| refused != address || now.duration_since(*at) >= REFUSED_BACKOFF)
+    }
+}
+
 /// Writes each new address of this host. Never returns.
 pub(super) async fn keep_address_current(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: NodeSection) {
     let mut earlier = EarlierAddresses::default();
+    let mut refused = RefusedAddress::default();
     let mut is_reported = false;
     loop {
-        let pause = match write_address_if_changed(&catalog, &upstream, &host, &mut earlier).await {
+        let pause = match write_address_if_changed(&catalog, &upstream, &host, &mut earlier, &mut refused).await {
             Ok(pause) => {
                 is_reported = false;
                 pause
             }
             Err(AddressError::Catalog(error)) => {
                 tracing::debug!(error = chain(&error), "the new address of this host was not written to the catalog");
-                if let CatalogError::Unavailable(_) = error { POLL_INTERVAL } else { REFUSED_BACKOFF }
+                POLL_INTERVAL
             }
             Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
                 if !std::mem::replace(&mut is_reported, true) {
@@ -80,6 +92,7 @@ async fn write_address_if_changed(
     upstream: &Upstream,
     host: &NodeSection,
     earlier: &mut EarlierAddresses,
+    refused: &mut RefusedAddress,
 ) -> Result<Duration, AddressError> {
     let rows = catalog.selected_rows(&host.name, &RowSelection::default()).await?;
     let known = rows.node().map_err(|error| CatalogError::Unavailable(error.into()))?;
@@ -91,7 +104,9 @@ async fn write_address_if_changed(
     };
     let address =
         chosen.map(|ip| ip.to_string()).or_else(|| replacement_address(known.address, upstream.current_server()));
-    let Some(address) = address.filter(|address| address != known.address) else { return Ok(POLL_INTERVAL) };
+    let is_due =
+        |address: &String| address != known.address && (chosen.is_some() || refused.allows(address, Instant::now()));
+    let Some(address) = address.filter(is_due) else { return Ok(POLL_INTERVAL) };
     let node = Node { address: &address, ..known.clone() };
     let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
     match chosen {
@@ -99,7 +114,11 @@ async fn write_address_if_changed(
             CatalogError::Unavailable(_) => AddressError::Catalog(error),
             CatalogError::Refused(_) | CatalogError::PermissionDenied { .. } => AddressError::Refused(ip, error),
         })?,
-        None => catalog.write(&write).await.map(drop)?,
+        None => catalog.write(&write).await.map(drop).inspect_err(|error| {
+            if !matches!(error, CatalogError::Unavailable(_)) {
+                refused.0 = Some((address.clone(), Instant::now()));
+            }
+        })?,
     }
     tracing::info!(address, before = known.address, "this host has a new address");
     Ok(CATALOG_RECHECK_DELAY)
@@ -118,6 +137,14 @@ fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_delays_only_the_refused_address() {
+        let now = Instant::now();
+        let refused = RefusedAddress(Some(("fd00::7".to_owned(), now)));
+        assert!(refused.allows("10.0.0.8", now) && !refused.allows("fd00::7", now));
+        assert!(refused.allows("fd00::7", now + REFUSED_BACKOFF));
+    }
 
     #[test]
     fn a_host_switches_from_a_floating_address_back_to_its_usual_one_when_available() {
