@@ -200,6 +200,6 @@ fn restart_unless_stopped(stop: &CancellationToken) -> ExitCode {
 
 /// Prints an error with all its causes.
 fn report_failure(error: &(dyn Error + 'static), code: u8) -> ExitCode {
-    telemetry::print_before_logging(&telemetry::chain(error));
+    telemetry::print_fatal_error(&telemetry::chain(error));
     ExitCode::from(code)
 }

@@ -166,6 +166,17 @@ pub fn print_before_logging(text: &str) {
     drop(writeln!(io::stderr(), "konsuld: {text}"));
 }
 
+/// Prints the error that ends the process. The journal gives it the priority `err`, by which `konsulctl doctor` finds it.
+pub fn print_fatal_error(text: &str) {
+    let is_journal = journal::is_stderr_the_journal(io::stderr());
+    drop(writeln!(io::stderr(), "{}", fatal_error_lines(text, is_journal)));
+}
+
+fn fatal_error_lines(text: &str, is_journal: bool) -> String {
+    let priority = if is_journal { "<3>" } else { "" };
+    format!("{priority}konsuld: {}", text.replace('\n', &format!("\n{priority}")))
+}
+
 /// Waits until the journal has received the logged lines, but not longer than `FLUSH_TIMEOUT`. Called before the process ends.
 pub fn flush() {
     if let Some(relay) = JOURNAL_WRITER.get() {
@@ -263,6 +274,12 @@ mod tests {
         });
         let bytes = sink.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
+    }
+
+    #[test]
+    fn each_line_of_a_fatal_error_has_the_priority_err_in_the_journal_only() {
+        assert_eq!(fatal_error_lines("a\nb", true), "<3>konsuld: a\n<3>b");
+        assert_eq!(fatal_error_lines("a\nb", false), "konsuld: a\nb");
     }
 
     #[test]
