@@ -227,7 +227,7 @@ fn token_errors_have_oauth_codes_and_secret_guessing_is_throttled() {
 }
 
 #[test]
-fn a_signed_token_logs_in_until_its_client_is_disabled() {
+fn a_signed_token_logs_in_until_its_key_is_compromised_or_its_client_is_disabled() {
     let cluster = cluster(1, 0, "");
     let node = &cluster.nodes[0];
     let secret = create_tenant(node);
@@ -243,6 +243,19 @@ fn a_signed_token_logs_in_until_its_client_is_disabled() {
     assert_eq!(made.status, 200, "the address leads nowhere, and is not asked: {made}");
     let rule = json!({ "AuthMethod": "acme", "BindType": "service", "BindName": "${value.client}" });
     assert_eq!(call("PUT /v1/acl/binding-rule", &rule).status, 200);
+    // This method fetches the same keys from another address, and caches them.
+    let config = json!({ "JWKSURL": format!("http://{}/t/acme/jwks.json", node.http), "BoundAudiences": ["orders"] });
+    assert_eq!(
+        call("PUT /v1/acl/auth-method", &json!({ "Name": "near", "Type": "jwt", "Config": config })).status,
+        200
+    );
+    let rule = json!({ "AuthMethod": "near", "BindType": "service", "BindName": "web" });
+    assert_eq!(call("PUT /v1/acl/binding-rule", &rule).status, 200);
+    let stolen = json!({ "AuthMethod": "near", "BearerToken": token(node, &secret) });
+    assert_eq!(call("POST /v1/acl/login", &stolen).status, 200);
+    konsulctl::run_ok(node, "tenant rotate acme --compromised");
+    assert_eq!(call("POST /v1/acl/login", &stolen).status, 403);
+
     let signed = token(node, &secret);
     let login = json!({ "AuthMethod": "acme", "BearerToken": signed });
     let entered = node.client().request("POST", "/v1/acl/login", login.to_string().as_bytes()).unwrap();

@@ -50,7 +50,7 @@ pub(super) async fn login(context: &MemberContext, request: &ApiRequest<'_>, bod
 async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
     let found = method::load(&current_view_if_enabled(context).await?, &wanted.auth_method)?;
     let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
-    let claims = match claims_if_issued_by_tenant(context, &method, &wanted.bearer_token)? {
+    let claims = match claims_if_issued_by_tenant(context, &method, method.keys_url(), &wanted.bearer_token)? {
         Some(claims) => Ok(claims),
         None => context.cluster.acl.issuer_keys().verified_claims(&method, &wanted.bearer_token).await,
     };
@@ -58,6 +58,8 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
         LoginError::TokenRejected(_) => denied_error(&error.to_string()),
         LoginError::KeysUnavailable(_) => ApiError::refused_with_500(chain(&error)),
     })?;
+    // The method may fetch the keys of a tenant from another address. Cached keys may have been replaced as compromised since.
+    claims_if_issued_by_tenant(context, &method, claims.get("iss").and_then(Value::as_str), &wanted.bearer_token)?;
     check_rate(context, &wanted.bearer_token)?;
     let identity = method.map_claims(&claims).map_err(|why| denied_error(&why))?;
     let accessor = Uuid::new_v4();
@@ -109,17 +111,16 @@ fn check_rate(context: &MemberContext, token: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if the auth method trusts another issuer. The keys
+/// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if `url` is that of another issuer. The keys
 /// are in the state, which also shows whether the client has been disabled since.
 fn claims_if_issued_by_tenant(
     context: &MemberContext,
     method: &JwtLoginMethod,
+    url: Option<&str>,
     token: &str,
 ) -> Result<Option<Map<String, Value>>, ApiError> {
     let issuer = &context.cluster.issuer;
-    let Some((tenant, keys)) =
-        method.keys_url().map(|at| issuer.tenant_store().tenant_keys_at_url(at)).transpose()?.flatten()
-    else {
+    let Some((tenant, keys)) = url.map(|at| issuer.tenant_store().tenant_keys_at_url(at)).transpose()?.flatten() else {
         return Ok(None);
     };
     let claims = method
