@@ -441,10 +441,14 @@ groups:
           description: "Backups exist, but none was restored as a test. They may be unusable."
           runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
       - alert: KonsulBackupFailing
-        # The counter also has the failures without a leader. The problem outlasts a restart, and stays until the job succeeds.
+        # The problem outlasts a restart, and stays until the job succeeds. The counter also has the failures without a leader, which
+        # matter only if the job has not succeeded on the same day.
         expr: |
           sum by (cluster, cluster_id, kind) (
-            increase(konsul_backup_failures_total[1d])
+            increase(konsul_backup_failures_total[1d]) unless on (cluster, cluster_id, kind) (
+                time() - konsul_backup_last_success_timestamp_seconds < 86400
+                  or time() - label_replace(konsul_backup_last_verified_timestamp_seconds, "kind", "rehearsal", "", "") < 86400
+              )
               or label_replace(konsul_problems{reason="backup_failed"}, "kind", "base", "", "")
               or label_replace(konsul_problems{reason="backup_test_failed"}, "kind", "rehearsal", "", "")
           ) > 0

@@ -40,6 +40,8 @@ tests:
     input_series:
       - { series: 'konsul_backup_failures_total{cluster="calm", node="n1", kind="base"}', values: "2x40" }
       - { series: 'konsul_backup_failures_total{cluster="c", node="n1", kind="base"}', values: "0x10 1x30" }
+      - { series: 'konsul_backup_failures_total{cluster="repaired", node="n1", kind="base"}', values: "0x10 1x30" }
+      - { series: 'konsul_backup_last_success_timestamp_seconds{cluster="repaired", node="n1", kind="base"}', values: "_x12 7000x28" }
       - { series: 'konsul_backup_failures_total{cluster="c", node="n1", kind="rehearsal"}', values: "0x40" }
     alert_rule_test:
       - { eval_time: 100m, alertname: KonsulBackupFailing, exp_alerts: [] }
