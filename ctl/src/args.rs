@@ -111,6 +111,14 @@ mod tests {
         assert!(!help.contains('{'), "{help}");
     }
 
+    #[test]
+    fn the_help_of_snapshot_has_only_the_commands_for_operators() {
+        let whole = Args::command();
+        let below = whole.find_subcommand("snapshot").expect("the command").get_subcommands();
+        let shown: Vec<&str> = below.filter(|it| !it.is_hide_set()).map(clap::Command::get_name).collect();
+        assert_eq!(shown, ["save", "backup", "restore", "get", "diff", "verify", "status", "list"]);
+    }
+
     /// Checks the help of a command and of all commands below it.
     fn assert_whole_paragraphs(command: &clap::Command) {
         let is_paragraph = |line: &str| !line.is_empty() && !line.starts_with(' ');

@@ -14,9 +14,10 @@ use super::{
     },
     job_assignment,
     log::{FetchOutcome, LogCursor},
+    log_continuity::{ContinuedFiles, LogContinuity},
     log_health::{self, LogArchiverHealth},
     report,
-    save::{self, SaveOptions},
+    save::{self, SaveOccasion, SaveOptions, SavedArchive},
 };
 use crate::{context::Context, exit::Exit, file::ScratchFile, interrupt::StopSignals};
 use anyhow::Context as _;
@@ -27,9 +28,13 @@ use konsul_api::{
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
+    convert::Infallible,
     time::Duration,
 };
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 /// Pause after a failure, and while another node leads.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -70,6 +75,13 @@ struct QueuedSegment {
     has_previous_segment: bool,
 }
 
+/// The log that was written since the last maintenance run.
+#[derive(Clone, Copy, Default)]
+struct WrittenLog {
+    segments: u32,
+    bytes: u64,
+}
+
 /// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
 struct LogArchiver<'f> {
     args: &'f LogArchiverOptions,
@@ -82,10 +94,8 @@ struct LogArchiver<'f> {
     archived_index: Cell<u64>,
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
     purged_index: Cell<u64>,
-    /// Number of segments that were written since the last maintenance run.
-    segments_since_prune: Cell<u32>,
-    /// The size of these segments.
-    bytes_since_prune: Cell<u64>,
+    since_prune: Cell<WrittenLog>,
+    continuity: LogContinuity,
     is_stopping: Cell<bool>,
     fetching_ended: Notify,
     health: LogArchiverHealth,
@@ -104,8 +114,8 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
         segment_queued: Notify::new(),
         archived_index: Cell::new(0),
         purged_index: Cell::new(0),
-        segments_since_prune: Cell::new(SEGMENTS_BETWEEN_PRUNES),
-        bytes_since_prune: Cell::new(0),
+        since_prune: Cell::new(WrittenLog { segments: SEGMENTS_BETWEEN_PRUNES, bytes: 0 }),
+        continuity: LogContinuity::default(),
         is_stopping: Cell::new(false),
         fetching_ended: Notify::new(),
         health: LogArchiverHealth::default(),
@@ -113,9 +123,7 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
     let request = async {
         if !args.once {
             let mut stop = StopSignals::listen()?;
-            // After a start, the first segment is written before the first report.
-            let pause = args.segment_interval.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
-            let reports = Box::pin(archiver.health.report_periodically(pause, args.check_settings, context));
+            let reports = Box::pin(archiver.report_loop());
             tokio::select! {
                 refused = archiver.fetch_loop() => return Err(refused),
                 never = reports, if args.scheduled && !args.destination.holds_only_extra_copies() => match never {},
@@ -126,7 +134,7 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
         let rest = if args.once {
             archiver.catch_up().await
         } else {
-            tokio::time::timeout(DRAIN_TIMEOUT, archiver.drain()).await.unwrap_or(Ok(()))
+            timeout(DRAIN_TIMEOUT, archiver.drain()).await.unwrap_or(Ok(()))
         };
         archiver.is_stopping.set(true);
         archiver.segment_queued.notify_one();
@@ -160,6 +168,17 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
 }
 
 impl LogArchiver<'_> {
+    /// Reports failures to the cluster, also a destination that lacks the last backup.
+    async fn report_loop(&self) -> Infallible {
+        let Self { args, context, health, continuity, .. } = self;
+        // After a start, the first segment is written before the first report.
+        let pause = args.segment_interval.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
+        tokio::select! {
+            never = health.report_periodically(pause, args.check_settings, context) => never,
+            never = continuity.compare_with_records(&args.destination, &health.missing_backup, context) => never,
+        }
+    }
+
     /// Requests segments until the keys of the bucket are rejected.
     async fn fetch_loop(&self) -> anyhow::Error {
         let mut reported = String::new();
@@ -171,6 +190,8 @@ impl LogArchiver<'_> {
             let text = format!("{error:#}");
             if error.is::<ArchivedByOtherNode>() {
                 self.health.read_failure.clear();
+                self.health.missing_backup.clear();
+                self.continuity.leave();
             }
             if !error.is::<ArchivedByOtherNode>() && !log_health::is_cluster_outage(&error) {
                 self.health.read_failure.set(text.clone(), self.context.output);
@@ -197,9 +218,7 @@ impl LogArchiver<'_> {
     /// Requests the remaining log from a node that still answers. If it is unknown where to continue, the next start finds out.
     async fn drain(&self) -> anyhow::Result<()> {
         while self.position.borrow().is_some()
-            && tokio::time::timeout(DRAIN_RESPONSE_TIMEOUT, self.fetch_segment(Duration::ZERO))
-                .await
-                .unwrap_or(Ok(false))?
+            && timeout(DRAIN_RESPONSE_TIMEOUT, self.fetch_segment(Duration::ZERO)).await.unwrap_or(Ok(false))?
         {}
         Ok(())
     }
@@ -224,24 +243,24 @@ impl LogArchiver<'_> {
         if self.args.scheduled {
             Box::pin(self.ensure_archiving_host()).await?;
         }
+        if self.continuity.take_break() {
+            self.queue.borrow_mut().clear();
+            self.position.replace(None);
+        }
         if self.queue.borrow().len() >= QUEUED_SEGMENTS_MAX {
             sleep(RETRY_DELAY).await;
             return Ok(true);
         }
-        // Before the log is requested: temporary files, which may be on the same disk, need the same space.
-        log_retention::ensure_space(
-            &self.args.destination,
-            0,
-            self.args.log_limits.eviction_policy(),
-            self.context.output,
-        )
-        .await?;
         let at = self.position.borrow().clone();
         let Some(at) = at else {
-            let found = self.resume_position().await?;
+            let found = Box::pin(self.resume_position()).await?;
             self.position.replace(Some(found));
             return Ok(true);
         };
+        // Before the log is requested: temporary files, which may be on the same disk, need the same space.
+        if let Some(cluster_id) = self.continuity.cluster_id() {
+            self.ensure_space(&cluster_id, 0).await?;
+        }
         // The metric is about the log of the cluster, which a second copy must not hide.
         let kept = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
         let next = at.fetch_next(kept, every, self.context).await?;
@@ -271,6 +290,7 @@ impl LogArchiver<'_> {
     async fn resume_position(&self) -> anyhow::Result<LogCursor> {
         if let Some(waiting) = self.queue.borrow().back()
             && waiting.info.last >= self.purged_index.get()
+            && self.continuity.cluster_id().is_some()
         {
             return Ok(LogCursor::after(&waiting.info));
         }
@@ -293,13 +313,17 @@ impl LogArchiver<'_> {
                 self.args.konsuld.clone(),
             );
             save.log_eviction_policy = Some(self.args.log_limits.eviction_policy());
-            let saved =
-                save::save_archive(&save, self.args.check_settings, self.context).await?.require_done()?.archive;
+            save.occasion = if self.args.scheduled { SaveOccasion::OtherService } else { SaveOccasion::Command };
+            let SavedArchive { file, archive: saved, .. } =
+                save::save_archive(&save, self.args.check_settings, self.context).await?.require_done()?;
+            self.continuity.resume(ContinuedFiles { cluster_id: saved.cluster_id, archive: file, segment: None });
             self.archived_index.set(saved.index);
             return Ok(LogCursor { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
         };
         let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
+        let segment = last.as_ref().map(|last| destination.display_file(&last.name));
+        self.continuity.resume(ContinuedFiles { cluster_id: newest.cluster_id, archive: newest.file, segment });
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
             Some(last) => LogCursor { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
@@ -322,11 +346,21 @@ impl LogArchiver<'_> {
                     }
                     return Ok(());
                 }
-                self.segment_queued.notified().await;
+                let idle = self.args.segment_interval.max(RETRY_DELAY);
+                if timeout(idle, self.segment_queued.notified()).await.is_err() {
+                    // A share that is mounted again ends the problem also while no client writes.
+                    match self.health.write_failure.set_while_overdue(Box::pin(self.is_intact()), output).await {
+                        Ok(_) => self.health.write_failure.clear(),
+                        Err(error) => self.health.write_failure.set(format!("{error:#}"), output),
+                    }
+                }
                 continue;
             };
             match self.health.write_failure.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
-                Ok(()) => {
+                // The segment is requested again, from where the log in the destination ends.
+                Ok(None) => {}
+                Ok(Some(file)) => {
+                    self.continuity.add_segment(file);
                     self.archived_index.set(waiting.info.last);
                     self.health.write_failure.clear();
                     self.prune_and_bundle_if_due(waiting.info.bytes).await;
@@ -343,29 +377,41 @@ impl LogArchiver<'_> {
 
     /// Maintains the log after a number of new segments, or earlier if they are large. `bytes`: the size of the newest one.
     async fn prune_and_bundle_if_due(&self, bytes: u64) {
-        self.segments_since_prune.set(self.segments_since_prune.get() + 1);
-        self.bytes_since_prune.set(self.bytes_since_prune.get().saturating_add(bytes));
-        let is_large =
-            self.bytes_since_prune.get() >= self.args.log_limits.bytes_between_prunes(&self.args.destination);
-        if is_large || self.segments_since_prune.get() >= SEGMENTS_BETWEEN_PRUNES {
+        let before = self.since_prune.get();
+        let written = WrittenLog { segments: before.segments + 1, bytes: before.bytes.saturating_add(bytes) };
+        self.since_prune.set(written);
+        let is_large = written.bytes >= self.args.log_limits.bytes_between_prunes(&self.args.destination);
+        if is_large || written.segments >= SEGMENTS_BETWEEN_PRUNES {
             self.prune_and_bundle().await;
         }
     }
 
     /// Removes or bundles old segments. A failure does not stop the writing of new ones.
     async fn prune_and_bundle(&self) {
-        self.segments_since_prune.set(0);
-        self.bytes_since_prune.set(0);
-        if let Err(error) =
-            log_retention::prune_and_bundle(&self.args.destination, self.args.log_limits, self.context).await
-        {
+        let Some(cluster_id) = self.continuity.cluster_id() else { return };
+        self.since_prune.take();
+        let LogArchiverOptions { destination, log_limits, .. } = self.args;
+        if let Err(error) = log_retention::prune_and_bundle(destination, &cluster_id, *log_limits, self.context).await {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }
 
-    async fn write_segment(&self, waiting: &QueuedSegment) -> anyhow::Result<()> {
+    async fn ensure_space(&self, cluster_id: &str, bytes: u64) -> anyhow::Result<()> {
         let old_log = self.args.log_limits.eviction_policy();
-        log_retention::ensure_space(&self.args.destination, waiting.info.bytes, old_log, self.context.output).await?;
+        log_retention::ensure_space(&self.args.destination, cluster_id, bytes, old_log, self.context.output).await
+    }
+
+    /// Returns whether the destination has the files that the next segment continues. A single run has just listed them.
+    async fn is_intact(&self) -> anyhow::Result<bool> {
+        Ok(self.args.once || self.continuity.is_intact(self.context.output).await?)
+    }
+
+    /// Returns the new file, or `None` if it would continue files that are gone.
+    async fn write_segment(&self, waiting: &QueuedSegment) -> anyhow::Result<Option<String>> {
+        if !self.is_intact().await? {
+            return Ok(None);
+        }
+        self.ensure_space(&waiting.info.cluster_id, waiting.info.bytes).await?;
         let name = listing::segment_name(&waiting.info, !self.args.recipients.is_empty())?;
         let name = if waiting.has_previous_segment { listing::name_with_continuation_marker(&name) } else { name };
         let mut draft = PendingArchive::for_destination(&self.args.destination, name, self.context.output).await?;
@@ -377,7 +423,7 @@ impl LogArchiver<'_> {
             encrypting.write(&bytes)?;
             encrypting.finish()?;
         }
-        draft.with_integrity_stamp()?.finish().await?;
+        let file = draft.with_integrity_stamp()?.finish().await?;
         // An error would store the segment a second time.
         if self.args.scheduled
             && let Err(error) =
@@ -385,6 +431,6 @@ impl LogArchiver<'_> {
         {
             self.context.output.warn(&format!("the end of the log was not recorded for the weekly test: {error:#}"));
         }
-        Ok(())
+        Ok(Some(file))
     }
 }

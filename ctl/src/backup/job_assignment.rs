@@ -180,7 +180,9 @@ pub(crate) async fn plan_restore_test(
     let lost = |what: &str| {
         ExitError::with_code(
             Exit::DamagedArchive,
-            format!("{target} {what}; save one with `sudo konsulctl snapshot backup`"),
+            format!(
+                "{target} {what}; check that it is the right one, and save one with `sudo konsulctl snapshot backup`"
+            ),
         )
     };
     let empty = || lost("has no backup of this cluster");
@@ -203,10 +205,12 @@ pub(crate) async fn plan_restore_test(
         reports.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
     let is_only_one = target.is_shared_by_nodes() || status.members.len() == 1;
     let Some(saved) = saved.filter(|_| !target.holds_only_extra_copies()) else {
-        let is_of_cluster = reports.destination.as_ref().is_some_and(|at| at.location == location);
+        // The leader saves the extra copies of a timer.
+        let is_expected =
+            target.holds_only_extra_copies() || reports.destination.as_ref().is_some_and(|at| at.location == location);
         return match list().await? {
             Some(inventory) => Ok(JobOutcome::Done(of_newest(inventory))),
-            None if is_only_one || (is_of_cluster && other.is_none()) => Err(empty()),
+            None if is_only_one || (is_expected && other.is_none()) => Err(empty()),
             None => Ok(JobOutcome::Skipped(format!("no backup in {target} was reported"))),
         };
     };

@@ -29,6 +29,10 @@ impl CurrentFailure {
         }
     }
 
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     pub(crate) fn clear(&self) {
         self.0.take();
     }
@@ -56,6 +60,8 @@ pub(crate) fn is_cluster_outage(error: &anyhow::Error) -> bool {
 pub(crate) struct LogArchiverHealth {
     pub(crate) read_failure: CurrentFailure,
     pub(crate) write_failure: CurrentFailure,
+    /// The log is written, but not beside the earlier backups.
+    pub(crate) missing_backup: CurrentFailure,
     /// The ids of the cluster and the node for which the settings are recorded.
     settings_reported_for: RefCell<Option<(String, u64)>>,
 }
@@ -92,8 +98,9 @@ impl LogArchiverHealth {
         let mut resolved = Vec::new();
         loop {
             sleep(pause).await;
-            let fault =
-                [&self.write_failure, &self.read_failure].into_iter().find_map(|fault| fault.0.borrow().clone());
+            let fault = [&self.write_failure, &self.read_failure, &self.missing_backup]
+                .into_iter()
+                .find_map(|fault| fault.0.borrow().clone());
             let faults = Vec::from_iter(fault);
             for (kind, causes) in
                 [(BackupOperation::Log, Some(&faults)), (BackupOperation::Settings, mistakes.as_ref())]

@@ -33,7 +33,7 @@ use konsul_api::{
 use std::{cell::RefCell, fs, path::Path, time::Duration};
 
 /// The point in time to restore.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PointInTime {
     pub(crate) to_time: Option<u64>,
     pub(crate) to_index: Option<u64>,
@@ -272,7 +272,7 @@ pub(crate) async fn suggest_older_archive(
         let identity = if source.decryption_key.is_given() { ", with your --identity" } else { "" };
         let text = format!(
             "{error:#}. An older archive and the log have the state of {time}{loss}: run `konsulctl snapshot restore {} \
-             --to-index {index}{epoch}{moved}{}`{identity}",
+             --at-index {index}{epoch}{moved}{}`{identity}",
             shell::quoted(&source.destination.to_string()),
             source.options_for_hints
         );
@@ -339,7 +339,7 @@ impl PointInTimeSearch<'_> {
         let reply = reply?;
         let index = reply.archive.index;
         if let Some((_, why)) = unread.iter().find(|(last, _)| self.target == RestoreTarget::Latest && *last > index) {
-            let text = format!("the end of the log cannot be read: {why}. --to-index {index} is the state before it");
+            let text = format!("the end of the log cannot be read: {why}. --at-index {index} is the state before it");
             return Err(ExitError::with_code(Exit::DamagedArchive, text));
         }
         let destination = self.source.destination;
@@ -442,7 +442,7 @@ impl PointInTimeSearch<'_> {
         let mut message = format!("the state {wanted} is not available: {text}");
         if let Some(next) = self.backups.first_archive_after(self.target) {
             let created = rfc3339(next.created_ms());
-            message.push_str(&format!(". The next archive was created at {created} (--to-index {})", next.index));
+            message.push_str(&format!(". The next archive was created at {created} (--at-index {})", next.index));
         }
         message.push_str(&other_destinations_hint(self.source.destination, self.live_cluster));
         ExitError::with_code(*exit, message)

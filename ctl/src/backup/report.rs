@@ -3,7 +3,7 @@
 use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP_PATH, context::Context};
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupOperation, BackupReport, BackupStatus},
+    archive::{BackupOperation, BackupReport, BackupStatus, DestinationObservation},
     cluster::ClusterStatus,
 };
 
@@ -63,6 +63,15 @@ pub(crate) async fn set_failure_causes(
         clear_failure(kind, context).await
     } else {
         send_failure_cause(kind, &causes.join("; "), context).await
+    }
+}
+
+/// Reports facts about the destination. A node of an earlier version does not record them.
+pub(crate) async fn send_observation(observed: DestinationObservation, context: &Context) -> anyhow::Result<()> {
+    let report = BackupReport { kind: BackupOperation::Settings, observed: Some(observed), ..BackupReport::default() };
+    match context.client.send_for_json::<BackupStatus>(&ApiRequest::put(BACKUP_PATH).json(&report)?).await {
+        Err(error) if error.status() != Some(400) => Err(error.into()),
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

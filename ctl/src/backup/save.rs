@@ -17,6 +17,7 @@ use super::{
         read_back,
     },
     job_assignment::{self, JobOutcome},
+    recognition::DestinationRecords,
     report, verify,
 };
 use crate::{
@@ -54,11 +55,23 @@ pub(crate) struct SaveOptions {
     pub(crate) recipients: Recipients,
     /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
     pub(crate) log_eviction_policy: Option<LogEvictionPolicy>,
-    /// Whether a rollback saves the state that it is about to replace.
-    pub(crate) is_before_rollback: bool,
+    pub(crate) occasion: SaveOccasion,
     /// The directory for the test restore, instead of that for temporary files.
     pub(crate) scratch_dir: Option<PathBuf>,
     pub(crate) konsuld: KonsuldRunner,
+}
+
+/// The reason for a backup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SaveOccasion {
+    #[default]
+    Command,
+    /// The service for the log, or the weekly test, needs an archive.
+    OtherService,
+    /// A rollback saves the state that it is about to replace.
+    BeforeRollback,
+    /// An operator accepts that the destination lacks the earlier backups.
+    NewBeginning,
 }
 
 /// The properties of a saved archive.
@@ -147,6 +160,9 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     if save.scheduled {
         job_assignment::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
         if let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, &target, context).await? {
+            if let Err(error) = Box::pin(report_if_shared(&target, context)).await {
+                context.output.warn(&format!("Note: it is unknown whether the servers share {target}: {error:#}"));
+            }
             return Ok(JobOutcome::Skipped(why));
         }
     }
@@ -156,13 +172,14 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     let (response, facts) = request_archive(save, context).await?;
     let old_log = save.log_eviction_policy.or_else(|| save.scheduled.then(LogEvictionPolicy::from_backup_conf));
     if let (Some(old_log), Some(location)) = (old_log, &save.destination) {
-        log_retention::ensure_space(location, facts.bytes, old_log, context.output).await?;
+        log_retention::ensure_space(location, &facts.cluster_id, facts.bytes, old_log, context.output).await?;
     }
     let mut draft = match (opened, &save.destination) {
         (Some(draft), _) => draft,
         (None, Some(location)) => {
             let name = listing::name(&facts, encrypted)?;
-            let name = if save.is_before_rollback { listing::mark_before_rollback(&name) } else { name };
+            let name =
+                if save.occasion == SaveOccasion::BeforeRollback { listing::mark_before_rollback(&name) } else { name };
             PendingArchive::for_destination(location, name, context.output).await?
         }
         (None, None) => return Err(usage_error("specify a FILE, or a destination with --to")),
@@ -185,24 +202,66 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     } else {
         draft.finish().await?
     };
-    let done = |kind, took_ms| BackupReport {
-        kind,
-        index: facts.index,
-        bytes: facts.bytes,
+    let took_ms = millis(began.elapsed());
+    let test_ms = verified.unwrap_or_default();
+    let saved = SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts };
+    let report = BackupReport {
+        kind: BackupOperation::Saved,
+        index: saved.archive.index,
+        bytes: saved.archive.bytes,
         took_ms,
         destination: Some(target.to_report(&recipients)),
         ..BackupReport::default()
     };
-    let saved = BackupReport {
-        on_shelf: save.targets_backup_destination(),
-        ..done(BackupOperation::Saved, millis(began.elapsed()))
-    };
-    report_backup(save, &saved, context).await?;
-    if let Some(took_ms) = verified {
-        report_backup(save, &done(BackupOperation::Verified, took_ms), context).await?;
+    Box::pin(report_if_recognized(save, &saved, report, context)).await?;
+    Ok(JobOutcome::Done(saved))
+}
+
+async fn report_if_shared(destination: &BackupLocation, context: &Context) -> anyhow::Result<()> {
+    match DestinationRecords::fetch(destination, true, context).await? {
+        Some(records) => records.report_if_shared(context).await,
+        None => Ok(()),
     }
-    let test_ms = verified.unwrap_or_default();
-    Ok(JobOutcome::Done(SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
+}
+
+/// Reports the archive as the last backup, unless the earlier ones are not beside it. Then later jobs still expect those, so the problem
+/// stays until they are back.
+async fn report_if_recognized(
+    save: &SaveOptions,
+    saved: &SavedArchive,
+    report: BackupReport,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let is_by_service = save.scheduled || save.occasion == SaveOccasion::OtherService;
+    let records = match &save.destination {
+        Some(destination) => DestinationRecords::fetch(destination, is_by_service, context).await?,
+        None => None,
+    };
+    let missing = match &records {
+        Some(records) => records.find_missing_backup(context).await?,
+        None => None,
+    };
+    if let Some(problem) = missing.as_ref().filter(|_| save.occasion != SaveOccasion::NewBeginning) {
+        let text = format!("a new archive was saved, but {problem}");
+        if save.must_report_to_cluster {
+            return Err(ExitError::with_code(Exit::PartlyDone, text));
+        }
+        context.output.warn(&text);
+        return Ok(());
+    }
+    let announce = async {
+        if let Some(records) = &records {
+            records.report_saved(report.index, missing.is_some(), context).await?;
+        }
+        report::send_success(&BackupReport { on_shelf: save.targets_backup_destination(), ..report.clone() }, context)
+            .await?;
+        if saved.verified {
+            let test = BackupReport { kind: BackupOperation::Verified, took_ms: saved.test_ms, ..report.clone() };
+            report::send_success(&test, context).await?;
+        }
+        Ok(())
+    };
+    report_backup(save, announce, context).await
 }
 
 /// Requests an archive. Returns the response, and its description of the archive.
@@ -270,19 +329,23 @@ pub(crate) async fn save_consul_archive(
     let (kind, took_ms) = (BackupOperation::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
     let destination = Some(BackupLocation::Path(file.to_owned()).to_report(&save.recipients));
-    report_backup(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context)
-        .await?;
+    let done = BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() };
+    report_backup(save, report::send_success(&done, context), context).await?;
     Ok(SavedConsulArchive { archive: saved, is_stdout })
 }
 
 /// Reports the backup to the cluster. A failed report is an error only with `--report`.
-async fn report_backup(save: &SaveOptions, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
+async fn report_backup(
+    save: &SaveOptions,
+    send: impl Future<Output = anyhow::Result<()>>,
+    context: &Context,
+) -> anyhow::Result<()> {
     if save.must_report_to_cluster {
-        return report::send_success(done, context).await;
+        return send.await;
     }
     // Without a leader, the report would only time out.
     let reported = match job_assignment::has_leader(context).await {
-        Ok(true) => report::send_success(done, context).await,
+        Ok(true) => send.await,
         Ok(false) => Err(anyhow::anyhow!("it has no leader")),
         Err(error) => Err(error),
     };

@@ -8,11 +8,16 @@ use super::{
     destination::{listing, location::BackupLocation, read_back::EpochInventory},
     job_assignment::{self, JobOutcome, RestoreTestPlan},
     point_in_time::{PointInTime, RestoreSource},
+    recognition::DestinationRecords,
     report,
-    save::{self, SaveOptions, SavedArchive},
+    save::{self, SaveOccasion, SaveOptions, SavedArchive},
     verify::{self, VerifyOptions},
 };
-use crate::{backup_conf::BackupConf, context::Context};
+use crate::{
+    backup_conf::BackupConf,
+    context::Context,
+    exit::{Exit, ExitError},
+};
 use anyhow::Context as _;
 use konsul_api::archive::{ArchiveInfo, BackupReport, RestorablePeriod, VerifyResponse};
 use serde::Serialize;
@@ -51,8 +56,20 @@ pub(crate) async fn attempt(
             JobOutcome::Done(rehearsal) => rehearsal,
             JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
         };
+    if let Some(records) = DestinationRecords::fetch(destination, true, context).await?
+        && let Some(problem) = Box::pin(records.find_missing_backup(context)).await?
+    {
+        return Err(ExitError::with_code(Exit::DamagedArchive, problem));
+    }
     // First, because its errors name the state that can still be restored.
-    let newest = Box::pin(restore_newest(verify, destination, &inventory, context)).await?;
+    let mut newest = Box::pin(restore_newest(verify, destination, &inventory, context)).await;
+    // The other jobs may have bundled or removed files in the meantime.
+    if newest.is_err()
+        && let Some(changed) = Box::pin(inventory.list_if_changed(context)).await?
+    {
+        newest = Box::pin(restore_newest(verify, destination, &changed, context)).await;
+    }
+    let newest = newest?;
     let restorable = Box::pin(inventory.read_back(expected_log, context)).await?;
     let is_encrypted = newest.is_none() || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
     let trial = match newest {
@@ -60,6 +77,7 @@ pub(crate) async fn attempt(
         None => {
             let mut save =
                 SaveOptions::for_destination(destination.clone(), Recipients::default(), false, verify.konsuld.clone());
+            save.occasion = SaveOccasion::OtherService;
             save.scratch_dir.clone_from(&verify.scratch_dir);
             let saved = Box::new(Box::pin(save::save_archive(&save, check_settings, context)).await?.require_done()?);
             TestedArchive::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved }

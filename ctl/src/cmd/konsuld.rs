@@ -7,7 +7,7 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct KonsuldArgs {
     /// Path of konsuld, which reads archives and data directories [default: next to konsulctl, else in $PATH]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", hide = true)]
     konsuld: Option<PathBuf>,
 }
 

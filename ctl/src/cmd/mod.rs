@@ -96,9 +96,8 @@ pub(crate) enum Command {
         after_help = "Use `backup` before a risky change: it uses the destination and the encryption of \
                       /etc/konsul/backup.conf, and counts as the last backup of the cluster. Use `save` for a copy that \
                       you keep yourself, for Consul's format, or with --stale while there is no leader.\n\n\
-                      Use `rollback` to undo that change: it saves the current state, restores the backup, and compares \
-                      the servers. Use `restore` for a point in time, for single policies, roles and tokens, or after all \
-                      hosts are lost. To bring back only some keys from the backup destination, use `get --restore`."
+                      Use `restore` to return to an archive or a point in time, for single policies, roles and tokens, or \
+                      after all hosts are lost. To bring back only some keys from the backup destination, use `get --restore`."
     )]
     Snapshot(snapshot::SnapshotCommand),
     /// Continue with one node when a majority is permanently lost

@@ -29,6 +29,10 @@ enum Quirk {
     LosesUploads,
     /// Performs the first write, but answers 503.
     LosesResponses,
+    /// Ignores ranges, as `rclone serve s3` does.
+    NoRanges,
+    /// Refuses everything outside of `konsul/`, as the policy in the manual does.
+    OnePrefix,
 }
 
 #[derive(Default)]
@@ -88,7 +92,7 @@ async fn handle(
     state: Arc<Mutex<State>>,
     quirk: Quirk,
 ) -> Result<HttpResponse, Infallible> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let body = body.collect().await.expect("body").to_bytes().to_vec();
     let (path, query) = (head.uri.path().to_owned(), head.uri.query().unwrap_or("").to_owned());
     let mut state = state.lock().expect("lock");
@@ -108,8 +112,14 @@ async fn handle(
             501,
             "<Error><Message>Header 'x-amz-checksum-algorithm' with value 'SHA256' not implemented</Message></Error>",
         )),
+        Quirk::OnePrefix if !path.starts_with("/backups/konsul/") && !query.contains("prefix=konsul%2F") => {
+            Some((403, "<Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>"))
+        }
         _ => None,
     };
+    if quirk == Quirk::NoRanges {
+        head.headers.remove("range");
+    }
     if let Some((status, text)) = refused {
         return Ok(plain(StatusCode::from_u16(status).expect("status"), text));
     }
@@ -232,6 +242,7 @@ fn an_archive_is_saved_to_stores_that_lack_s3_features() {
     // For each write, whether it had a checksum. The last write is the accepted one.
     for (quirk, expected) in [
         (Quirk::Nothing, vec![true]),
+        (Quirk::NoRanges, vec![true]),
         (Quirk::NoConditions, vec![true, true]),
         (Quirk::NoChecksums, vec![true, false]),
         (Quirk::LosesResponses, vec![true, true]),
@@ -245,6 +256,20 @@ fn an_archive_is_saved_to_stores_that_lack_s3_features() {
         let text = stderr(&output);
         assert_eq!(text.contains("503 Service Unavailable; trying again"), quirk == Quirk::LosesResponses, "{text}");
     }
+}
+
+#[test]
+fn keys_for_one_prefix_are_enough_and_a_refusal_has_the_words_of_the_store() {
+    let scene = Fixture::new(Quirk::OnePrefix, b"an archive".to_vec());
+    let restore = |from: &str| stderr(&scene.run(&["snapshot", "restore", from, "--dry-run"]));
+    assert!(restore("s3://backups/konsul").contains("contains no archive"));
+    assert_code(&scene.run(&SAVE), 0);
+    assert_code(&scene.run(&["snapshot", "prune", "s3://backups/konsul", "--keep-last", "1"]), 0);
+    // The restore gets as far as reading the object.
+    let text = restore("s3://backups/konsul");
+    assert!(text.contains(".kbs: the archive is damaged"), "{text}");
+    let text = restore("s3://backups/other");
+    assert!(text.contains("the store answers AccessDenied: Access Denied; keys"), "{text}");
 }
 
 #[test]
@@ -269,9 +294,10 @@ fn objects_in_a_bucket_are_never_overwritten_and_are_removed_one_by_one() {
     assert!(stderr(&output).contains("exists already"), "{}", stderr(&output));
 
     let older = saved["file"].as_str().expect("a name").replace("s3:/", "").replace("0000007-", "0000003-");
-    scene.store.with(|s| s.objects.insert(older, b"older".to_vec()));
+    let truncated = older.replace("0000003-", "0000009-");
+    scene.store.with(|s| s.objects.extend([(older, b"an old one".to_vec()), (truncated.clone(), Vec::new())]));
     assert_code(&scene.run(&["snapshot", "prune", "s3://backups/konsul", "--keep-last", "1"]), 0);
-    let left: Vec<String> = scene.store.with(|s| s.objects.keys().cloned().collect());
+    let left: Vec<String> = scene.store.with(|s| s.objects.keys().filter(|key| **key != truncated).cloned().collect());
     assert_eq!(left.len(), 1, "{left:?}");
     assert!(left[0].contains("0000007-"), "{left:?}");
 }

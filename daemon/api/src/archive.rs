@@ -160,6 +160,42 @@ pub struct BackupReport {
     /// The settings of the answering node's host. Everything else in such a report is ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<BackupSettings>,
+    /// What the answering node's host has found in its destination. Everything else in such a report is ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed: Option<DestinationObservation>,
+}
+
+/// Facts about a backup destination, by which later jobs recognize it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DestinationObservation {
+    /// A path, or an address like `s3://bucket/prefix`.
+    pub location: String,
+    /// The log index of an archive that this host has just saved there.
+    pub saved_index: Option<u64>,
+    /// Whether the destination is for backups of this host's own, as in a second site.
+    pub own_copy: bool,
+    /// Whether the servers share the directory: it is on a network, or this host sees the backup of another one there.
+    pub shared: bool,
+    /// Whether an operator has accepted that the earlier backups are missing.
+    pub reset: bool,
+}
+
+/// The last archive that a server has saved in its backup destination.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostBackup {
+    /// Raft node id.
+    pub id: u64,
+    /// The name of the server.
+    pub node: String,
+    /// A path, or an address like `s3://bucket/prefix`.
+    pub location: String,
+    /// Whether the destination is for backups of this host's own.
+    pub own_copy: bool,
+    /// The log index of the archive.
+    pub index: u64,
+    /// The time of the report: RFC 3339, UTC.
+    pub time: String,
 }
 
 /// Where backups are stored, and how they are encrypted.
@@ -299,6 +335,12 @@ pub struct BackupStatus {
     /// The last log entry that the answering node's host has archived since the node has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_index: Option<u64>,
+    /// The last backup of each server, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub saved_by_host: Vec<HostBackup>,
+    /// The directory that a server has found to be shared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_directory: Option<String>,
 }
 
 impl BackupStatus {
@@ -404,9 +446,23 @@ pub struct RestoreResponse {
     /// The name of the datacenter of this cluster, which a restore does not change. Versions before 0.5.0 leave it empty.
     #[serde(default)]
     pub datacenter: String,
+    /// What happens to the other parts of the archive.
+    #[serde(flatten)]
+    pub coverage: RestoreCoverage,
+}
+
+/// The settings that a restore brings back, and everything that stays behind.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreCoverage {
     /// The policies, roles and tokens of the archive that are missing or different in this cluster, and stay so.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acl_not_restored: Vec<AclDifference>,
+    /// The settings that this cluster takes from the archive, in words.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings_restored: Vec<String>,
+    /// The other parts of the archive that this cluster does not get, in words.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_behind: Vec<String>,
 }
 
 /// A policy, role or token of an archive that the cluster does not have in this form.

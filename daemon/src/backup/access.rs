@@ -6,8 +6,8 @@ use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_state::{
-    ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Encode, NotApplied, Outcome, Proposal, StateError,
-    Store, View, Writer,
+    ANONYMOUS_ACCESSOR, AclMode, AclToken, AclWrite, EnableAcl, Encode, Identities, NotApplied, Outcome, Proposal,
+    StateError, Store, View, Writer,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -51,6 +51,16 @@ impl AclRestorePlan {
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
     Ok(view.acl_mode()? != AclMode::Off || view.acl_bootstrap_index()?.is_some())
+}
+
+/// Returns whether a policy or an identity applies only in certain datacenters.
+pub fn names_datacenter(view: &View) -> Result<bool, StateError> {
+    let is_limited = |identities: &Identities<'_>| {
+        !identities.nodes.is_empty() || identities.services.iter().any(|service| !service.datacenters.is_empty())
+    };
+    Ok(view.acl_policies()?.iter().any(|row| !row.value.datacenters.is_empty())
+        || view.acl_roles()?.iter().any(|row| is_limited(&row.value.identities))
+        || view.acl_tokens()?.iter().any(|row| is_limited(&row.value.identities)))
 }
 
 /// An encoded change, which no longer borrows from a view.

@@ -13,9 +13,11 @@ mod archive;
 mod archive_info;
 mod chain;
 pub(crate) mod consul;
+mod coverage;
 mod failures;
 mod header;
 mod held_keys;
+mod host_backups;
 mod point_in_time;
 mod registrations;
 mod reindex;
@@ -27,16 +29,18 @@ mod server_settings;
 mod status;
 mod trailer;
 
-pub use access::{AclRestorePlan, restore_acl};
+pub use access::{AclRestorePlan, names_datacenter, restore_acl};
 pub use acl_objects::{AclSelection, AclSelectionError, acl_differences};
 pub use archive::{
     Archive, ArchiveError, ArchiveFault, CreateError, CreatedArchive, CreatorInfo, FORMAT_VERSION, RestoredState,
     create,
 };
 pub use chain::{ChainBreak, ChainError, SegmentChain};
+pub use coverage::SettingsRestore;
 pub use failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures, record_result};
 pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
+pub use host_backups::record_observation;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
 pub use registrations::{mark_lost_members_absent, restore_registrations};
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};

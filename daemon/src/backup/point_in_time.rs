@@ -61,16 +61,16 @@ pub struct RestorePoint {
 pub enum RestorePointError {
     #[error("the base archive is newer than the requested time")]
     BeforeArchive,
-    #[error("{}{last_index}{} (--to-index {last_index} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
+    #[error("{}{last_index}{} (--at-index {last_index} gives that state)", LOG_END_MESSAGE_PREFIX, describe_time(*time_ms))]
     AfterEndOfLog { last_index: u64, time_ms: u64 },
     #[error(
         "the log entries {first_index} to {last_index} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \
-         the leader's clock was ahead; choose an entry with --to-index"
+         the leader's clock was ahead; choose an entry with --at-index"
     )]
     EntriesWithoutTime { first_index: u64, last_index: u64 },
     #[error(
         "the leader's clock was wrong: the log entries {first_index} to {last_index} may have been accepted before or after this time; \
-         choose one with --to-index"
+         choose one with --at-index"
     )]
     Ambiguous { first_index: u64, last_index: u64 },
 }

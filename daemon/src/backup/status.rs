@@ -1,6 +1,7 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
 use super::failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures};
+use super::host_backups::HostBackups;
 use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, record_backup_run, update_record};
 use super::server_settings::{StoredDestination, cluster_destination, members_with_settings};
 use crate::metrics;
@@ -163,6 +164,7 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
     let period = details
         .restorable_period
         .filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
+    let hosts = HostBackups::read(view)?;
     Ok(BackupStatus {
         saved: saved.map(|done| to_api(done, details.saved)),
         verified: verified.map(|done| to_api(done, details.verified)),
@@ -177,6 +179,8 @@ pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupSt
         destination,
         servers,
         log_index: None,
+        saved_by_host: hosts.to_api(),
+        shared_directory: hosts.shared_directory,
     })
 }
 

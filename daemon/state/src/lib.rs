@@ -96,7 +96,7 @@ pub use records::RecordLoader;
 pub use restore::{EndSessionsAndRestore, Restore, StagedEntry};
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
-pub use schema::KEY_BYTES_MAX;
+pub use schema::{KEY_BYTES_MAX, TableName};
 pub use session::{ExpireSessions, Session, SessionBehavior, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;

@@ -20,6 +20,16 @@ macro_rules! tables {
         $($(#[$doc])+ pub(crate) const $id: TableId = TableId { number: $number, name: $name };)+
         /// All tables, ordered by number. Snapshots have the same order.
         pub(crate) const TABLES: [TableId; [$($number),+].len()] = [$($id),+];
+
+        /// A table, for decisions that have to cover all of them.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[expect(non_camel_case_types, reason = "each variant has the name of its constant")]
+        pub enum TableName {
+            $($(#[$doc])+ $id,)+
+        }
+
+        /// The names of [`TABLES`], in the same order.
+        pub(crate) const TABLE_NAMES: [TableName; TABLES.len()] = [$(TableName::$id),+];
     };
 }
 

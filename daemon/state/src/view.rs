@@ -1,7 +1,7 @@
 //! Reads the store. All data that is read from one [`View`] belongs to the same point in time.
 
 use crate::codec::DecodeError;
-use crate::schema::{SM, TABLES, Tables, sm};
+use crate::schema::{SM, TABLE_NAMES, TABLES, TableName, Tables, sm};
 use crate::store::Store;
 use crate::{Index, StateError};
 use heed::{RoTxn, WithoutTls};
@@ -26,6 +26,15 @@ impl Store {
 pub type RaftPosition<'v> = (&'v [u8], &'v [u8]);
 
 impl View {
+    /// Returns the tables that have records.
+    pub fn filled_tables(&self) -> Result<Vec<TableName>, StateError> {
+        let mut filled = Vec::new();
+        for (name, id) in TABLE_NAMES.into_iter().zip(TABLES) {
+            filled.extend((self.store.tables.at(id).len(&self.txn)? > 0).then_some(name));
+        }
+        Ok(filled)
+    }
+
     /// Returns the log index of the last command that this view contains; zero before the first command.
     pub fn applied_index(&self) -> Result<Index, StateError> {
         read_applied_index(&self.store.tables, &self.txn)

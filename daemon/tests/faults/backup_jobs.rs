@@ -1,6 +1,7 @@
 //! The jobs for backups with the settings of `backup.conf`, run by hand and as their units run them.
 
 mod damages;
+mod destinations;
 
 use crate::support::archives::put;
 use crate::support::wait::ensure;
@@ -40,7 +41,9 @@ impl<'n> Host<'n> {
     }
 
     fn write_settings(&self, text: &str) {
-        fs::write(self.dir.join("backup.conf"), text).unwrap();
+        // A running service must never read half of the file.
+        fs::write(self.dir.join("backup.conf.new"), text).unwrap();
+        fs::rename(self.dir.join("backup.conf.new"), self.dir.join("backup.conf")).unwrap();
     }
 
     fn destination(&self) -> PathBuf {
@@ -59,6 +62,10 @@ impl<'n> Host<'n> {
 
     pub(crate) fn repair_destination(&self) {
         fs::remove_file(self.destination()).unwrap();
+        wait_until("the directory is back", || {
+            drop(fs::remove_dir_all(self.destination()));
+            fs::rename(self.dir.join("away"), self.destination()).map_err(|error| error.to_string())
+        });
     }
 
     /// `TO` in the line stands for the destination.
@@ -67,6 +74,7 @@ impl<'n> Host<'n> {
         let word = |word: &str| if word == "TO" { self.destination() } else { word.into() };
         command.env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(self.node)).args(line.split(' ').map(word));
         command.env("CREDENTIALS_DIRECTORY", &self.dir).env("RUNTIME_DIRECTORY", &self.dir);
+        command.env("KONSUL_STORAGE_DATA_DIR", &self.node.data_dir);
         command.env("XDG_STATE_HOME", &self.dir).current_dir(&self.dir).stdin(Stdio::null());
         command
     }
@@ -91,14 +99,21 @@ impl<'n> Host<'n> {
     }
 
     pub(crate) fn files(&self) -> Vec<String> {
-        fn files_below(dir: &Path) -> Vec<String> {
-            let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-            paths
-                .flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path.display().to_string()] })
-                .collect()
-        }
         files_below(&self.destination())
     }
+}
+
+fn files_below(dir: &Path) -> Vec<String> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path.display().to_string()] }).collect()
+}
+
+/// Returns the lines of `backup.conf` for the simulated S3 that has printed this at its start.
+fn bucket_settings(started: &Value) -> String {
+    format!(
+        "AWS_REGION=us-east-1\nAWS_ENDPOINT_URL={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}\n",
+        started["endpoint"], started["access_key_id"], started["secret_access_key"]
+    )
 }
 
 pub(crate) const FOLLOW: &str = "snapshot follow --scheduled --every 1s --to TO";
@@ -203,7 +218,7 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
     for line in [VERIFY, "snapshot restore TO --yes"] {
         let output = host.run(&format!("{line} --identity {}", key.display()));
         let why = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(4) && why.contains("--to-index"), "{line}: {output:?}");
+        assert!(output.status.code() == Some(4) && why.contains("--at-index"), "{line}: {output:?}");
     }
     fs::write(last, whole).unwrap();
 
@@ -281,4 +296,10 @@ fn a_follower_keeps_its_own_backups_and_reports_their_status() {
     for host in [&leader, &second] {
         assert!(host.run_ok(VERIFY).contains("Test restore succeeded"), "{}", host.node.name);
     }
+    assert_eq!(leader.run("snapshot verify --scheduled --newest absent").status.code(), Some(4));
+
+    fs::remove_dir_all(second.destination()).unwrap();
+    assert_eq!(second.run(SAVE).status.code(), Some(7), "its earlier backups are gone");
+    second.run_ok("snapshot backup --allow-missing-backups");
+    wait_problems(leader.node, &[]);
 }

@@ -99,7 +99,10 @@ fn all_hosts_are_lost_and_the_cluster_is_restored_from_an_encrypted_archive_in_a
     assert_eq!((listed.len(), listed[0]["file"].as_str()), (1, Some(archive.as_str())));
     bucket.fails(&format!("snapshot verify {archive}"), 3, "--identity FILE");
     bucket.fails("snapshot verify s3://backups/konsul/none.kbs", 1, "s3://backups/konsul/none.kbs does not exist");
-    bucket.fails("snapshot list s3://nobody/konsul", 1, "s3://nobody/konsul");
+    for command in ["list", "backup --to", "restore"] {
+        let words = "s3://nobody/konsul: the store answers NoSuchBucket: The specified bucket does not exist";
+        bucket.fails(&format!("snapshot {command} s3://nobody/konsul"), 1, words);
+    }
     let rehearsal = format!("snapshot verify --scheduled --report --identity key.txt --newest {BUCKET_URL}");
     for (n, node) in bucket.cluster.nodes.iter().enumerate() {
         let reported: Value = bucket.ctl(node, &rehearsal);

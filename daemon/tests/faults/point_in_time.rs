@@ -159,7 +159,7 @@ fn a_point_in_time_restore_is_correct_or_refused_whatever_happened_to_the_log() 
         let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         match output.status.code() {
             Some(0) => assert_eq!(out.trim_end(), number.to_string(), "{}: {err}", rfc3339(ms)),
-            Some(3) => assert!(err.contains("is not available") && err.contains("--to-index"), "{err}"),
+            Some(3) => assert!(err.contains("is not available") && err.contains("--at-index"), "{err}"),
             _ => panic!("{}: {output:?}", rfc3339(ms)),
         }
         right += usize::from(output.status.success());
@@ -268,7 +268,7 @@ fn log_bytes(destination: &Path) -> u64 {
 }
 
 #[test]
-fn the_archived_log_stays_within_its_size_limit() {
+fn the_size_limit_removes_only_log_that_an_archive_contains() {
     const MIB: u64 = 1 << 20;
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
@@ -284,10 +284,14 @@ fn the_archived_log_stays_within_its_size_limit() {
             ensure(archived_indexes(destination.path()).last().copied() > before, String::new())
         });
     }
+    assert!(log_bytes(destination.path()) > 2 * MIB, "it is the only copy of these writes");
+    konsulctl::run_ok(node, &format!("snapshot save --to {}", destination.path().display()));
+    assert!(node.client().put("large", "", &value).unwrap().is_true());
     wait_until("the log is short", || {
         ensure(log_bytes(destination.path()) <= MIB, log_bytes(destination.path()).to_string())
     });
     follow.end();
+    konsulctl::run_ok(node, &format!("snapshot save --to {}", destination.path().display()));
     // Another bound applies at once, even if there is nothing to write.
     konsulctl::run_ok(node, &format!("snapshot follow --to {} --once --keep-mib 0", destination.path().display()));
     assert_eq!(archived_indexes(destination.path()).len(), 1, "the newest segment stays");

@@ -223,6 +223,39 @@ fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datac
 }
 
 #[test]
+fn a_new_cluster_gets_the_settings_of_the_lost_one_and_the_summary_names_the_rest() {
+    let first = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
+    let lost = &first.nodes[0];
+    let destination = first.dir.join("backups").display().to_string();
+    for line in ["kv forget secret/ --recurse --always", "autopilot set --min-quorum 5", "kv put secret/db first"] {
+        konsulctl::run_ok(lost, line);
+    }
+    assert_eq!(send_as(lost, "", "PUT /v1/session/create", "").status, 200);
+    let file = save(lost, &destination, "red");
+    // No policy names the datacenter, so its other name is no obstacle.
+    konsulctl::run_ok(lost, "acl enable");
+    konsulctl::run_ok(lost, "kv put a blue");
+    konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
+    konsulctl::run_ok(lost, "autopilot set --min-quorum 7");
+    assert_exit(lost, &format!("snapshot restore {file} --dry-run"), 0, "Left behind: the settings of autopilot");
+    lost.kill9();
+
+    let second = Cluster::start(1);
+    let new = &second.nodes[0];
+    let line = format!("snapshot rollback {destination} --from {destination} --allow-cluster-change --yes");
+    let summary = konsulctl::run_ok(new, &line);
+    let restored = "from the archive: the settings of autopilot; the exclusion of \"secret/\" from the history";
+    for words in ["before-rollback", restored, "sessions and their locks", "the history of keys", "the same state"] {
+        assert!(summary.contains(words), "{summary}");
+    }
+    assert_eq!(konsulctl::run_ok(new, "kv get a"), "blue");
+    assert_eq!(serde_json::from_str::<Value>(&konsulctl::run_ok(new, "autopilot get --json")).unwrap()["MinQuorum"], 5);
+    konsulctl::run_ok(new, "kv put secret/db second");
+    let history = konsulctl::run_ok(new, "kv history secret/db");
+    assert!(!history.contains("first"), "{history}");
+}
+
+#[test]
 fn if_the_newest_archive_is_damaged_the_suggested_command_restores_the_newest_state() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

@@ -1,7 +1,7 @@
 """Serves S3 with an empty bucket "backups" on a free port of 127.0.0.1, or of the address that is given, and refuses every request that is not signed well.
 
 Prints one line of JSON when it is ready, and for each "list" on standard input the objects; ends with its input.
-The commands "delete KEY", "truncate KEY" and "flip KEY" damage an object.
+The commands "delete KEY", "truncate KEY" and "flip KEY" damage an object. Between "fill" and "free", the bucket refuses writes.
 """
 
 import json
@@ -10,6 +10,8 @@ import sys
 import urllib.request
 
 import boto3
+from moto.s3.exceptions import S3ClientError
+from moto.s3.models import S3Backend
 from moto.server import ThreadedMotoServer
 
 ANYTHING = {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}
@@ -26,6 +28,12 @@ def client(service, key="setup", secret="setup"):
         service, endpoint_url=endpoint, region_name="us-east-1", aws_access_key_id=key, aws_secret_access_key=secret
     )
 
+
+def refuse_write(*_args, **_options):
+    raise S3ClientError("QuotaExceeded", "The bucket is full.")
+
+
+PUT_OBJECT = {"fill": refuse_write, "free": S3Backend.put_object}
 
 client("s3").create_bucket(Bucket="backups")
 iam = client("iam")
@@ -47,6 +55,9 @@ for line in sys.stdin:
     if line.strip() == "list":
         objects = s3.list_objects_v2(Bucket="backups").get("Contents", [])
         print(json.dumps({thing["Key"]: thing["Size"] for thing in objects}), flush=True)
+    elif line.strip() in PUT_OBJECT:
+        S3Backend.put_object = PUT_OBJECT[line.strip()]
+        print("done", flush=True)
     elif line.strip():
         damage, name = line.split()
         if damage == "delete":

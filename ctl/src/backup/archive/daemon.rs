@@ -36,6 +36,14 @@ impl KonsuldRunner {
         command
     }
 
+    /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.
+    pub(crate) fn storage_directories(&self) -> Vec<PathBuf> {
+        let printed = self.command(None).arg("--print-config").output().ok().filter(|output| output.status.success());
+        let config = printed.and_then(|output| String::from_utf8_lossy(&output.stdout).parse::<toml::Table>().ok());
+        let directory = |key: &str| Some(PathBuf::from(config.as_ref()?.get("storage")?.get(key)?.as_str()?));
+        ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
+    }
+
     /// Returns the command `konsuld archive WHAT FILE`.
     pub(crate) fn archive_command(&self, what: &str, archive: &ArchiveFile) -> anyhow::Result<Command> {
         let mut command = self.command(None);

@@ -209,6 +209,11 @@ impl StoredArchive {
         parse_time_ms(&self.created).unwrap_or(u64::MAX)
     }
 
+    /// Returns whether the file has another size than its name says. Retention does not rely on such an archive.
+    pub(crate) fn has_wrong_size(&self) -> bool {
+        IntegrityStamp::from_file_name(&self.name).is_some_and(|stamp| stamp.bytes != self.bytes)
+    }
+
     /// Returns whether a rollback has saved this archive before it replaced the state.
     pub(crate) fn is_before_rollback(&self) -> bool {
         self.name.contains(ROLLBACK_MARKER)
@@ -271,6 +276,18 @@ pub(crate) fn newest_ms_by_epoch(
         *last_ms = time_ms.max(*last_ms);
     }
     times
+}
+
+/// Returns the files of one cluster, in the order of [`archives_and_segments`].
+pub(crate) async fn of_cluster(
+    destination: &BackupLocation,
+    cluster_id: &str,
+    output: Output,
+) -> anyhow::Result<(Vec<StoredArchive>, Vec<StoredSegment>)> {
+    let (mut archives, mut segments) = archives_and_segments(destination, output).await?;
+    archives.retain(|archive| archive.cluster_id == cluster_id);
+    segments.retain(|segment| segment.cluster_id == cluster_id);
+    Ok((archives, segments))
 }
 
 pub(crate) async fn segments(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<StoredSegment>> {

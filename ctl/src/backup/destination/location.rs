@@ -9,6 +9,7 @@ use crate::{
     context::Context,
     output::Output,
 };
+use anyhow::Context as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_api::archive::{BackupDestination, DEFAULT_DESTINATION};
 use std::{
@@ -154,9 +155,18 @@ impl BackupLocation {
     pub(crate) async fn is_directory(&self, context: &Context) -> anyhow::Result<bool> {
         match self {
             Self::Path(path) => Ok(path.is_dir()),
-            Self::Bucket(address) => {
-                Ok(!super::bucket::Bucket::open(address, context.output).await?.has_object_at_address().await?)
-            }
+            Self::Bucket(address) => super::bucket::Bucket::open(address, context.output).await?.is_prefix().await,
+        }
+    }
+
+    /// Returns whether this file, directory or object exists. An object counts as present if the keys may not read it.
+    pub(crate) async fn exists(&self, output: Output) -> anyhow::Result<bool> {
+        match self {
+            Self::Path(path) => path.try_exists().with_context(|| format!("read {}", path.display())),
+            Self::Bucket(address) => match super::bucket::Bucket::open(address, output).await?.has_object().await {
+                Err(error) if error.is::<super::bucket::CredentialsRejected>() => Ok(true),
+                found => found,
+            },
         }
     }
 

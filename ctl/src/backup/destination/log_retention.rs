@@ -1,26 +1,35 @@
-//! Limits the size of the archived log: old segments are bundled or removed, and the disk of a node is never filled.
+//! Limits the size of the archived log of one cluster: old segments are bundled or removed, and the disk of a node is never filled. The log
+//! after the newest archive always stays, because it is the only copy of the newest writes.
 
 use super::{
-    listing::{self, StoredSegment},
+    listing::{self, StoredArchive, StoredSegment},
     location::BackupLocation,
     pending_archive::PendingArchive,
     prune,
 };
 use crate::{
-    backup::archive::bundle::BundleWriter,
+    backup::archive::{bundle::BundleWriter, daemon::KonsuldRunner},
     backup_conf::{BackupConf, ENV_ARCHIVE_KEEP},
     context::Context,
     duration::now_ms,
     output::Output,
 };
 use anyhow::{Context as _, bail};
+use konsul_api::epoch::recovery_count;
 use rustix::fs::statvfs;
-use std::path::Path;
+use std::{
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
 
 const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The free space that backups leave to a node on the same disk: twice the default of `storage.free_reserve`.
 const NODE_RESERVE_BYTES: u64 = 512 * MIB;
+/// The free space that backups leave on other disks, for directories, bundles and the overhead of encryption.
+const WORKING_RESERVE_BYTES: u64 = 32 * MIB;
 /// Number of the newest segments that are never bundled: those of an hour, if entries are written all the time.
 const NEWEST_UNBUNDLED_COUNT: usize = 600;
 /// Minimum number of segments in a bundle.
@@ -77,26 +86,25 @@ impl LogRetention {
         mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / PRUNES_PER_SIZE_LIMIT)
     }
 
-    /// Returns the segments to remove: always from the beginning of a log, so that it gets no gap. The newest one is always kept, because
-    /// the next one continues it.
-    fn segments_to_remove<'s>(&self, segments: &'s [StoredSegment], now_ms: u64) -> Vec<&'s StoredSegment> {
+    /// Returns the segments to remove: always from the beginning of the log, so that it gets no gap. The newest one is always kept, because
+    /// the next one continues it. `archives` and `segments` are those of one cluster.
+    fn segments_to_remove<'s>(
+        &self,
+        archives: &[StoredArchive],
+        segments: &'s [StoredSegment],
+        now_ms: u64,
+    ) -> Vec<&'s StoredSegment> {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
-        let mut logs: Vec<&[StoredSegment]> = segments.chunk_by(|a, b| a.cluster_id == b.cluster_id).collect();
-        // The log of a cluster that no longer exists is removed first.
-        logs.sort_by_key(|log| log.iter().map(|segment| segment.until_ms).max());
-        let newest = logs.last().and_then(|log| log.last());
-        let times_ms: Vec<u64> = logs.iter().copied().flatten().map(|segment| segment.until_ms).collect();
-        let mut expired = self.expired_mask(&times_ms, now_ms).into_iter();
+        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).collect();
+        let aged = self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
         let mut found = Vec::new();
-        for log in logs {
-            let of_log: Vec<bool> = expired.by_ref().take(log.len()).collect();
-            let aged = of_log.iter().take_while(|is_expired| **is_expired).count();
-            for (number, segment) in log.iter().enumerate() {
-                if (number >= aged && excess_bytes == 0) || newest == Some(segment) {
-                    break;
-                }
+        for (number, segment) in segments.iter().enumerate().take(segments.len().saturating_sub(1)) {
+            if number >= aged && excess_bytes == 0 {
+                break;
+            }
+            if archives.iter().any(|archive| supersedes(archive, segment) && !archive.has_wrong_size()) {
                 excess_bytes = excess_bytes.saturating_sub(segment.bytes);
                 found.push(segment);
             }
@@ -121,6 +129,12 @@ impl LogRetention {
         }
         expired
     }
+}
+
+/// Returns whether a restore of the newest state can do without the segment, because it has this archive.
+fn supersedes(archive: &StoredArchive, segment: &StoredSegment) -> bool {
+    (archive.epoch == segment.epoch && archive.index >= segment.last)
+        || recovery_count(archive.epoch) > recovery_count(segment.epoch)
 }
 
 /// Returns groups of old segments, each of which becomes one bundle.
@@ -162,20 +176,24 @@ fn already_bundled(segments: &[StoredSegment]) -> impl Iterator<Item = &StoredSe
     segments.iter().filter(is_doubled)
 }
 
-/// Removes and bundles old segments of a destination.
+/// Removes and bundles old segments of one cluster.
 pub(crate) async fn prune_and_bundle(
     destination: &BackupLocation,
+    cluster_id: &str,
     bounds: LogRetention,
     context: &Context,
 ) -> anyhow::Result<()> {
     let output = context.output;
-    let segments = listing::segments(destination, output).await?;
-    let beyond =
-        if destination.is_shared_by_nodes() { Vec::new() } else { bounds.segments_to_remove(&segments, now_ms()) };
+    let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    let beyond = if destination.is_shared_by_nodes() {
+        Vec::new()
+    } else {
+        bounds.segments_to_remove(&archives, &segments, now_ms())
+    };
     for segment in beyond.into_iter().chain(already_bundled(&segments)) {
         prune::remove(destination, &segment.name, output).await?;
     }
-    let segments = listing::segments(destination, output).await?;
+    let (_, segments) = listing::of_cluster(destination, cluster_id, output).await?;
     for some in bundle_groups(&segments) {
         write_bundle(destination, some, context).await?;
     }
@@ -201,45 +219,95 @@ async fn write_bundle(
     Ok(())
 }
 
-/// Returns the free bytes on the disk of this directory, which need not exist yet.
-fn free_bytes(dir: &Path) -> anyhow::Result<u64> {
-    let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
-    let disk = statvfs(there).with_context(|| format!("ask for the free space of {}", there.display()))?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+/// The directories in which the node of this host writes.
+static NODE_DIRECTORIES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| KonsuldRunner::default().storage_directories());
+
+/// The space on the disk of a directory, which need not exist yet.
+struct DiskSpace {
+    free_bytes: u64,
+    /// The part of it that backups do not use.
+    reserve_bytes: u64,
 }
 
-/// Returns whether backups are refused in this directory, because the remaining space belongs to the node.
+impl DiskSpace {
+    /// `bytes`: the size of the next file.
+    fn of(dir: &Path, bytes: u64) -> anyhow::Result<Self> {
+        let measure = |dir: &Path| {
+            let disk = statvfs(dir)?;
+            std::io::Result::Ok((fs::metadata(dir)?.dev(), disk.f_bavail.saturating_mul(disk.f_frsize)))
+        };
+        let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
+        let (device, free_bytes) =
+            measure(there).with_context(|| format!("ask for the free space of {}", there.display()))?;
+        // Volumes of one pool are different devices with the same free space.
+        let is_apart = |node: &PathBuf| measure(node).is_ok_and(|(other, free)| other != device && free != free_bytes);
+        let is_own_disk = free_bytes < bytes.saturating_add(NODE_RESERVE_BYTES)
+            && !NODE_DIRECTORIES.is_empty()
+            && NODE_DIRECTORIES.iter().all(is_apart);
+        Ok(Self { free_bytes, reserve_bytes: if is_own_disk { WORKING_RESERVE_BYTES } else { NODE_RESERVE_BYTES } })
+    }
+
+    fn missing_bytes(&self, bytes: u64) -> u64 {
+        bytes.saturating_add(self.reserve_bytes).saturating_sub(self.free_bytes)
+    }
+}
+
+/// Returns whether backups are refused in this directory, because only the reserve is left.
 pub(crate) fn is_nearly_full(dir: &Path) -> bool {
-    free_bytes(dir).is_ok_and(|free| free < NODE_RESERVE_BYTES)
+    DiskSpace::of(dir, 0).is_ok_and(|space| space.missing_bytes(0) > 0)
 }
 
-/// Checks that a node on the same disk can continue after this many bytes are written. Removes the oldest log segments if that is necessary
-/// and permitted.
+/// Returns the oldest segments that free this many bytes, or none if all that may go would not be enough.
+fn segments_to_evict<'s>(
+    archives: &[StoredArchive],
+    segments: &'s [StoredSegment],
+    bytes: u64,
+) -> Vec<&'s StoredSegment> {
+    let mut found = LogRetention { keep_days: None, keep_mib: Some(0) }.segments_to_remove(archives, segments, 0);
+    let mut freed = 0;
+    let last = found.iter().position(|segment| {
+        freed += segment.bytes;
+        freed >= bytes
+    });
+    found.truncate(last.map_or(0, |last| last + 1));
+    found
+}
+
+/// Checks that this many bytes can be written, and that a node on the same disk can continue after that. Removes the oldest log segments of
+/// the cluster if that is necessary, permitted and enough.
 pub(crate) async fn ensure_space(
     destination: &BackupLocation,
+    cluster_id: &str,
     bytes: u64,
     old_log: LogEvictionPolicy,
     output: Output,
 ) -> anyhow::Result<()> {
     let Some(dir) = destination.path() else { return Ok(()) };
-    let needed = bytes.saturating_add(NODE_RESERVE_BYTES);
-    if free_bytes(dir)? >= needed {
+    let space = DiskSpace::of(dir, bytes)?;
+    if space.missing_bytes(bytes) == 0 {
         return Ok(());
     }
     if old_log == LogEvictionPolicy::RemoveIfDiskFull && dir.exists() {
-        let segments = listing::segments(destination, output).await?;
-        for segment in (LogRetention { keep_days: None, keep_mib: Some(0) }).segments_to_remove(&segments, 0) {
+        let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+        let evicted = segments_to_evict(&archives, &segments, space.missing_bytes(bytes));
+        for segment in &evicted {
             prune::remove(destination, &segment.name, output).await?;
-            if free_bytes(dir)? >= needed {
+        }
+        if let Some(last) = evicted.last() {
+            output.warn(&format!(
+                "the disk of {destination} is nearly full, so the log up to entry {} was removed",
+                last.last
+            ));
+            if DiskSpace::of(dir, bytes)?.missing_bytes(bytes) == 0 {
                 return Ok(());
             }
         }
     }
     // The free space is not in the text: it changes all the time, and `follow` prints a repeated error only once.
     let what = format!(
-        "the disk of {} is nearly full, and backups leave {} MiB to the node: nothing was saved",
-        dir.display(),
-        NODE_RESERVE_BYTES / MIB
+        "the disk of {destination} is nearly full, and backups leave {} MiB {}: nothing was saved",
+        space.reserve_bytes / MIB,
+        if space.reserve_bytes == NODE_RESERVE_BYTES { "to the node" } else { "free" }
     );
     let remedy = match old_log {
         LogEvictionPolicy::RemoveIfDiskFull => {
@@ -269,6 +337,12 @@ mod tests {
         listing::parse_and_sort(&destination, names).1
     }
 
+    /// Creates an archive of the cluster of [`segments`].
+    fn archive(epoch: u32, index: u64) -> Vec<StoredArchive> {
+        let name = format!("8d2c9f0e/e{epoch}/base/{index:020}-20261220T140000Z-1b.kbs");
+        listing::parse_and_sort(&BackupLocation::Path("backups".into()), vec![(name, 1)]).0
+    }
+
     #[test]
     fn old_segments_are_bundled_once_and_new_ones_are_not() {
         let lengths =
@@ -286,8 +360,9 @@ mod tests {
     fn the_log_is_bounded_in_size_and_age_and_the_newest_segment_stays() {
         let segments = segments(5_000, None);
         let now_ms = segments[4_999].until_ms;
-        let beyond =
-            |keep_days, keep_mib| LogRetention { keep_days, keep_mib }.segments_to_remove(&segments, now_ms).len();
+        let beyond = |keep_days, keep_mib| {
+            LogRetention { keep_days, keep_mib }.segments_to_remove(&archive(0, 5_000), &segments, now_ms).len()
+        };
         assert_eq!(beyond(None, None), 0);
         assert_eq!(beyond(None, Some(0)), 4_999);
         // Without 3,952 of the 5,000 segments, 1,048,000 bytes remain, which is less than one MiB.
@@ -305,7 +380,9 @@ mod tests {
         let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
         let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
         segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
-        LogRetention { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, today * DAY_MS).len()
+        LogRetention { keep_days: Some(30), keep_mib: None }
+            .segments_to_remove(&archive(0, 5_000), &segments, today * DAY_MS)
+            .len()
     }
 
     #[test]
@@ -326,39 +403,32 @@ mod tests {
     }
 
     #[test]
-    fn segments_of_an_earlier_cluster_expire_under_the_same_age_limit_as_those_of_its_successor() {
-        let mut segments = segments(40, None);
-        segments.iter_mut().zip(0..).for_each(|(segment, day)| segment.until_ms = day * DAY_MS);
-        segments[..5].iter_mut().for_each(|segment| segment.cluster_id = "7e2c9f0e".to_owned());
-        assert_eq!(
-            LogRetention { keep_days: Some(30), keep_mib: None }.segments_to_remove(&segments, 39 * DAY_MS).len(),
-            9
-        );
+    fn no_limit_removes_the_log_after_the_newest_archive() {
+        let segments = segments(40, None);
+        let limits = LogRetention { keep_days: Some(0), keep_mib: Some(0) };
+        let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, u64::MAX).len();
+        assert_eq!([removed(&[]), removed(&archive(0, 25)), removed(&archive(1, 1))], [0, 25, 39]);
+    }
+
+    #[test]
+    fn a_full_disk_removes_only_as_much_log_as_necessary_and_none_if_that_is_not_enough() {
+        let segments = segments(40, None);
+        let evicted = |bytes| segments_to_evict(&archive(0, 25), &segments, bytes).len();
+        assert_eq!([1, 2_001, 25_000, 25_001].map(evicted), [1, 3, 25, 0]);
     }
 
     #[tokio::test]
-    async fn a_nearly_full_disk_removes_old_segments_only_if_retention_limits_are_set() {
+    async fn the_error_about_a_full_disk_names_the_limits_if_none_are_set() {
         let dir = tempfile::tempdir().expect("directory");
-        let destination: BackupLocation = dir.path().to_str().expect("a path").parse().expect("a place");
-        for segment in segments(3, None) {
-            let file = dir.path().join(&segment.name);
-            std::fs::create_dir_all(file.parent().expect("a parent")).expect("directory");
-            std::fs::write(file, "log").expect("write");
-        }
-        let output = Output::new(false);
-        let left = async || listing::segments(&destination, output).await.expect("list").len();
-        assert_eq!(LogRetention::default().eviction_policy(), LogEvictionPolicy::from_options("--every 2s"));
+        let destination = BackupLocation::Path(dir.path().to_owned());
+        let unlimited = LogRetention::default().eviction_policy();
+        assert_eq!(unlimited, LogEvictionPolicy::from_options("--every 2s"));
         // No disk has space for this many bytes.
-        let error = ensure_space(&destination, u64::MAX, LogEvictionPolicy::NeverRemove, output)
-            .await
-            .expect_err("no room")
-            .to_string();
-        assert_eq!(left().await, 3, "{error}");
+        let refused = ensure_space(&destination, "c", u64::MAX, unlimited, Output::new(false)).await;
+        let error = refused.expect_err("no space").to_string();
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
 
         let bounds = LogRetention { keep_days: Some(30), keep_mib: None };
         assert_eq!(bounds.eviction_policy(), LogEvictionPolicy::from_options("--keep-mib=4096"));
-        ensure_space(&destination, u64::MAX, bounds.eviction_policy(), output).await.expect_err("no room");
-        assert_eq!(left().await, 1, "the newest segment stays");
     }
 }

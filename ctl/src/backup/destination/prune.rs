@@ -1,4 +1,4 @@
-//! Removes old archives from a destination.
+//! Removes old archives of one cluster from a destination. Other clusters may share it, and have their own rules.
 
 use super::{
     listing::{self, StoredArchive},
@@ -26,55 +26,65 @@ pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Out
     }
 }
 
-/// Removes log segments that no remaining archive needs, because the cluster's oldest archive contains all of their entries.
-async fn remove_old_segments(
-    destination: &BackupLocation,
-    decisions: &[PruneDecision],
-    output: Output,
-) -> anyhow::Result<()> {
-    for segment in listing::segments(destination, output).await? {
-        let kept =
-            decisions.iter().filter(|decision| decision.kept && decision.archive.cluster_id == segment.cluster_id);
-        let is_needed =
-            |decision: &PruneDecision| (segment.epoch, segment.last) > (decision.archive.epoch, decision.archive.index);
-        if !kept.clone().any(is_needed) && kept.count() > 0 {
-            remove(destination, &segment.name, output).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Removes the archives that no rule keeps. A dry run only reports them.
+/// Removes the archives of one cluster that no rule keeps, and the log before the oldest remaining one. Archives with one of the
+/// `kept_indexes` stay in any case. A dry run only reports them.
 pub(crate) async fn apply_retention(
     destination: &BackupLocation,
+    cluster_id: &str,
     keep: RetentionPolicy,
+    kept_indexes: &[u64],
     dry_run: bool,
     output: Output,
 ) -> anyhow::Result<Vec<PruneDecision>> {
+    let (mut archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    // The weekly test reports them.
+    archives.retain(|archive| !archive.has_wrong_size());
     let mut decisions = Vec::new();
-    for of_one in group_by_history(listing::archives(destination, output).await?) {
+    for of_one in group_by_history(archives) {
         let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
-        let kept = keep.keep_mask(&days);
-        decisions.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| PruneDecision { kept, archive }));
-    }
-    if !dry_run {
-        for decision in decisions.iter().filter(|decision| !decision.kept) {
-            remove(destination, &decision.archive.name, output).await?;
+        for (archive, kept) in of_one.into_iter().zip(keep.keep_mask(&days)) {
+            decisions.push(PruneDecision { kept: kept || kept_indexes.contains(&archive.index), archive });
         }
-        remove_old_segments(destination, &decisions, output).await?;
+    }
+    if dry_run {
+        return Ok(decisions);
+    }
+    for decision in decisions.iter().filter(|decision| !decision.kept) {
+        remove(destination, &decision.archive.name, output).await?;
+    }
+    let kept = decisions.iter().filter(|decision| decision.kept);
+    let oldest = kept.map(|decision| (decision.archive.epoch, decision.archive.index)).min();
+    for segment in segments.iter().filter(|segment| Some((segment.epoch, segment.last)) <= oldest) {
+        remove(destination, &segment.name, output).await?;
     }
     Ok(decisions)
 }
 
-/// Groups sorted archives by cluster. The other side of a split cluster is a separate group, so that neither side removes the archives of the
-/// side that an operator may choose.
+/// Removes all archives and the whole log of a cluster. A dry run only reports the archives.
+pub(crate) async fn remove_cluster(
+    destination: &BackupLocation,
+    cluster_id: &str,
+    dry_run: bool,
+    output: Output,
+) -> anyhow::Result<Vec<PruneDecision>> {
+    let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    if !dry_run {
+        // The archives go last, so that an interrupted run can be repeated.
+        for name in segments.iter().map(|it| &it.name).chain(archives.iter().map(|it| &it.name)) {
+            remove(destination, name, output).await?;
+        }
+    }
+    Ok(archives.into_iter().map(|archive| PruneDecision { kept: false, archive }).collect())
+}
+
+/// Groups the sorted archives of a cluster. The other side of a split cluster is a separate group, so that neither side removes the
+/// archives of the side that an operator may choose.
 fn group_by_history(archives: Vec<StoredArchive>) -> Vec<Vec<StoredArchive>> {
     let mut newest_epochs = BTreeMap::new();
-    let mut groups: BTreeMap<(String, Option<u32>), Vec<StoredArchive>> = BTreeMap::new();
+    let mut groups: BTreeMap<Option<u32>, Vec<StoredArchive>> = BTreeMap::new();
     for archive in archives {
-        let (cluster, epoch) = (archive.cluster_id.clone(), archive.epoch);
-        let newest = *newest_epochs.entry((cluster.clone(), recovery_count(epoch))).or_insert(epoch);
-        groups.entry((cluster, (epoch != newest).then_some(epoch))).or_default().push(archive);
+        let newest = *newest_epochs.entry(recovery_count(archive.epoch)).or_insert(archive.epoch);
+        groups.entry((archive.epoch != newest).then_some(archive.epoch)).or_default().push(archive);
     }
     groups.into_values().collect()
 }

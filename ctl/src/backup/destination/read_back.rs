@@ -42,7 +42,7 @@ pub(crate) struct ExpectedLogRange {
 }
 
 fn damage_error(file: &str, why: &str) -> anyhow::Error {
-    ExitError::with_code(Exit::DamagedArchive, format!("{file} is damaged: {why}; remove it, and {NEW_BACKUP_HINT}"))
+    ExitError::with_code(Exit::DamagedArchive, format!("{file} is damaged: {why}; {NEW_BACKUP_HINT}, then remove it"))
 }
 
 /// Compares a file with the stamp in its name, if it has one.
@@ -86,6 +86,11 @@ impl EpochInventory {
             return Ok(None);
         }
         Ok(Self::from_listing(destination, listing::archives_and_segments(destination, context.output).await?, cluster))
+    }
+
+    /// Returns the present files, if they are others.
+    pub(crate) async fn list_if_changed(&self, context: &Context) -> anyhow::Result<Option<Self>> {
+        Ok(Self::list(&self.destination, &self.newest_archive.cluster_id, context).await?.filter(|now| now != self))
     }
 
     fn from_listing(
@@ -167,8 +172,7 @@ impl EpochInventory {
         let first = self.clone().read_back_once(expected, context).await;
         // The other jobs may have bundled or removed files in the meantime.
         if first.is_err()
-            && let Some(changed) =
-                Self::list(&self.destination, &self.newest_archive.cluster_id, context).await?.filter(|now| now != self)
+            && let Some(changed) = self.list_if_changed(context).await?
         {
             return changed.read_back_once(expected, context).await;
         }

@@ -2,16 +2,18 @@
 
 use super::{
     options::{DecryptionKeyArgs, RecipientsArgs, RetentionArgs},
+    prune::prune_own_cluster,
     settings,
 };
 use crate::{
     backup::{
         destination::{
             location::{BackupLocation, DEFAULT_DIRECTORY},
-            prune::{self, PruneDecision},
+            prune::PruneDecision,
             retention::RetentionPolicy,
         },
-        save::{self, SaveOptions, SavedArchive},
+        recognition::DestinationRecords,
+        save::{self, SaveOccasion, SaveOptions, SavedArchive},
         verify::{self, VerifyOptions},
     },
     backup_conf::{BackupConf, CONF_PATH},
@@ -41,8 +43,11 @@ pub(crate) struct BackupArgs {
     #[arg(long, conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
     keep_all: bool,
     /// The free space that a directory needs before anything is saved
-    #[arg(long, value_name = "MIB", default_value_t = 64)]
+    #[arg(long, value_name = "MIB", default_value_t = 64, hide = true)]
     room: u64,
+    /// Continue in a destination that lacks the earlier backups, because it was replaced or emptied on purpose
+    #[arg(long)]
+    allow_missing_backups: bool,
     /// Check everything, print what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -61,7 +66,7 @@ pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.retention() {
-        let fates = prune::apply_retention(&backup.destination(), keep, false, context.output).await;
+        let fates = prune_own_cluster(&backup.destination(), &cluster_id, keep, false, context).await;
         let fates =
             fates.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
         show_pruned(&fates, false, context)?;
@@ -125,9 +130,15 @@ impl BackupArgs {
                 self.destination()
             )
         })?;
+        if !self.allow_missing_backups
+            && let Some(records) = DestinationRecords::fetch(&self.destination(), false, context).await?
+            && let Some(problem) = records.find_missing_backup(context).await?
+        {
+            context.output.warn(&format!("Note: the backup would not count, because {problem}"));
+        }
         match self.retention() {
             Some(keep) => show_pruned(
-                &prune::apply_retention(&self.destination(), keep, true, context.output).await?,
+                &prune_own_cluster(&self.destination(), cluster_id, keep, true, context).await?,
                 true,
                 context,
             ),
@@ -136,8 +147,9 @@ impl BackupArgs {
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<SavedArchive> {
-        let save =
+        let mut save =
             SaveOptions::for_destination(self.destination(), self.recipients.options(), true, self.konsuld.runner());
+        save.occasion = if self.allow_missing_backups { SaveOccasion::NewBeginning } else { SaveOccasion::Command };
         let saved = save::save_archive(&save, settings::check, context).await?.require_done()?;
         context.output.print_step_result("save", &saved, || saved.describe())?;
         Ok(saved)

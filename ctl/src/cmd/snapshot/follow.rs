@@ -24,7 +24,7 @@ pub(crate) struct FollowArgs {
     #[arg(long, value_name = "WHERE")]
     to: BackupLocation,
     /// For a service on every node: act only while the answering node leads or acts for the leader, and report failures to the cluster
-    #[arg(long)]
+    #[arg(long, hide = true)]
     scheduled: bool,
     /// Interval at which the log is written, at most 1m. If all hosts are lost, newer writes are lost
     #[arg(long, value_name = "DURATION", default_value = "6s", value_parser = duration::parse)]

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[group(id = "moment", required = true, multiple = false)]
 struct TimeOrIndexArgs {
     /// Time of the state: "2026-12-20 14:02", "14:02", "10m ago"
-    #[arg(long, value_name = "TIME", value_parser = time_parser::parse)]
+    #[arg(long, value_name = "TIME", alias = "to-time", value_parser = time_parser::parse)]
     at: Option<u64>,
     /// State after this log entry
     #[arg(long, value_name = "INDEX", alias = "to-index")]
@@ -36,7 +36,7 @@ struct TimeOrIndexArgs {
 /// An earlier state of the cluster.
 #[derive(Debug, clap::Args)]
 struct PastStateArgs {
-    /// Backup destination: the directory or bucket of `snapshot backup` and `follow`
+    /// Backup destination: the directory or bucket of `snapshot backup`
     #[arg(value_name = "WHERE")]
     destination: BackupLocation,
     #[command(flatten)]

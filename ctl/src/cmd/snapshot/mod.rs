@@ -41,10 +41,7 @@ pub(crate) enum SnapshotCommand {
         after_help = "The file appears when it is complete, verified by its checksum and on disk; with --verify, after \
                       a test restore.\n\n\
                       Examples:\n  konsulctl snapshot save backup.kbs\n  \
-                      konsulctl snapshot save --verify --to /var/lib/konsul-backup\n  \
-                      konsulctl snapshot save --recipient age1… --to /mnt/backups   # encrypted with age\n  \
-                      konsulctl snapshot save --scheduled --report --to /var/lib/konsul-backup   # what \
-                      konsul-backup.timer runs on every node\n  \
+                      konsulctl snapshot save --verify --recipient age1… backup.kbs.age   # tested, and encrypted with age\n  \
                       konsulctl snapshot save --stale backup.kbs            # without a leader\n  \
                       konsulctl snapshot save --format consul backup.tgz    # in Consul's format, which Consul's tools \
                       verify"
@@ -62,16 +59,18 @@ pub(crate) enum SnapshotCommand {
                             Exit codes: 0 the backup was saved and verified, \
                             1 failed: earlier backups are unchanged, 2 wrong usage, 3 a precondition is not \
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
-                            names it, 10 no leader")]
+                            names it, 7 saved, but the destination lacks the earlier backups, 10 no leader")]
     Backup(backup::BackupArgs),
     /// Replace all keys by those of a backup, after saving the current state
     #[command(
+        hide = true,
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
                       and compare their states afterwards. Members, certificates, the audit, policies, roles, tokens and \
                       existing registrations stay. If a \
                       whole cluster is lost, form a new one on empty hosts first, and use --allow-cluster-change.\n\n\
                       Examples:\n  konsulctl snapshot rollback --dry-run\n  \
-                      konsulctl snapshot rollback --cluster 8d2c9f0e-… backup.kbs\n\n\
+                      konsulctl snapshot rollback backup.kbs --yes\n  \
+                      konsulctl snapshot rollback s3://backups/konsul --allow-cluster-change --yes\n\n\
                       Exit codes: 0 done, 1 failed: nothing was replaced, 2 wrong usage, 3 a precondition is not met: \
                       nothing was changed, 4 the archive is damaged: nothing was changed, 7 the archive was restored, \
                       but a node does not answer or has another state, 10 no leader"
@@ -81,13 +80,13 @@ pub(crate) enum SnapshotCommand {
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
                       once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
-                      audit, policies, roles, tokens and existing registrations are kept. A new cluster without access \
-                      control gets that of the archive; in this case run the \
-                      command with sudo on a node.\n\n\
+                      audit, policies, roles, tokens and existing registrations are kept. A new cluster also gets the settings \
+                      and the access control of the archive; in this case run the command with sudo on a node. \
+                      /usr/share/konsul/scripts/restore saves the current state first.\n\n\
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \
                       sudo konsulctl snapshot restore backup.kbs --only policy:app    # a deleted policy, and no key\n  \
-                      konsulctl snapshot restore /var/lib/konsul-backup --to-time \"2026-12-20 14:02\" --dry-run\n  \
+                      konsulctl snapshot restore /var/lib/konsul-backup --at \"2026-12-20 14:02\" --dry-run\n  \
                       konsulctl snapshot restore s3://backups/konsul --allow-cluster-change   # the newest state, into \
                       another cluster\n  \
                       konsulctl snapshot restore backup.kbs --empty-host    # all nodes are lost: start again on this \
@@ -100,8 +99,9 @@ pub(crate) enum SnapshotCommand {
     Restore(RestoreArgs),
     /// Copy the log to the backups continuously, so that the loss of all hosts costs only the last seconds
     #[command(
+        hide = true,
         after_help = "konsul-archive.service runs this command on every node, and only one copies the log, usually the leader. \
-                      While it runs, `snapshot restore --to-time`, `snapshot get` and `snapshot diff` can use any \
+                      While it runs, `snapshot restore --at`, `snapshot get` and `snapshot diff` can use any \
                       point in time since the oldest archive.\n\n\
                       Examples:\n  konsulctl snapshot follow --to /var/lib/konsul-backup\n  \
                       konsulctl snapshot follow --to s3://backups/konsul --every 1s"
@@ -122,8 +122,11 @@ pub(crate) enum SnapshotCommand {
     )]
     Diff(history::DiffArgs),
     /// Check every byte of a saved file and describe it
-    #[command(after_help = "Examples:\n  konsulctl snapshot inspect backup.kbs\n\n\
-        Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
+    #[command(
+        hide = true,
+        after_help = "Examples:\n  konsulctl snapshot inspect backup.kbs\n\n\
+        Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
+    )]
     Inspect {
         /// An archive of `snapshot backup` or `save`, or its address in a bucket
         file: BackupLocation,
@@ -133,21 +136,18 @@ pub(crate) enum SnapshotCommand {
         konsuld: KonsuldArgs,
     },
     /// Test a saved file by restoring it into a temporary state, and compare the digest
-    #[command(
-        after_help = "--newest also checks sizes, checksums and the chain of log segments, which needs no key. If \
-                            /etc/konsul/backup.conf names recipients and --identity is missing, it then saves a new \
-                            archive, and tests it before it is encrypted.\n\n\
-                            Examples:\n  konsulctl snapshot verify backup.kbs\n  \
-                            konsulctl snapshot verify --newest /var/lib/konsul-backup --scheduled --report   # what \
-                            konsul-verify.timer runs on every node\n\n\
-                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
-    )]
+    #[command(after_help = "Examples:\n  konsulctl snapshot verify backup.kbs\n  \
+                            konsulctl snapshot verify backup.kbs.age --identity konsul-backup.key\n\n\
+                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
     Verify(verify::VerifyArgs),
     /// Show the backup destination, the last backup and test, the period that can be restored, and what has failed
     Status,
     /// Report that a job for backups has failed on this host, or end that problem
-    #[command(after_help = "A job that has failed is a problem until it succeeds.\n\n\
-                            Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off")]
+    #[command(
+        hide = true,
+        after_help = "A job that has failed is a problem until it succeeds.\n\n\
+                            Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off"
+    )]
     Report(report::ReportArgs),
     /// List the archives in a backup destination
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
@@ -158,10 +158,12 @@ pub(crate) enum SnapshotCommand {
     },
     /// Remove old archives from a backup destination
     #[command(
-        after_help = "A file is kept if at least one rule keeps it. The newest file of each cluster is always kept.\n\n\
+        hide = true,
+        after_help = "Only the files of one cluster are removed. An archive is kept if at least one rule keeps it, and the newest one is always kept.\n\n\
                       Examples:\n  \
                       konsulctl snapshot prune /var/lib/konsul-backup --keep-last 24 --keep-daily 7 --dry-run\n  \
-                      konsulctl snapshot prune /var/lib/konsul-backup --keep-daily 7 --keep-weekly 5 --keep-monthly 12"
+                      konsulctl snapshot prune /var/lib/konsul-backup --keep-daily 7 --keep-weekly 5 --keep-monthly 12\n  \
+                      konsulctl snapshot prune s3://backups/konsul --of-cluster 8d2c9f0e-… --remove-all --dry-run"
     )]
     Prune(prune::PruneArgs),
 }

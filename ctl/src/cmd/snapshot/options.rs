@@ -32,7 +32,7 @@ impl RecipientsArgs {
 /// The key that decrypts an archive.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct DecryptionKeyArgs {
-    /// The identity file of `age` that decrypts the archive
+    /// The identity file of `age` that decrypts the archive. After a change of the recipient, it has both keys, one on each line
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
 }
@@ -74,10 +74,10 @@ impl RetentionArgs {
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct LogRetentionArgs {
-    /// In a directory, remove log segments that are older
+    /// In a directory, remove older log segments, except those after the newest archive
     #[arg(long, value_name = "DAYS")]
     keep_days: Option<u64>,
-    /// In a directory, remove the oldest log segments beyond this size
+    /// In a directory, remove the oldest log segments beyond this size, except those after the newest archive
     #[arg(long, value_name = "MIB")]
     keep_mib: Option<u64>,
 }
@@ -92,10 +92,10 @@ impl LogRetentionArgs {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct PointInTimeArgs {
     /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"
-    #[arg(long, value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
+    #[arg(long = "at", alias = "to-time", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
     to_time: Option<u64>,
     /// The state after this log entry
-    #[arg(long, value_name = "INDEX", alias = "at-index")]
+    #[arg(long = "at-index", alias = "to-index", value_name = "INDEX")]
     to_index: Option<u64>,
     /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]

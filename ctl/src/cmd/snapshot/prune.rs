@@ -4,16 +4,20 @@ use super::{options::RetentionArgs, show};
 use crate::{
     backup::{
         destination::{
+            cluster_backups::cluster_ids,
+            listing,
             location::BackupLocation,
-            prune::{PruneDecision, apply_retention},
+            prune::{self, PruneDecision},
+            retention::RetentionPolicy,
         },
         job_assignment,
+        recognition::DestinationRecords,
     },
     context::Context,
-    exit::{Exit, usage_error},
-    output,
+    exit::{Exit, precondition_error, usage_error},
+    output, prompt,
 };
-use konsul_api::archive::BackupOperation;
+use konsul_api::{archive::BackupOperation, cluster::ClusterStatus};
 
 /// `konsulctl snapshot prune`.
 #[derive(Debug, clap::Args)]
@@ -23,28 +27,103 @@ pub(crate) struct PruneArgs {
     destination: BackupLocation,
     #[command(flatten)]
     keep: RetentionArgs,
+    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
+    #[arg(long, value_name = "ID", conflicts_with = "scheduled")]
+    of_cluster: Option<String>,
+    /// Remove all archives and the whole log of a former cluster
+    #[arg(long, requires = "of_cluster", conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
+    remove_all: bool,
+    /// With --remove-all: do not ask for confirmation
+    #[arg(long, requires = "remove_all")]
+    yes: bool,
     /// For a timer on every node: in a bucket, which all nodes share, only the node that saves archives removes them
-    #[arg(long)]
+    #[arg(long, hide = true)]
     scheduled: bool,
     /// Print the archives that would be removed, and remove none
     #[arg(long)]
     dry_run: bool,
 }
 
-pub(super) async fn run(prune: &PruneArgs, context: &Context) -> anyhow::Result<Exit> {
-    if prune.keep.options().keeps_nothing() {
+impl PruneArgs {
+    /// Returns the cluster whose files are pruned. `own` is that of the answering node, if one answers.
+    async fn choose_cluster(&self, own: Option<&str>, context: &Context) -> anyhow::Result<Option<String>> {
+        if self.scheduled {
+            return Ok(own.map(str::to_owned));
+        }
+        let archives = listing::archives(&self.destination, context.output).await?;
+        let clusters = cluster_ids(&archives);
+        let chosen = match (self.of_cluster.as_deref(), clusters.as_slice()) {
+            (None, []) => return Ok(None),
+            (None, [only]) => Some(*only),
+            (named, _) => named.or(own).filter(|id| clusters.contains(id)),
+        };
+        let unclear = || {
+            let (destination, ids) = (&self.destination, clusters.join(", "));
+            precondition_error(format!("choose one of the clusters in {destination} with --of-cluster: {ids}"))
+        };
+        Ok(Some(chosen.ok_or_else(unclear)?.to_owned()))
+    }
+
+    /// Shows what a cluster has in the destination, and asks before all of it is removed.
+    async fn confirm_removal(&self, id: &str, own: Option<&str>, context: &Context) -> anyhow::Result<()> {
+        if own.is_none_or(|own| own == id) {
+            let text = format!("only a node of another cluster can remove the backups of {id}; nothing was removed");
+            return Err(precondition_error(text));
+        }
+        let (archives, segments) = listing::of_cluster(&self.destination, id, context.output).await?;
+        context.output.note(&show::cluster_table(&archives, &segments));
+        let question =
+            "Remove all archives and the whole log of this cluster? It may still run, or wait for its restore.";
+        let refusal =
+            "this removes all archives and the whole log of that cluster; use --yes if it no longer needs them";
+        let is_confirmed = self.yes || self.dry_run || prompt::ask_confirmation(question, refusal, context.output)?;
+        anyhow::ensure!(is_confirmed, "not confirmed; nothing was removed");
+        Ok(())
+    }
+}
+
+pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<Exit> {
+    let PruneArgs { destination, remove_all, scheduled, dry_run, .. } = args;
+    let keep = args.keep.options();
+    if keep.keeps_nothing() && !remove_all {
         return Err(usage_error(
             "specify what to keep with --keep-last, --keep-daily, --keep-weekly or --keep-monthly",
         ));
     }
-    if prune.scheduled
-        && prune.destination.is_shared_by_nodes()
-        && let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, &prune.destination, context).await?
+    if *scheduled
+        && destination.is_shared_by_nodes()
+        && let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, destination, context).await?
     {
         return show::print_skip_reason(&why, context);
     }
-    let fates = apply_retention(&prune.destination, prune.keep.options(), prune.dry_run, context.output).await?;
-    context.output.print_result(&fates, || describe(&fates, prune.dry_run))
+    // An operator may prune on a machine without a node.
+    let own = match context.client.get::<ClusterStatus>("/v1/cluster/status").await {
+        Err(error) if *scheduled => return Err(error.into()),
+        status => status.ok().map(|status| status.cluster_id).filter(|id| !id.is_empty()),
+    };
+    let fates = match args.choose_cluster(own.as_deref(), context).await? {
+        None => Vec::new(),
+        Some(id) if *remove_all => {
+            args.confirm_removal(&id, own.as_deref(), context).await?;
+            prune::remove_cluster(destination, &id, *dry_run, context.output).await?
+        }
+        Some(id) if own.as_ref() == Some(&id) => prune_own_cluster(destination, &id, keep, *dry_run, context).await?,
+        Some(id) => prune::apply_retention(destination, &id, keep, &[], *dry_run, context.output).await?,
+    };
+    context.output.print_result(&fates, || describe(&fates, *dry_run))
+}
+
+/// Applies the rules to the cluster of the answering node, and keeps the archives by which its jobs recognize the destination.
+pub(super) async fn prune_own_cluster(
+    destination: &BackupLocation,
+    cluster_id: &str,
+    keep: RetentionPolicy,
+    dry_run: bool,
+    context: &Context,
+) -> anyhow::Result<Vec<PruneDecision>> {
+    let records = Box::pin(DestinationRecords::fetch(destination, false, context)).await?;
+    let kept_indexes = records.map(|records| records.proving_indexes()).unwrap_or_default();
+    prune::apply_retention(destination, cluster_id, keep, &kept_indexes, dry_run, context.output).await
 }
 
 pub(crate) fn describe(fates: &[PruneDecision], dry_run: bool) -> String {

@@ -30,7 +30,7 @@ pub(crate) struct ReportArgs {
     #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
     resolved: bool,
     /// For the end of a unit: report a failure unless this is "success", or the job has reported one itself
-    #[arg(long, value_name = "RESULT")]
+    #[arg(long, value_name = "RESULT", hide = true)]
     service_result: Option<String>,
 }
 
@@ -84,6 +84,11 @@ fn describe_last_run(done: Option<&CompletedBackup>) -> String {
 
 fn describe(status: &BackupStatus) -> String {
     let mut rows = Vec::from_iter(status.destination.as_ref().map(|at| ("Destination", at.to_string())));
+    if let Some(at) = status.destination.as_ref().filter(|at| !at.is_bucket() && status.servers.len() > 1) {
+        let is_shared = status.shared_directory.as_ref() == Some(&at.location);
+        let separate = "no: each server has only its own backups there, as far as the servers have seen";
+        rows.push(("Shared", if is_shared { "yes" } else { separate }.to_owned()));
+    }
     for server in &status.servers {
         let label = if server.settings.own_copy { "Own copy" } else { "Differs" };
         let other = server

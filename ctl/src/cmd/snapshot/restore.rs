@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// An archive of `snapshot backup` or `save`, or a backup destination, whose newest state is restored, or that of --to-time or --to-index
+    /// An archive of `snapshot backup` or `save`, or a backup destination, whose newest state is restored, or that of --at or --at-index
     #[arg(value_name = "FILE|WHERE")]
     file: BackupLocation,
     #[command(flatten)]

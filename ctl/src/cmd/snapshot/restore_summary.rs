@@ -15,12 +15,18 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         "Added if missing: services, checks, prepared queries and tenants".to_owned(),
         format!("Kept as they are now: {acl}existing registrations, members, certificates, join tokens and the audit"),
     ];
+    for (label, parts) in [
+        ("Settings from the archive", &response.coverage.settings_restored),
+        ("Left behind", &response.coverage.left_behind),
+    ] {
+        lines.extend((!parts.is_empty()).then(|| format!("{label}: {}", parts.join("; "))));
+    }
     lines.extend(describe_acl_change(response, if response.dry_run { "would be" } else { "was" }));
-    if let [first, ..] = response.acl_not_restored.as_slice() {
+    if let [first, ..] = response.coverage.acl_not_restored.as_slice() {
         lines.push(format!(
             "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
             first.object,
-            list_acl_objects(&response.acl_not_restored)
+            list_acl_objects(&response.coverage.acl_not_restored)
         ));
     }
     if response.archive.maker.datacenter.is_some() || response.archive.cluster_id != response.cluster_id {

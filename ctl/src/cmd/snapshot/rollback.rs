@@ -1,7 +1,7 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
-    options::{DecryptionKeyArgs, RecipientsArgs},
+    options::{DecryptionKeyArgs, PointInTimeArgs, RecipientsArgs},
     restore, settings,
 };
 use crate::{
@@ -13,17 +13,17 @@ use crate::{
             location::BackupLocation,
         },
         job_assignment::JobOutcome,
-        point_in_time::{RestoreSource, suggest_older_archive},
+        point_in_time::{PointInTime, RestoreSource, RestoredState, suggest_older_archive},
         predecessor::PredecessorCluster,
         report,
         restore::{RestoreOptions, replace_state},
-        save::{self, SaveOptions},
+        save::{self, SaveOccasion, SaveOptions},
     },
     cluster::silent_agents,
     cmd::{compare, konsuld::KonsuldArgs},
     context::Context,
     duration::now_ms,
-    exit::{Exit, ExitError, precondition_error},
+    exit::{Exit, ExitError, precondition_error, usage_error},
     precondition,
 };
 use anyhow::anyhow;
@@ -32,12 +32,14 @@ use anyhow::anyhow;
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct RollbackArgs {
-    /// An archive of `snapshot backup` or `save`, or its address in a bucket [default: the newest archive of the cluster in --from]
+    /// An archive, or a backup destination, whose newest state is restored, or that of --at [default: the newest archive in --from]
+    #[arg(value_name = "FILE|WHERE")]
     archive: Option<BackupLocation>,
-    /// Id of the cluster to replace, as `konsulctl cluster status` prints it, to confirm that it is the right one
-    #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
-    cluster: Option<String>,
-    /// Backup destination: a directory or `s3://bucket/prefix`
+    #[command(flatten)]
+    point_in_time: PointInTimeArgs,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
+    /// The backup destination that gets the current state: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE", default_value_t = BackupLocation::default_destination())]
     from: BackupLocation,
     #[command(flatten)]
@@ -54,7 +56,7 @@ pub(crate) struct RollbackArgs {
     #[arg(long)]
     no_backup: bool,
     /// The free space that a directory needs for the backup of the current state
-    #[arg(long, value_name = "MIB", default_value_t = 64)]
+    #[arg(long, value_name = "MIB", default_value_t = 64, hide = true)]
     room: u64,
     /// Verify the archive, print what would be done, and change nothing
     #[arg(long)]
@@ -63,13 +65,32 @@ pub(crate) struct RollbackArgs {
     konsuld: KonsuldArgs,
 }
 
+/// The two ways to confirm a rollback.
+#[derive(Debug, clap::Args)]
+struct ConfirmationArgs {
+    /// Confirm that all keys are replaced
+    #[arg(long, required_unless_present_any = ["dry_run", "cluster"])]
+    yes: bool,
+    /// Confirm it, but only for the cluster with this id
+    #[arg(long, alias = "yes-i-am", value_name = "ID", hide = true)]
+    cluster: Option<String>,
+}
+
 pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = rollback.check_preconditions(context).await?;
     let archive = rollback.choose_archive(&cluster_id, context).await?;
     let RollbackArgs { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
     let how = RestoreOptions { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
     // Before the backup, which would become the newest archive and make the corrected command ambiguous.
-    let readable = Box::pin(rollback.verified_archive(&archive, &cluster_id, how, context)).await?;
+    let state = Box::pin(rollback.build_state(how, context)).await?;
+    let fetched;
+    let readable = match &state {
+        Some(state) => &state.archive,
+        None => {
+            fetched = Box::pin(rollback.verified_archive(&archive, &cluster_id, how, context)).await?;
+            &fetched
+        }
+    };
     if dry_run {
         return Ok(Exit::Done);
     }
@@ -78,7 +99,7 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     if !rollback.no_backup {
         rollback.save_current_state(context).await?;
     }
-    let restored = replace_state(&readable, how, &rollback.konsuld.runner(), context).await;
+    let restored = replace_state(readable, how, &rollback.konsuld.runner(), context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -94,6 +115,9 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
 impl RollbackArgs {
     /// Checks all preconditions, and returns the id of the cluster if it is the named one.
     async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
+        if self.archive.is_none() && self.point_in_time.options() != PointInTime::default() {
+            return Err(usage_error(format!("name the backup destination, for example {}", self.from)));
+        }
         match (&self.archive, &self.from) {
             (Some(BackupLocation::Path(file)), _) => precondition::require_readable(file, "use another archive")?,
             (None, BackupLocation::Path(dir)) => precondition::require_free_space(dir, 0, "--from")?,
@@ -101,13 +125,37 @@ impl RollbackArgs {
         }
         self.decryption_key.options().check_readable("use another file with --identity")?;
         let cluster_id = precondition::require_working_cluster(context).await?.cluster_id;
-        match &self.cluster {
+        match &self.confirmation.cluster {
             Some(named) if *named != cluster_id => Err(precondition_error(format!(
                 "this is cluster {cluster_id}, not {named}: nothing was changed; specify another server with --server, \
                  or the correct cluster"
             ))),
             Some(_) | None => Ok(cluster_id),
         }
+    }
+
+    /// Returns the wanted state of a named destination, after the cluster has accepted it in a dry run. Returns `None` for an archive.
+    async fn build_state(&self, how: RestoreOptions, context: &Context) -> anyhow::Result<Option<RestoredState>> {
+        let point_in_time = self.point_in_time.options();
+        let Some(destination) = &self.archive else { return Ok(None) };
+        if !point_in_time.is_given() && !destination.is_directory(context).await? {
+            return Ok(None);
+        }
+        let decryption_key = self.decryption_key.options();
+        let konsuld = self.konsuld.runner();
+        let options_for_hints = &how.options_for_hints();
+        let source = RestoreSource {
+            is_cross_cluster: how.allow_cluster_change,
+            options_for_hints,
+            ..RestoreSource::for_own_cluster(destination, &decryption_key, &konsuld)
+        };
+        let state = point_in_time.build_state(source, context).await?;
+        context.output.note(&state.describe());
+        if let Some(earlier) = &state.predecessor {
+            earlier.require_user_keys(&state.archive, options_for_hints, &konsuld, context)?;
+        }
+        restore::verify_and_preview(&state.archive, how, &konsuld, context).await?;
+        Ok(Some(state))
     }
 
     /// Returns the archive after the cluster has accepted it in a dry run.
@@ -200,7 +248,7 @@ impl RollbackArgs {
         }
         let mut save =
             SaveOptions::for_destination(self.from.clone(), self.recipients.options(), false, self.konsuld.runner());
-        save.is_before_rollback = true;
+        save.occasion = SaveOccasion::BeforeRollback;
         let saved = save::save_archive(&save, settings::check, context)
             .await
             .and_then(JobOutcome::require_done)

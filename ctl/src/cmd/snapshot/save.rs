@@ -25,10 +25,10 @@ pub(crate) struct SaveArgs {
     #[arg(required_unless_present = "to", conflicts_with = "to")]
     file: Option<PathBuf>,
     /// Save it under a generated name, with cluster, epoch, index and time, at this destination: a directory or `s3://bucket/prefix`
-    #[arg(long, value_name = "WHERE")]
+    #[arg(long, value_name = "WHERE", hide = true)]
     to: Option<BackupLocation>,
     /// For a timer on every node: save only if the answering node leads, or acts for a leader with other settings
-    #[arg(long)]
+    #[arg(long, hide = true)]
     scheduled: bool,
     /// Use the state of the answering node, which may be outdated
     #[arg(long)]
@@ -38,7 +38,7 @@ pub(crate) struct SaveArgs {
     verify: bool,
     /// Fail if the report to the cluster fails, and also report failures. Without this option, a backup is reported if possible. Metrics
     /// and `snapshot status` show the reports
-    #[arg(long)]
+    #[arg(long, hide = true)]
     report: bool,
     /// Format of the archive
     #[arg(long, value_enum, default_value_t = ArchiveFormat::Konsul)]

@@ -4,15 +4,18 @@ use crate::{
     backup::{
         archive::consul::VerifiedArchive,
         destination::{
-            listing::{StoredArchive, archives},
+            cluster_backups::cluster_ids,
+            listing::{self, StoredArchive, StoredSegment},
             location::BackupLocation,
         },
     },
     context::Context,
     exit::Exit,
     output::{self, Cell},
+    shell,
 };
-use konsul_api::archive::ArchiveInfo;
+use indicatif::HumanBytes;
+use konsul_api::{archive::ArchiveInfo, time::rfc3339};
 use serde_json::json;
 
 /// Formats the properties of an archive for users.
@@ -57,9 +60,31 @@ pub(crate) fn archive_row(archive: &StoredArchive) -> Vec<Cell> {
     output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
 }
 
+/// Lists the space that each cluster takes, and the time of its newest file.
+pub(super) fn cluster_table(archives: &[StoredArchive], segments: &[StoredSegment]) -> String {
+    let row = |id: &&str| {
+        let of_archives = archives.iter().filter(|it| it.cluster_id == *id).map(|it| (it.bytes, it.created_ms()));
+        let of_segments = segments.iter().filter(|it| it.cluster_id == *id).map(|it| (it.bytes, it.until_ms));
+        let files = of_archives.chain(of_segments);
+        let size = HumanBytes(files.clone().map(|(bytes, _)| bytes).sum()).to_string();
+        output::row(&[id, &size, &rfc3339(files.map(|(_, time_ms)| time_ms).max().unwrap_or(0))])
+    };
+    output::table(&["Cluster", "Size", "Newest file"], cluster_ids(archives).iter().map(row))
+}
+
 pub(super) async fn list(destination: &BackupLocation, context: &Context) -> anyhow::Result<Exit> {
-    let archives = archives(destination, context.output).await?;
-    context.output.print_result(&archives, || {
+    let (archives, segments) = listing::archives_and_segments(destination, context.output).await?;
+    let exit = context.output.print_result(&archives, || {
         output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(archive_row))
-    })
+    })?;
+    // On standard error, because scripts read the table above.
+    if cluster_ids(&archives).len() > 1 {
+        context.output.note(&format!(
+            "\n{}\nEach cluster removes only its own files. For one that no longer exists: konsulctl snapshot prune {} \
+             --of-cluster ID --remove-all",
+            cluster_table(&archives, &segments),
+            shell::quoted(&destination.to_string())
+        ));
+    }
+    Ok(exit)
 }

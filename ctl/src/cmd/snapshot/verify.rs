@@ -28,16 +28,16 @@ pub(crate) struct VerifyArgs {
     #[arg(required_unless_present = "newest", conflicts_with = "newest")]
     file: Option<BackupLocation>,
     /// Read this destination back, and verify its newest archive
-    #[arg(long, value_name = "WHERE", requires = "scheduled")]
+    #[arg(long, value_name = "WHERE", requires = "scheduled", hide = true)]
     newest: Option<BackupLocation>,
     /// For a timer on every node: verify only on the node that has saved the last backup, or that saves to the bucket
-    #[arg(long, requires = "newest")]
+    #[arg(long, requires = "newest", hide = true)]
     scheduled: bool,
     /// Directory with enough space for the whole state [default: the directory for temporary files]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Report the result for metrics: a valid archive to the cluster, a failure to the node
-    #[arg(long)]
+    #[arg(long, hide = true)]
     report: bool,
     #[command(flatten)]
     decryption_key: DecryptionKeyArgs,

@@ -1,6 +1,6 @@
 //! Each damage of a backup destination, in a directory and in a bucket, with and without encryption. No server has the private key.
 
-use super::{Host, SAVE, VERIFY, new_key, wait_problems};
+use super::{Host, SAVE, VERIFY, bucket_settings, new_key, wait_problems};
 use crate::moto::Moto;
 use crate::support::archives::put;
 use crate::support::wait::ensure;
@@ -41,10 +41,7 @@ impl<'c> Fixture<'c> {
             if is_bucket { "s3://backups/konsul".to_owned() } else { hosts[0].destination().display().to_string() };
         let mut settings = format!("KONSUL_BACKUP_TO={destination}\n");
         if let Some(Moto { startup_info, .. }) = &bucket {
-            settings += &format!(
-                "AWS_REGION=us-east-1\nAWS_ENDPOINT_URL={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}\n",
-                startup_info["endpoint"], startup_info["access_key_id"], startup_info["secret_access_key"]
-            );
+            settings += &bucket_settings(startup_info);
         }
         let recipient = new_key(&cluster.dir.join("key"));
         if is_encrypted {
@@ -97,7 +94,7 @@ impl<'c> Fixture<'c> {
     /// Starts again with a backup that passes the test, and three segments after it.
     fn reset_backups(&mut self) {
         self.empty();
-        self.run_on_first(SAVE);
+        self.run_on_first("snapshot backup --allow-missing-backups");
         self.run_on_first(VERIFY);
         wait_problems(self.hosts[0].node, &[]);
         for value in ["1", "2", "3"] {

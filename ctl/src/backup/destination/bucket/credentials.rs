@@ -1,14 +1,11 @@
 //! The credentials file that all S3 programs read, used if the environment has no keys.
 
-use super::variables::BucketEnvironment;
+use super::variables::{BucketEnvironment, SERVICE_CREDENTIALS_FILE};
 use crate::file::read_any_encoding;
 use anyhow::Context as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{collections::BTreeMap, env, io, path::PathBuf};
-
-/// The file of the services for backups.
-const SERVICE_CREDENTIALS_FILE: &str = "/etc/credstore/aws-credentials";
 
 /// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
 fn find_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {

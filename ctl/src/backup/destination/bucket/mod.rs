@@ -42,6 +42,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum number of times a write is started again, each time in another way.
 const WRITE_ATTEMPTS_MAX: usize = 5;
 
+const KEYS_HINT: &str = "keys and region come from AWS_… or AWS_SHARED_CREDENTIALS_FILE, else from the instance";
+
 /// `s3://bucket/prefix`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BucketAddress {
@@ -266,11 +268,26 @@ impl Bucket {
         Ok(ObjectComparison::Same)
     }
 
-    /// Returns whether the address itself names an object.
-    pub(crate) async fn has_object_at_address(&self) -> anyhow::Result<bool> {
-        if self.address.prefix.is_empty() {
-            return Ok(false);
+    /// Returns whether the address is a prefix, and names no object. The listing decides if it can, because keys for one prefix may not ask
+    /// for an object with the name of that prefix.
+    pub(crate) async fn is_prefix(&self) -> anyhow::Result<bool> {
+        let listed = match self.list().await {
+            // Keys may be limited to reading one archive.
+            Err(error) if !error.is::<CredentialsRejected>() => return Err(error),
+            listed => listed,
+        };
+        if self.address.prefix.is_empty() || listed.as_ref().is_ok_and(|objects| !objects.is_empty()) {
+            return listed.map(|_| true);
         }
+        match self.has_object().await {
+            Ok(true) => Ok(false),
+            Err(error) if !error.is::<CredentialsRejected>() => Err(error),
+            Ok(false) | Err(_) => listed.map(|_| true),
+        }
+    }
+
+    /// Returns whether the address itself names an object.
+    pub(crate) async fn has_object(&self) -> anyhow::Result<bool> {
         match self.store.head(&self.object_key("")?).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -283,6 +300,10 @@ impl Bucket {
         let key = self.object_key("")?;
         let failed = |error| self.describe_error("", error);
         let length = self.store.head(&key).await.map_err(failed)?.size;
+        // Not every store supports ranges.
+        if length <= PART_BYTES {
+            return self.read_small_object("").await;
+        }
         let bar = self.progress.begin(length);
         let mut scratch = ScratchFile::create()?;
         let mut from = 0;
@@ -328,22 +349,31 @@ impl Bucket {
 
     fn describe_error(&self, name: &str, error: object_store::Error) -> anyhow::Error {
         let at = if name.is_empty() { self.address.to_string() } else { format!("{}/{name}", self.address) };
-        match error {
-            object_store::Error::NotFound { .. } => {
-                anyhow!("{at} does not exist; `snapshot list` shows the archives")
+        let words = words_of_store(&error.to_string());
+        let text = match (&error, words) {
+            (object_store::Error::AlreadyExists { .. }, _) => {
+                return precondition_error(format!("{at} exists already, and existing objects are never overwritten"));
             }
-            object_store::Error::AlreadyExists { .. } => {
-                precondition_error(format!("{at} exists already, and existing objects are never overwritten"))
+            (_, Some(words)) if are_credentials_rejected(&error) => {
+                format!("{at}: the store answers {words}; {KEYS_HINT}")
             }
-            error => {
-                let text = format!(
-                    "{at}: {error}; keys and region come from AWS_… or AWS_SHARED_CREDENTIALS_FILE, else from the \
-                     instance"
-                );
-                if are_credentials_rejected(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
+            (_, Some(words)) if !words.starts_with("NoSuchKey") => {
+                format!("{}: the store answers {words}", self.address)
             }
-        }
+            (object_store::Error::NotFound { .. }, _) => {
+                format!("{at} does not exist; `snapshot list` shows the archives")
+            }
+            (_, Some(_) | None) => format!("{at}: {error}; {KEYS_HINT}"),
+        };
+        if are_credentials_rejected(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
     }
+}
+
+/// Returns the code and the message of an error document of S3, if the text contains one.
+fn words_of_store(text: &str) -> Option<String> {
+    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim());
+    let words: Vec<&str> = ["Code", "Message"].into_iter().filter_map(element).collect();
+    (!words.is_empty()).then(|| words.join(": ").trim_end_matches('.').to_owned())
 }
 
 fn are_credentials_rejected(error: &object_store::Error) -> bool {

@@ -2,19 +2,42 @@
 
 use crate::backup_conf::{BackupConf, ENV_BACKUP_TO, s3_config_key};
 use object_store::aws::AmazonS3Builder;
-use std::env;
+use rustix::fs::{Access, access};
+use std::{env, path::Path};
 
-/// The environment and, for the bucket that `backup.conf` names, that file. Its endpoint and keys would be wrong for other buckets.
+/// The file with the keys of the services for backups.
+pub(super) const SERVICE_CREDENTIALS_FILE: &str = "/etc/credstore/aws-credentials";
+/// With one of these variables, a user chooses a store or keys.
+const CHOOSING_VARIABLES: [&str; 6] = [
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_PROFILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+];
+
+/// Returns whether only the keys of the services are at hand.
+fn has_only_service_keys() -> bool {
+    let has_user_file = env::var_os("HOME").is_some_and(|home| Path::new(&home).join(".aws/credentials").exists());
+    !has_user_file
+        && CHOOSING_VARIABLES.iter().all(|name| env::var_os(name).is_none())
+        && access(SERVICE_CREDENTIALS_FILE, Access::READ_OK).is_ok()
+}
+
+/// The environment and, for the bucket that `backup.conf` names, that file. Another bucket gets the endpoint of that file only together
+/// with its keys, which are of no use at another store.
 pub(super) struct BucketEnvironment(Option<BackupConf>);
 
 impl BucketEnvironment {
     pub(super) fn for_bucket(bucket: &str) -> Self {
         let file = BackupConf::read_file_only();
         let named = file.value(ENV_BACKUP_TO).and_then(|to| to.strip_prefix("s3://")?.split('/').next());
-        Self((named == Some(bucket)).then(BackupConf::read))
+        let is_same_store = file.value("AWS_ENDPOINT_URL").is_some() && has_only_service_keys();
+        Self((named == Some(bucket) || is_same_store).then(BackupConf::read))
     }
 
-    /// Returns whether the services for backups use this bucket.
+    /// Returns whether the services for backups use this bucket, or its store.
     pub(super) fn is_backup_conf_bucket(&self) -> bool {
         self.0.is_some()
     }

@@ -9,6 +9,7 @@ use crate::acl::api_mode;
 use crate::backup::{
     self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
     BackupJobFailure, ChunkSender, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoredState,
+    SettingsRestore,
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinPrerequisites;
@@ -31,7 +32,7 @@ use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::archive::{
     AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings, BackupStatus,
-    RestorablePeriod, RestoreResponse,
+    DestinationObservation, RestorablePeriod, RestoreCoverage, RestoreResponse,
 };
 use konsul_state::{StateError, Store, View};
 use std::fs::File;
@@ -95,6 +96,7 @@ impl Object<'_> for BackupReport {
         list.field("destination", &mut self.destination, "Where the archive is.");
         list.field("restorable", &mut self.restorable, "The period that a test has read back.");
         list.field("settings", &mut self.settings, "The settings of this host. Everything else is then ignored.");
+        list.field("observed", &mut self.observed, "Facts about the destination. Everything else is then ignored.");
         list.require(&["kind", "index", "bytes"]);
     }
 }
@@ -103,6 +105,16 @@ impl Object<'_> for BackupDestination {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("location", &mut self.location, "A path, or the address of a bucket.");
         list.field("encryption", &mut self.encryption, "A short hash of the recipients; empty: not encrypted.");
+    }
+}
+
+impl Object<'_> for DestinationObservation {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        list.field("location", &mut self.location, "A path, or the address of a bucket.");
+        list.field("saved_index", &mut self.saved_index, "The log index of an archive that this host has saved there.");
+        list.field("own_copy", &mut self.own_copy, "Whether the host keeps backups of its own there.");
+        list.field("shared", &mut self.shared, "Whether this host sees the last backup of another one there.");
+        list.field("reset", &mut self.reset, "Whether the earlier backups are no longer expected there.");
     }
 }
 
@@ -281,8 +293,10 @@ fn check_datacenter(facts: &ArchiveInfo, request: &ApiRequest<'_>) -> Result<(),
 async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
     let trial = trial_restore(context, request, body).await?;
-    let (before, acl_plan) = plan_restore(context, &trial, request.datacenter).await?;
-    if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
+    let RestorePlan { response: before, acl_plan, settings } =
+        plan_restore(context, &trial, request.datacenter).await?;
+    if matches!(acl_plan, AclRestorePlan::Restore { .. }) && backup::names_datacenter(&trial.restored.store().view()?)?
+    {
         check_datacenter(&trial.archive_info, request)?;
     }
     if dry_run {
@@ -297,7 +311,7 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let (key_count, archive) = (before.keys, &archive_info.id);
     let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
     let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
-    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, audited_operation };
+    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, settings, audited_operation };
     let replaced = context.tasks.spawn(run_restore(context, replacement)).await??;
     let (replaced, RestoredCounts { services, tenants }) = replaced;
     let (key_count, index) = (replaced.key_count, replaced.index.get());
@@ -323,6 +337,10 @@ async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>,
     }
     let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
+    if let Some(observed) = &reported.observed {
+        backup::record_observation(consensus, observed, time_ms).await?;
+        return Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?));
+    }
     let of_archive = match reported.kind {
         BackupOperation::Saved => Some(metrics::BackupEvent::Saved),
         BackupOperation::Verified => Some(metrics::BackupEvent::Verified),
@@ -382,12 +400,19 @@ fn other_cluster_error(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
     ApiError::conflict(text)
 }
 
-/// Compares the current data with the data after the restore, and plans how to restore access control.
+/// What a restore would do.
+struct RestorePlan {
+    response: RestoreResponse,
+    acl_plan: AclRestorePlan,
+    settings: SettingsRestore,
+}
+
+/// Compares the current data with the data after the restore, and plans how to restore access control and the settings.
 async fn plan_restore(
     context: &MemberContext,
     trial: &TrialRestore,
     datacenter: &str,
-) -> Result<(RestoreResponse, AclRestorePlan), ApiError> {
+) -> Result<RestorePlan, ApiError> {
     let TrialRestore { archive_info, cluster_id, restored, skipped_key_count } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let view = context.view(Consistency::Leader).await?;
@@ -404,6 +429,8 @@ async fn plan_restore(
         AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
+    let (settings, coverage) =
+        SettingsRestore::plan(&context.cluster.consensus, &archived, &view, *cluster_id != ours)?;
     let response = RestoreResponse {
         archive: archive_info.clone(),
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
@@ -418,9 +445,9 @@ async fn plan_restore(
         tokens,
         tokens_left_out,
         datacenter: datacenter.to_owned(),
-        acl_not_restored,
+        coverage: RestoreCoverage { acl_not_restored, ..coverage },
     };
-    Ok((response, access))
+    Ok(RestorePlan { response, acl_plan: access, settings })
 }
 
 /// The data that replaces all keys.
@@ -429,6 +456,7 @@ struct PreparedRestore {
     key_count: u64,
     restored: RestoredState,
     acl_plan: AclRestorePlan,
+    settings: SettingsRestore,
     audited_operation: AuditedOperation,
 }
 
@@ -475,12 +503,13 @@ fn run_restore(
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
     let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_prerequisites.clone());
     async move {
-        let PreparedRestore { origin, key_count, restored, acl_plan, audited_operation } = replacement;
+        let PreparedRestore { origin, key_count, restored, acl_plan, settings, audited_operation } = replacement;
         // Runs first, because it only adds data: if it fails, every key is unchanged.
         let added = async {
             if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
                 backup::restore_acl(&consensus, restored.store()).await?;
             }
+            settings.apply(&consensus).await?;
             let services = backup::restore_registrations(&consensus, restored.store()).await?;
             let tenants = restore_tenants(&issuer, setup.as_ref(), restored.store(), origin).await?;
             Ok(RestoredCounts { services, tenants })

@@ -7,7 +7,7 @@ use crate::proposal::{LogCommand, expect_written, proposal};
 use crate::schema::{KV_HISTORY, KV_UNKEPT, Tables};
 use crate::version::VERSION_OF_AGENTS;
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError};
+use crate::{Index, Outcome, StateError, View};
 use heed::RoTxn;
 
 /// The largest number of keys whose history one command removes.
@@ -79,6 +79,19 @@ impl ForgetHistory<'_> {
         }
         w.put(KV_UNKEPT, &row, &[])?;
         Ok(None)
+    }
+}
+
+impl View {
+    /// Returns each key and prefix without a history, as the command that excludes it.
+    pub fn kv_history_exclusions(&self) -> Result<Vec<ForgetHistory<'_>>, StateError> {
+        let mut found = Vec::new();
+        for record in self.store.tables.at(KV_UNKEPT).scan_prefix(&self.txn, &[])? {
+            let Some((kind, path)) = record?.0.split_first() else { continue };
+            let is_tree = *kind == TAG_EXCLUDED_PREFIX;
+            found.push(ForgetHistory { path, is_tree, keeps_future_history: Some(false) });
+        }
+        Ok(found)
     }
 }
 

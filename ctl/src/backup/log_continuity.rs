@@ -1,0 +1,111 @@
+//! Notices that the destination changes under a running `snapshot follow`: it is unmounted, emptied, or replaced by an older copy.
+
+use super::{destination::location::BackupLocation, log_health::CurrentFailure, recognition::DestinationRecords};
+use crate::{context::Context, output::Output};
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    time::Duration,
+};
+use tokio::{sync::Notify, time::timeout};
+
+/// Interval at which the cluster's records are read. The destination is listed only if they have changed, or while it is a problem.
+const RECORDS_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The files that the next segment continues.
+#[derive(Debug, Clone)]
+pub(super) struct ContinuedFiles {
+    pub(super) cluster_id: String,
+    pub(super) archive: String,
+    pub(super) segment: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct LogContinuity {
+    /// `None` while another host archives the log.
+    files: RefCell<Option<ContinuedFiles>>,
+    /// Whether one of the files is gone, so that the position has to be found again.
+    is_broken: Cell<bool>,
+    /// The index of the recorded backup that needs no further look.
+    checked_index: Cell<Option<u64>>,
+    resumed: Notify,
+}
+
+impl LogContinuity {
+    pub(super) fn resume(&self, files: ContinuedFiles) {
+        self.files.replace(Some(files));
+        self.checked_index.set(None);
+        self.resumed.notify_one();
+    }
+
+    /// Forgets the files, because another host archives the log. Those of the segments that still wait are not checked.
+    pub(super) fn leave(&self) {
+        self.files.take();
+    }
+
+    pub(super) fn add_segment(&self, file: String) {
+        if let Some(files) = self.files.borrow_mut().as_mut() {
+            files.segment = Some(file);
+        }
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<String> {
+        self.files.borrow().as_ref().map(|files| files.cluster_id.clone())
+    }
+
+    /// Returns whether the destination still has the files. Retention may have removed one, which only costs a new listing.
+    pub(super) async fn is_intact(&self, output: Output) -> anyhow::Result<bool> {
+        let files = self.files.borrow().clone();
+        for file in files.into_iter().flat_map(|files| [Some(files.archive), files.segment]).flatten() {
+            if !self.is_broken.get()
+                && !file.parse::<BackupLocation>().map_err(anyhow::Error::msg)?.exists(output).await?
+            {
+                self.is_broken.set(true);
+            }
+        }
+        Ok(!self.is_broken.get())
+    }
+
+    /// Returns whether the position has to be found again, which the caller then does.
+    pub(super) fn take_break(&self) -> bool {
+        let is_broken = self.is_broken.take();
+        if is_broken {
+            self.leave();
+        }
+        is_broken
+    }
+
+    /// Sets `failure` while this host archives the log in a destination that lacks the last backup.
+    pub(super) async fn compare_with_records(
+        &self,
+        destination: &BackupLocation,
+        failure: &CurrentFailure,
+        context: &Context,
+    ) -> Infallible {
+        let mut sought_index = None;
+        loop {
+            let compare = async {
+                let Some(records) = DestinationRecords::fetch(destination, true, context).await? else { return Ok(()) };
+                let expected = records.expected().map(|it| it.index);
+                if self.cluster_id().is_some() && (failure.is_set() || expected != self.checked_index.replace(expected))
+                {
+                    match records.find_missing_backup(context).await? {
+                        Some(problem) => failure.set(problem, context.output),
+                        None => failure.clear(),
+                    }
+                }
+                let of_other = records.backup_of_other_host().map(|it| it.index);
+                if of_other != sought_index {
+                    records.report_if_shared(context).await?;
+                    sought_index = of_other;
+                }
+                anyhow::Ok(())
+            };
+            // The other parts of the command report a node or a destination that does not answer.
+            if Box::pin(compare).await.is_err() {
+                self.checked_index.set(None);
+            }
+            timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.unwrap_or(());
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Decides for each table what a restore into a running cluster does with it, and restores the settings of the cluster.
+//!
+//! A cluster takes settings only from the archive of another one. Its own archive has earlier settings, which an operator has changed since.
+
+use super::restore::RestoreError;
+use crate::raft::{AutopilotConfig, Consensus, ProposeError};
+use crate::telemetry::chain;
+use konsul_api::archive::RestoreCoverage;
+use konsul_api::number::to_u64;
+use konsul_state::{EXCLUSIONS_MAX, ForgetHistory, NotApplied, StateError, TableName as Table, View};
+
+const AUTOPILOT_LABEL: &str = "the settings of autopilot";
+
+/// What a restore does with the records of a table.
+enum Treatment {
+    /// The module `restore` replaces them.
+    Replaced,
+    /// The module `registrations` adds the missing ones.
+    AddedIfMissing,
+    /// The module `access` decides.
+    AccessControl,
+    /// The table has settings, which [`SettingsRestore`] covers, and records that describe only the cluster that wrote them.
+    Settings,
+    /// They follow from other tables, or are the bookkeeping of one log.
+    Derived,
+    /// The cluster does not get them. The summary has these words.
+    LeftBehind(&'static str),
+}
+
+fn treatment(table: Table) -> Treatment {
+    match table {
+        Table::KV => Treatment::Replaced,
+        Table::NODES | Table::SERVICES | Table::CHECKS | Table::PREPARED_QUERIES => Treatment::AddedIfMissing,
+        Table::ACL_TOKENS | Table::ACL_POLICIES | Table::ACL_ROLES | Table::ACL_METHODS | Table::ACL_BINDINGS => {
+            Treatment::AccessControl
+        }
+        // `SM` has the modes of access control, and `RECORDS` has autopilot and the tenants.
+        Table::SM | Table::RECORDS | Table::KV_UNKEPT => Treatment::Settings,
+        Table::TOMBSTONES
+        | Table::TOMBSTONES_BY_INDEX
+        | Table::STAGED
+        | Table::SERVICES_BY_NAME
+        | Table::SERVICE_INDEXES
+        | Table::CHECKS_BY_SERVICE
+        | Table::SESSIONS_BY_NODE
+        | Table::SESSIONS_BY_CHECK
+        | Table::KEYS_BY_SESSION
+        | Table::LOCK_INDEXES
+        | Table::LOCK_DELAYS_BY_END
+        | Table::PREPARED_QUERIES_BY_NAME
+        | Table::NODES_BY_ID
+        | Table::ACL_SECRETS
+        | Table::ACL_POLICIES_BY_NAME
+        | Table::ACL_ROLES_BY_NAME
+        | Table::KV_HISTORY => Treatment::Derived,
+        Table::MEMBERS => Treatment::LeftBehind("the servers with their certificates and their reports of backups"),
+        Table::AGENTS => Treatment::LeftBehind("the list of agents"),
+        Table::JOIN_TOKENS => Treatment::LeftBehind("join tokens"),
+        Table::AUDIT => Treatment::LeftBehind("the audit"),
+        Table::SESSIONS => Treatment::LeftBehind("sessions and their locks"),
+        Table::LOCK_DELAYS => Treatment::LeftBehind("lock delays"),
+        Table::EVENTS => Treatment::LeftBehind("events"),
+        Table::KV_CHANGES => Treatment::LeftBehind("the history of keys"),
+    }
+}
+
+/// A key or prefix without a history.
+#[derive(Debug)]
+struct Exclusion {
+    path: Vec<u8>,
+    is_tree: bool,
+}
+
+/// The settings that a cluster takes from an archive.
+#[derive(Debug, Default)]
+pub struct SettingsRestore {
+    autopilot: Option<AutopilotConfig>,
+    exclusions: Vec<Exclusion>,
+}
+
+impl SettingsRestore {
+    /// Compares the settings. Also returns the summary of everything but keys, registrations and access control.
+    pub fn plan(
+        consensus: &Consensus,
+        archive: &View,
+        here: &View,
+        is_of_other: bool,
+    ) -> Result<(Self, RestoreCoverage), StateError> {
+        let mut plan = Self::default();
+        let mut coverage = RestoreCoverage::default();
+        let mut note = |is_restored: bool, what: String| {
+            if is_restored { &mut coverage.settings_restored } else { &mut coverage.left_behind }.push(what);
+        };
+        let archived = consensus.membership().autopilot_config_in(archive)?.config;
+        let present = consensus.membership().autopilot_config_in(here)?;
+        if archived != present.config {
+            // Like access control, settings that an operator has made in this cluster stay.
+            plan.autopilot = (is_of_other && present.modify_index == 0).then_some(archived);
+            note(plan.autopilot.is_some(), AUTOPILOT_LABEL.to_owned());
+        }
+        let mut missing = Vec::new();
+        for ForgetHistory { path, is_tree, .. } in archive.kv_history_exclusions()? {
+            if here.kv_history_exclusion(path, is_tree)?.is_none() {
+                missing.push(Exclusion { path: path.to_vec(), is_tree });
+            }
+        }
+        if !missing.is_empty() {
+            let fit = to_u64(here.kv_history_exclusions()?.len() + missing.len()) <= EXCLUSIONS_MAX;
+            let is_restored = is_of_other && fit && here.has_kv_history()?;
+            let paths: Vec<String> = missing.iter().map(|it| format!("\"{}\"", it.path.escape_ascii())).collect();
+            note(is_restored, format!("the exclusion of {} from the history", paths.join(", ")));
+            plan.exclusions = if is_restored { missing } else { Vec::new() };
+        }
+        for table in archive.filled_tables()? {
+            if let Treatment::LeftBehind(what) = treatment(table) {
+                note(false, what.to_owned());
+            }
+        }
+        Ok((plan, coverage))
+    }
+
+    /// Writes the settings. This precedes the keys, so that no excluded value enters the history.
+    pub async fn apply(&self, consensus: &Consensus) -> Result<(), RestoreError> {
+        let refused = |what: &str, why: String| RestoreError::Refused { why: format!("restore {what}: {why}") };
+        for Exclusion { path, is_tree } in &self.exclusions {
+            let exclude = ForgetHistory { path, is_tree: *is_tree, keeps_future_history: Some(false) };
+            let failed = |error| match error {
+                ProposeError::NotApplied(NotApplied::Refused(why)) => refused("an exclusion from the history", why),
+                source => RestoreError::Propose { source },
+            };
+            // One command removes only a limited number of old values.
+            while consensus.propose(&exclude).await.map_err(failed)?.outcome {}
+        }
+        let Some(config) = &self.autopilot else { return Ok(()) };
+        let membership = consensus.membership();
+        let before = membership.autopilot_config().map_err(|error| refused(AUTOPILOT_LABEL, chain(&error)))?;
+        match membership.set_autopilot_config(&before, config).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(refused(AUTOPILOT_LABEL, "another client has just changed them; try again".to_owned())),
+            Err(error) => Err(refused(AUTOPILOT_LABEL, chain(&error))),
+        }
+    }
+}
