@@ -6,6 +6,8 @@
 load hosts
 load pages
 
+SCRIPTS=/usr/share/konsul/scripts
+
 setup_file() {
   local n
   export HOSTS="1 2 3 4"
@@ -22,6 +24,8 @@ setup_file() {
   form_cluster
   on 1 konsulctl acl enable >/dev/null
   on 1 konsulctl kv put app/secret hidden
+  on 1 konsulctl kv forget app/secret --always
+  on 1 konsulctl autopilot set --max-trailing-logs 500
   on 1 konsulctl acl policy write app - <<<'key_prefix "app/" { policy = "write" }'
   curl --silent --fail --unix-socket "/proc/$(init_of 1)/root/run/konsul/admin.sock" --request PUT http://localhost/v1/acl/policy \
     --noproxy '*' --data '{"Name": "no-secret", "Rules": "key \"app/secret\" { policy = \"deny\" }", "Datacenters": ["fra1"]}'
@@ -76,6 +80,16 @@ has_no_problem() { on 1 konsulctl cluster check; }
 # Returns whether the bucket has this key. With a node, the command would also read the log of that node.
 has_archived() { on 1 konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity /root/key; }
 
+# Prints what the API shows, without indexes, members, and the keys that the application is writing.
+contents() {
+  local path
+  for path in acl/{policies,roles,tokens,auth-methods} operator/autopilot/configuration catalog/services catalog/service/web query \
+    kv/app/secret; do
+    curl --silent --fail --unix-socket "/proc/$(init_of 1)/root/run/konsul/admin.sock" --noproxy '*' "http://localhost/v1/$path" |
+      jq --sort-keys --exit-status 'del(.. | objects | .CreateIndex, .ModifyIndex, .SecretID, .ID)' || return
+  done
+}
+
 # typed_until HOST WORDS: repeats the next block until it succeeds, where the page says so.
 typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
 
@@ -107,15 +121,30 @@ typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
   wait_until "the cluster has no problem" 60 has_no_problem
 }
 
-@test "after the loss of all hosts, the bucket has the writes, the permissions and the names" {
+@test "after the loss of two servers, the script of the package continues with the third" {
+  local id
+  id=$(on 1 konsulctl cluster status --json | jq --raw-output .cluster_id)
+  as_alice 1 "sudo $SCRIPTS/smoke"
+  as_alice 1 "$SCRIPTS/rolling-upgrade --help" | grep -- --old-package
+  host_stop 2
+  host_stop 3
+  wait_until "the recovery is possible" 60 as_alice 1 "sudo $SCRIPTS/recovery --dry-run"
+  as_alice 1 "sudo $SCRIPTS/recovery --dead n2 --dead n3 --cluster $id"
+  wait_until "the application writes" 60 has_recovered_after "$(last_write)"
+}
+
+@test "after the loss of all hosts, the bucket has the writes, the permissions, the settings and the names" {
   local deleted safe n
   deleted=$(on 1 konsulctl acl token create --management --json | jq --raw-output .AccessorID)
+  as_alice 1 "sudo $SCRIPTS/backup"
+  contents >"$BATS_TEST_TMPDIR/before"
   # These writes are newer than every archive, so only the log of a new server can have them.
   wait_until "the application writes" 30 has_recovered_after "$(last_write)"
   safe=$(acknowledged)
   on 1 install --mode=0600 /dev/stdin /root/key <"$HOSTS_DIR/konsul-backup.key"
   wait_until "the bucket has these writes" 20 has_archived "${safe##*$'\n'}"
-  for n in $HOSTS; do host_stop "$n"; done
+  host_stop 1
+  host_stop 4
   kill "$(<"$HOSTS_DIR/application.pid")"
   rm "$HOSTS_DIR/application.pid"
   for n in $HOSTS; do
@@ -132,8 +161,10 @@ typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
   grep 'http.datacenter = "fra1"' "$TYPED"
   typed "1 2 3" fra1
   wait_until "the cluster is healthy" 60 is_well
-  typed 1 --yes
+  typed 1 --yes "s:konsulctl snapshot restore:$SCRIPTS/restore:"
   grep "^Newest write: " "$TYPED"
+  grep '^Settings from the archive: .*autopilot.*"app/secret"' "$TYPED"
+  contents | diff "$BATS_TEST_TMPDIR/before" -
   typed 1 "acl token delete" "s/8d2c9f0e-.*/$deleted/"
   typed 1 generate-token
   copy token.txt 1 4
