@@ -7,7 +7,7 @@ use crate::raft::{AutopilotConfig, Consensus, ProposeError};
 use crate::telemetry::chain;
 use konsul_api::archive::RestoreCoverage;
 use konsul_api::number::to_u64;
-use konsul_state::{EXCLUSIONS_MAX, ForgetHistory, NotApplied, StateError, TableName as Table, View};
+use konsul_state::{ForgetHistory, NotApplied, RowLimit, StateError, TableName as Table, View};
 
 const AUTOPILOT_LABEL: &str = "the settings of autopilot";
 
@@ -105,7 +105,8 @@ impl SettingsRestore {
             }
         }
         if !missing.is_empty() {
-            let fit = to_u64(here.kv_history_exclusions()?.len() + missing.len()) <= EXCLUSIONS_MAX;
+            let fit =
+                to_u64(here.kv_history_exclusions()?.len() + missing.len()) <= RowLimit::HistoryExclusions.rows_max();
             let is_restored = is_of_other && fit && here.has_kv_history()?;
             let paths: Vec<String> = missing.iter().map(|it| format!("\"{}\"", it.path.escape_ascii())).collect();
             note(is_restored, format!("the exclusion of {} from the history", paths.join(", ")));

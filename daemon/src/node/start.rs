@@ -132,7 +132,7 @@ impl Node {
         let unblock = supervise::report_started_if_leaderless(member.consensus.clone(), member.supervisor.clone());
         work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(unblock));
         member.start_admitting_nodes(&open, &work, stop).await;
-        member.serve_clients(open, files, work, (requested, conditions.caught_up), stop).await
+        Box::pin(member.serve_clients(open, files, work, (requested, conditions.caught_up), stop)).await
     }
 
     /// Opens the ports before the node is in a cluster. Clients can then see the state of the node and request a join.
