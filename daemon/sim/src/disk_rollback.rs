@@ -33,6 +33,10 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Strin
     let image = cluster.disk(id).image();
     cut_off(cluster, &behind);
     sleep(Duration::from_millis(rng.random_range(WRITE_PHASE_MS))).await;
+    // Here only a leader remembers disks, while in konsuld it also reports them to the others. So it has to be the leader of this node still.
+    if cluster.node(id).and_then(|node| node.leader()) != Some(leader.id) {
+        return Ok(());
+    }
     cluster.kill(id).await;
     cluster.disk(id).roll_back(image);
     cluster.oracle.record(Event::Fault(format!("the disk of node {id} is put back to an older state")));
