@@ -30,6 +30,11 @@ pub(crate) const BARRIER_CALLS: usize = 1_000;
 /// Term of an append that is answered only after `Handler::release`.
 pub(crate) const HELD_TERM: u64 = 99;
 
+/// Returns the vote for another leader than that of [`vote`].
+pub(crate) fn other_vote(term: u64) -> Vote {
+    Vote::new_committed(term, 2)
+}
+
 pub(crate) fn vote(term: u64) -> Vote {
     Vote { leader_id: LeaderId { term, node_id: 1 }, committed: true }
 }
@@ -85,7 +90,7 @@ impl PeerHandler for Handler {
                 self.release.acquire().await.unwrap().forget();
                 Ok(AppendResponse::Conflict)
             }
-            term => Ok(AppendResponse::HigherVote(vote(term + 1))),
+            term => Ok(AppendResponse::HigherVote(other_vote(term + 1))),
         }
     }
 

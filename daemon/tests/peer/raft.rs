@@ -1,7 +1,7 @@
 //! Raft requests, sent through openraft's traits.
 
 use crate::certs::TestCa;
-use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, pair, vote};
+use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, other_vote, pair, vote};
 use bytes::Bytes;
 use konsuld::peer::{PeerClient, Pool, Transport};
 use konsuld::raft_types::{
@@ -55,7 +55,7 @@ async fn every_kind_of_raft_request_reaches_the_peer_and_gets_a_response() {
     assert_eq!(response, Ok(Some(log_id(7))));
     assert_eq!(server.handler.appends.lock().unwrap()[0].entries, entries);
     let response = client.append_entries(append(8, Vec::new()), option()).await.unwrap();
-    assert_eq!(response, Err(AppendError::HigherVote(vote(9))));
+    assert_eq!(response, Err(AppendError::HigherVote(other_vote(9))));
 
     let request = VoteRequest { vote: vote(5), last_log_id: Some(log_id(7)), leadership_transfer_from: Some(vote(4)) };
     let granted = client.vote(request.clone(), option()).await.unwrap();
@@ -91,7 +91,7 @@ async fn a_late_response_is_never_matched_to_the_next_request() {
     // The heartbeat was repeated four times.
     server.handler.release.add_permits(5);
     let response = client.append_entries(append(40, Vec::new()), option()).await.unwrap();
-    assert_eq!(response, Err(AppendError::HigherVote(vote(41))));
+    assert_eq!(response, Err(AppendError::HigherVote(other_vote(41))));
     assert_eq!(server.handler.handshakes.load(Ordering::SeqCst), 1, "the connection is still the first");
 }
 
