@@ -6,6 +6,7 @@ use crate::support::workload::read_all;
 use crate::support::{
     Cluster, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
 };
+use konsul_api::cluster::ClusterStatus;
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -243,7 +244,8 @@ fn a_single_node_with_a_frozen_disk_is_not_healthy() {
     storm.wait_progress(1);
     let frozen = mount::freeze(node.data_dir.parent().unwrap());
     wait_until("its status names the disk", || {
-        let status = node.status()?;
+        // If a committed entry waits for the disk, the check of permissions takes as long as `raft.hold`.
+        let status: ClusterStatus = node.client().get("/v1/cluster/status").map_err(|error| error.to_string())?.json();
         let problem = status.members[0].problem.clone().unwrap_or_default();
         ensure(status.healthy == Some(false) && problem.starts_with("disk stalled"), format!("{status:?}"))
     });
