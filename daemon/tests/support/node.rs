@@ -1,7 +1,7 @@
 //! A real konsuld process, and the operations of the tests on it.
 
 use super::http::{Http, Reply, RequestError};
-use super::wait::wait_until;
+use super::wait::{ensure, wait_until};
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::health::Health;
 use rustix::process::{Pid, Signal, kill_process};
@@ -109,6 +109,11 @@ impl Node {
     /// Pauses the process. Its connections stay open.
     pub(crate) fn pause(&self) {
         self.signal(Signal::STOP);
+        // The signal takes effect when one thread has received it. Until then, the others still serve requests.
+        wait_until(&format!("{} has stopped", self.name), || {
+            let threads = self.threads();
+            ensure(threads.contains("(stopped)") || threads.contains("(tracing stop)"), threads)
+        });
     }
 
     pub(crate) fn resume(&self) {
