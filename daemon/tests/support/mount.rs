@@ -115,9 +115,9 @@ pub(crate) fn thin_provisioned(dir: &Path) {
     run("mount", &["-t", "tmpfs", "-o", "size=48m", "tmpfs", text(&below)]).unwrap();
     let image = below.join("disk");
     File::create(&image).unwrap().set_len(1 << 30).unwrap();
-    run("mkfs.ext4", &["-q", "-F", "-N", "256", "-J", "size=4", text(&image)]).unwrap();
-    // The inodes and the directories are at the beginning. If writes of them failed, the file system itself could be damaged.
-    run("fallocate", &["--length", "2MiB", text(&image)]).unwrap();
+    run("mkfs.ext4", &["-q", "-F", "-N", "256", "-J", "size=4,location=2M", text(&image)]).unwrap();
+    // The inodes, the directories and the journal are at the beginning. If writes of them failed, the file system itself could be damaged.
+    run("fallocate", &["--length", "7MiB", text(&image)]).unwrap();
     run("mount", &["-o", "loop", text(&image), text(dir)]).unwrap();
 }
 
