@@ -11,7 +11,7 @@ use konsul_state::{ForgetHistory, NotApplied, RowLimit, StateError, TableName as
 
 const AUTOPILOT_LABEL: &str = "the settings of autopilot";
 
-/// What a restore does with the records of a table.
+/// The way in which a restore handles the records of a table.
 enum Treatment {
     /// The module `restore` replaces them.
     Replaced,

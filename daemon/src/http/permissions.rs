@@ -310,7 +310,7 @@ enum ClientOrigin {
 struct Authorization {
     /// The index of the newest change that revoked permissions.
     revocation_index: Index,
-    /// What the check depends on; `None`: any revocation outdates it.
+    /// The data that the check depends on; `None`: any revocation outdates it.
     basis: Option<PermissionBasis>,
     /// The accessor of the client's token.
     accessor: Option<[u8; 16]>,

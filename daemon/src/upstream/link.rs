@@ -45,7 +45,7 @@ pub(super) struct ServerLink {
 }
 
 impl ServerLink {
-    /// Opens a link within this time. Calls `on_silence` if the link ends because nothing passes it any more.
+    /// Opens a link within this time. Calls `on_silence` if the link ends because the server has fallen silent.
     pub(super) async fn open(
         dialer: Dialer,
         limit: Duration,

@@ -9,7 +9,7 @@ pub type LocalFaultsBySubject = BTreeMap<String, LocalFault>;
 /// A fault that a member observes on its own host. It travels as text, so a leader can name a fault that only a newer version knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalFault {
-    /// What follows the name of the member in the headline, such as "cannot connect to the leader n1".
+    /// The text after the name of the member in the headline, such as "cannot connect to the leader n1".
     pub text: String,
     pub cause: String,
     /// Whether the member is not ready, and so counts neither for the failure tolerance nor as the next leader. Otherwise it is a warning.

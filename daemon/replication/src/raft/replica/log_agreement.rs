@@ -1,4 +1,4 @@
-//! What this node knows about whether its leaders have the entries that it has committed; see `divergence`.
+//! Tracks whether the leaders of this node have the entries that it has committed; see `divergence`.
 
 use crate::raft_types::{LeaderId, LogId};
 use konsul_state::Index;

@@ -400,7 +400,7 @@ fn other_cluster_error(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
     ApiError::conflict(text)
 }
 
-/// What a restore would do.
+/// The changes that a restore would make.
 struct RestorePlan {
     response: RestoreResponse,
     acl_plan: AclRestorePlan,
