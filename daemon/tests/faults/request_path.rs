@@ -78,7 +78,9 @@ fn inject_fault(cluster: &Cluster, proxies: &[Proxy], [from, to]: [usize; 2], fa
                 cluster.net().connection_ports(from, peer_address(to)).iter().map(u16::to_string).collect();
             on_arrival(to, format!("{requests} tcp sport {{ {} }} drop", ports.join(", ")));
         }
-        Fault::SilentBehindProxy => assert_ne!(proxies[to - 1].forget(net::address(from), from == AGENT), 0),
+        Fault::SilentBehindProxy => wait_until("the proxy has a connection to forget", || {
+            ensure(proxies[to - 1].forget(net::address(from), from == AGENT) > 0, "none")
+        }),
         Fault::LargeRequestsLost => on_arrival(to, format!("{requests} meta length > 1400 drop")),
         Fault::LargeResponsesLost => on_arrival(from, format!("{responses} meta length > 1400 drop")),
     }
@@ -148,7 +150,8 @@ fn run_cell(connection: Connection, fault: Fault) {
     let server = &cluster.nodes[at];
     let verdict = wait_until(&format!("{cell}: {} serves its clients, or the headline names it", server.name), || {
         let verdict = headline(agent)?;
-        let is_named = verdict.starts_with(&server.name);
+        // Where new connections work, the fault has to end by itself.
+        let is_named = verdict.starts_with(&server.name) && !matches!(fault, Fault::Silent | Fault::SilentBehindProxy);
         ensure(is_named || (verdict == "Everything works" && writes_and_reads(server).is_ok()), &verdict)?;
         Ok(verdict)
     });
@@ -190,7 +193,7 @@ fn clients_continue_if_the_connections_from_their_follower_to_the_leader_fail() 
 
 #[test]
 fn clients_continue_if_the_connections_from_the_leader_to_their_follower_fail() {
-    run_row(Connection::LeaderToFollower, &[Fault::Refused]);
+    run_row(Connection::LeaderToFollower, &[Fault::Refused, Fault::SilentBehindProxy]);
 }
 
 /// Returns the packets that the host has sent.

@@ -4,6 +4,7 @@ use super::frame::{self, Frame, FrameError};
 use super::handshake::{ConnectError, DialTarget, Dialer, PeerIdentity};
 use super::protocol::{ConnectionPurpose, FrameKind};
 use super::stream::FramedConnection;
+use crate::raft_types::FLUSH_TIME_MAX;
 use bytes::Bytes;
 use std::io;
 use std::ops::Range;
@@ -13,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-/// With this many overdue responses the connection is replaced, even if TCP considers it healthy.
-const OVERDUE_RESPONSES_MAX: u64 = 64;
+/// A connection that has brought no response for this time is replaced. TCP does not notice one that a proxy has forgotten.
+const SILENCE_THRESHOLD: Duration = FLUSH_TIME_MAX;
 /// How often a heartbeat is repeated while it has no response. That covers one lease.
 const HEARTBEAT_REPEATS_MAX: u64 = 4;
 
@@ -56,6 +57,8 @@ struct OpenLink {
     send_buffer: Vec<u8>,
     last_request_id: u64,
     last_response_id: u64,
+    /// The time since which a response is due and none has arrived.
+    silent_since: Option<Instant>,
     /// Whether a frame is only half written. Remains true after a request was dropped while it was written.
     is_frame_half_written: bool,
 }
@@ -119,7 +122,7 @@ impl Link {
             let open = self.ensure_open(start, deadline).await?;
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(response) => return response_payload(response),
-                // The connection itself is sound: a late response is skipped when it arrives.
+                // The connection may be sound: a late response is skipped when it arrives.
                 Err(error @ (LinkError::TimedOut { .. } | LinkError::RequestTooLong(_))) => return Err(error),
                 Err(error) => {
                     self.state = LinkState::Idle;
@@ -135,7 +138,7 @@ impl Link {
     fn is_open(&self) -> bool {
         match &self.state {
             LinkState::Open(open) => {
-                !open.is_frame_half_written && open.last_request_id - open.last_response_id < OVERDUE_RESPONSES_MAX
+                !open.is_frame_half_written && open.silent_since.is_none_or(|since| since.elapsed() < SILENCE_THRESHOLD)
             }
             LinkState::Idle | LinkState::Connecting(_) => false,
         }
@@ -185,6 +188,7 @@ impl OpenLink {
             send_buffer: Vec::new(),
             last_request_id: 0,
             last_response_id: 0,
+            silent_since: None,
             is_frame_half_written: false,
         }
     }
@@ -203,6 +207,7 @@ impl OpenLink {
             frame::encode_into(&mut self.send_buffer, kind, self.last_request_id + 1, &mut *payload)
                 .map_err(LinkError::RequestTooLong)?;
             self.last_request_id += 1;
+            self.silent_since.get_or_insert(time.start);
             self.is_frame_half_written = true;
             let sent = timeout_at(time.end, self.wire.send(&self.send_buffer)).await.map_err(timed_out)?;
             sent.map_err(LinkError::Send)?;
@@ -226,6 +231,7 @@ impl OpenLink {
                 return Err(LinkError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
             }
             self.last_response_id = response.id;
+            self.silent_since = (response.id < first_id).then(Instant::now);
             if response.id >= first_id {
                 return Ok(response);
             }
