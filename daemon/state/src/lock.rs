@@ -237,7 +237,7 @@ fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64,
         Some(record) => decode_lock_index(record).map_err(|e| LOCK_INDEXES.damaged(e))?,
         None => {
             let forgotten = LockIndexFloor::from_record(w.tables.at(SM).get(&w.txn, sm::LOCK_INDEX_FLOOR_KEY)?)?;
-            if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.prune_threshold {
+            if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.prune_threshold.min(w.limit_ceiling) {
                 prune_lock_indexes(w, forgotten.floor)?
             } else {
                 forgotten.floor

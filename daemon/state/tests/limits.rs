@@ -6,15 +6,18 @@ mod common;
 
 use common::{TestStore, encoded, list};
 use konsul_state::{
-    AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AclWrite, Attribution, Author, CatalogWrite, Changes,
-    Check, Command, CreateJoinToken, EVENTS_MAX, Event, ForgetHistory, FormCluster, JoinRole, KvWrite, Node, Outcome,
-    PreparedQuery, PreparedQueryWrite, Record, Registration, RowLimit, Service, Session, SessionWrite, StateError,
-    VERSION_MAX, VERSION_OF_AGENTS,
+    AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AclWrite,
+    Attribution, AuditEvent, Author, CatalogWrite, Changes, Check, Command, CreateJoinToken, EVENTS_MAX, Event,
+    ForgetHistory, FormCluster, JoinRole, KvWrite, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Record,
+    Registration, RowLimit, Service, Session, SessionWrite, StateError, VERSION_MAX, VERSION_OF_AGENTS,
 };
 use proptest::prelude::*;
 use std::cell::Cell;
 
 const CEILING: u8 = 4;
+const TOMBSTONES_TABLE: u8 = 3;
+const AUDIT_TABLE: u8 = 8;
+const LOCK_INDEXES_TABLE: u8 = 20;
 
 struct Log {
     node: TestStore,
@@ -47,10 +50,10 @@ impl Log {
         (found.entries.iter().map(|entry| (entry.key.to_vec(), entry.modify_index.get())).collect(), found.index.get())
     }
 
-    fn tombstone_count(&self) -> usize {
+    fn row_count(&self, table: u8) -> u64 {
         let mut count = 0;
         let add = |record: Record<'_>| {
-            count += usize::from(record.table == 3);
+            count += u64::from(record.table == table);
             Ok::<(), StateError>(())
         };
         self.node.store.view().unwrap().each_record(add).unwrap();
@@ -133,14 +136,22 @@ fn a_client_that_fills_each_limit_causes_no_error_and_no_change_for_another_one(
         }
         assert_eq!(log.node.store.view().unwrap().limited_row_count(limit, 0).unwrap(), CEILING.into(), "{limit:?}");
     }
-    // These limits remove the oldest rows instead of refusing new ones.
+    // Tombstones, lock indexes, events, the audit and the history lose old rows instead of refusing new ones. These values spend the budget
+    // of the history.
+    let large = vec![b'v'; 200 << 10];
     for number in 0..=EVENTS_MAX {
         let key = format!("vault/{number}");
-        for command in [set(key.as_bytes()), delete(key.as_bytes()), Command::Event(Event::default())] {
+        let lock = LockWrite { acquire: true, key: key.as_bytes(), value: &large, flags: 0, session: [0; 16] };
+        let row = AuditEvent { time_ms: 0, event: "e", client: "c", client_address: "", target: "t", outcome: "ok" };
+        let rows = Command::Audit(vec![row; AUDIT_BATCH_EVENTS_MAX / 4]);
+        assert_eq!(apply_beside_other_client(&Command::Lock(lock)), Outcome::Written(true));
+        for command in [delete(key.as_bytes()), Command::Event(Event::default()), rows] {
             apply_beside_other_client(&command);
         }
     }
-    assert_eq!(log.tombstone_count(), usize::from(CEILING) + 1);
+    let counts = [TOMBSTONES_TABLE, AUDIT_TABLE].map(|table| log.row_count(table));
+    assert_eq!(counts, [u64::from(CEILING) + 1, AUDIT_ROWS_MAX]);
+    assert!(log.row_count(LOCK_INDEXES_TABLE) <= CEILING.into());
 }
 
 #[test]
@@ -202,6 +213,6 @@ proptest! {
             reaping.apply(&set(&key));
             reaping.apply(&delete(&key));
         }
-        prop_assert_eq!(reaping.tombstone_count(), usize::from(ceiling));
+        prop_assert_eq!(reaping.row_count(TOMBSTONES_TABLE), u64::from(ceiling));
     }
 }
