@@ -368,6 +368,8 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   on 1 systemctl is-active konsul-restart.timer
   # A mistake that was never applied would keep the service from starting.
   on 1 sed --in-place '1i mistyped = 1' /etc/konsul/konsul.toml
+  run on 1 konsulctl cluster can-restart
+  [[ $status -eq 1 && $output == "no: the configuration has a mistake"*mistyped* ]]
   run on 1 /usr/libexec/konsul/restart-safely
   [[ $output == *"the configuration has a mistake"*mistyped* && $(pid_of 1) == "${before[1]}" ]]
   on 1 sed --in-place 1d /etc/konsul/konsul.toml

@@ -5,11 +5,13 @@
 
 use super::autopilot;
 use crate::{
+    backup::archive::daemon::KonsuldRunner,
     client::{ApiRequest, ClientError},
     cluster::{self, leaderless},
     context::Context,
     exit::Exit,
     output::yes_no,
+    server::{ADMIN_SOCKET, ServerAddress},
 };
 use hyper::StatusCode;
 use konsul_api::{
@@ -18,7 +20,11 @@ use konsul_api::{
     operator::ServerHealth,
 };
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    process::Command,
+    time::{Duration, Instant},
+};
 
 /// Interval between checks: a node needs about a second after a restart until it is healthy again.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -26,6 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const HEALTH_REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// A voter that is silent for this time counts as unhealthy, whatever the configuration says.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 
 /// `konsulctl cluster can-restart`.
 #[derive(Debug, clap::Args)]
@@ -77,6 +84,12 @@ struct RestartDecision {
 }
 
 pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(mistake) = configuration_mistake(context) {
+        let reason = format!("the configuration has a mistake, so the node would not start again: {mistake}");
+        let verdict = RestartDecision { reason, ..RestartDecision::default() };
+        context.output.print_result(&verdict, || format!("no: {}", verdict.reason))?;
+        return Ok(Exit::Failed);
+    }
     let end = Instant::now() + args.wait;
     let mut verdict = decide_restart_and_hand_over(args, context).await?;
     if !verdict.can_restart && !args.wait.is_zero() {
@@ -94,6 +107,25 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
         (false, true) => leaderless::report_failure(context).await,
         (false, false) => Exit::Failed,
     })
+}
+
+/// Reads the configuration with the arguments and variables of the running service. Returns `None` if it is valid, or if that is unknown: on
+/// another host, without the package, or for a user other than root.
+fn configuration_mistake(context: &Context) -> Option<String> {
+    if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
+        return None;
+    }
+    let shown =
+        Command::new("systemctl").args(["show", "--property=MainPID", "--value", "konsul.service"]).output().ok()?;
+    let process = String::from_utf8(shown.stdout).ok()?;
+    let read = |file| fs::read_to_string(format!("/proc/{}/{file}", process.trim())).ok();
+    let (arguments, variables) = (read("cmdline")?, read("environ")?);
+    let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
+    let mut command = KonsuldRunner::default().command(None);
+    command.args(arguments.split_terminator('\0').skip(1)).arg("--print-config").env_clear();
+    command.envs(variables.filter(|(name, _)| name.starts_with("KONSUL_") || name.ends_with("_DIRECTORY")));
+    let printed = command.output().ok().filter(|printed| printed.status.code() == Some(KONSULD_EXIT_BAD_CONFIG))?;
+    Some(String::from_utf8_lossy(&printed.stderr).trim().to_owned())
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
