@@ -46,7 +46,8 @@ async fn an_expired_certificate_at_either_end_is_refused() {
     let server = Server::start(transport(&issued(&ca, 1, "alpha", late))).await;
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     let error = refusal(&pool, &server.info, 1).await;
-    assert!(matches!(*error, ConnectError::Tls { .. }), "{error:?}");
+    let advice = "has expired; check the clocks of both hosts";
+    assert!(matches!(&*error, ConnectError::Tls { source, .. } if source.to_string().ends_with(advice)), "{error:?}");
 }
 
 #[tokio::test]

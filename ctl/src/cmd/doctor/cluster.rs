@@ -225,7 +225,8 @@ async fn check_versions_and_clocks(reported: &NodeReport, is_agent: bool, contex
 fn check_quorum(status: &ClusterStatus) -> Finding {
     const CHECK_NAME: &str = "quorum";
     let voters = status.members.iter().filter(|member| member.voter).count();
-    let see = "see `konsulctl cluster status`, and start the nodes that are down";
+    let see = "see `konsulctl cluster status`, and run this on the hosts that are down; they may be stopped, cut off, or have a \
+               wrong clock";
     if !status.has_quorum {
         return problem(CHECK_NAME, format!("no leader: {}", leaderless::describe_reachability(status)), see);
     }

@@ -265,7 +265,9 @@ impl Dialer {
         let hands = async {
             let mut wire = match self.transport.connect(address, stream).await {
                 Ok(wire) => wire,
-                Err(TlsConnectError::Failed(source)) => return Err(ConnectError::Tls { address, source }),
+                Err(TlsConnectError::Failed(error)) => {
+                    return Err(ConnectError::Tls { address, source: with_clock_advice(error) });
+                }
                 Err(TlsConnectError::SpeaksNoTls(why)) => {
                     tracing::debug!(peer = target.display_name(), %why, "the peer does not use TLS yet; the connection is not \
                                                                   encrypted, as tls.mode permits");
@@ -297,6 +299,19 @@ impl Dialer {
         };
         if needs_rollback_check(purpose) { Err(ConnectError::DiskRolledBack { name }) } else { Ok(()) }
     }
+}
+
+/// Replaces the error about the dates of a certificate. Nodes renew theirs early, so a wrong clock is the likelier cause.
+fn with_clock_advice(error: io::Error) -> io::Error {
+    use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    let state = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. })) => "has expired",
+        Some(rustls::Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. })) => "is not valid yet",
+        _ => return error,
+    };
+    let text =
+        format!("by the clock of this host, the certificate of the peer {state}; check the clocks of both hosts");
+    io::Error::new(error.kind(), text)
 }
 
 /// Returns whether requests of this purpose rely on what the other node acknowledged before.
