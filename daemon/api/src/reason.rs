@@ -28,7 +28,7 @@ pub enum ProblemReason {
     MemberUnhealthy,
     /// A member answers, but does not apply or commit the entries that it knows of.
     NoProgress,
-    /// A member reports a fault that only it can observe, such as requests that do not reach the leader.
+    /// A member or an agent reports a fault that only it can observe, such as requests that do not reach the leader.
     LocalFault,
     /// The disk of a member is full.
     DiskFull,
@@ -171,7 +171,7 @@ impl ProblemReason {
             Self::MemberDown => on_its_host(Member, "node-down.md", "systemctl status konsul"),
             Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
             Self::NoProgress => on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
-            Self::LocalFault => on_its_host(Member, "quorum-at-risk.md", "konsulctl health --ready"),
+            Self::LocalFault => on_its_host(Member, "local-fault.md", "sudo konsulctl doctor"),
             Self::DiskFull => {
                 on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
             }

@@ -33,7 +33,7 @@ pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
-pub(crate) use rows::{is_agent_managed, is_maintenance};
+pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequester;

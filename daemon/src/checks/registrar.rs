@@ -9,7 +9,7 @@ use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::{DefinitionError, Definitions, lowercase_id};
 use super::probe::truncated;
-use super::rows::{CatalogChecks, ChecksWithEncodedJobs, definition_errors_check, service_row};
+use super::rows::{CatalogChecks, ChecksWithEncodedJobs, LOCAL_FAULTS_CHECK_ID, definition_errors_check, service_row};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
@@ -283,6 +283,7 @@ impl DefinitionRegistrar {
         let is_defined = |id: &String, check: &Check<'_>| {
             let of_service = definitions.services.get(&lowercase_id(check.service_id));
             definitions.checks.contains_key(id)
+                || id == LOCAL_FAULTS_CHECK_ID
                 || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
                 || of_service.is_some_and(|service| service.checks.iter().any(|check| lowercase_id(&check.id) == *id))
         };

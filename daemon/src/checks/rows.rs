@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 /// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
 pub(super) const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 pub(super) const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
+/// The check that an agent has while it observes faults of its own. Its name completes a sentence about the host, and its output has the
+/// causes.
+pub(crate) const LOCAL_FAULTS_CHECK_ID: &str = "_local_faults";
 
 /// Returns whether this check says that its host or its service is in maintenance.
 pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {

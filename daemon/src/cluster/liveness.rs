@@ -117,6 +117,13 @@ impl AgentLiveness {
         self.record_contact(name, None);
     }
 
+    /// Notes a request as a further sign of life. Only a heartbeat ends a long silence, because a host that has booted first resets its checks.
+    pub fn record_request_if_alive(&self, name: &str) {
+        if self.time_since_heard(name).is_some_and(|silence| silence < LONG_SILENCE_THRESHOLD) {
+            self.record_request(name);
+        }
+    }
+
     /// Notes a heartbeat of a process with the identity of this host.
     pub fn record_heartbeat(&self, name: &str, process: AgentProcess) {
         self.record_contact(name, Some(process));

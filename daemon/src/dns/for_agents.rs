@@ -9,7 +9,7 @@ use super::shared_answers::{AnswerContent, SharedAnswers};
 use super::spawn_runtime_thread;
 use super::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
 use crate::acl::AclResolver;
-use crate::raft::{Consensus, ReadError, ReadPermit};
+use crate::raft::{Consensus, ReadError, ReadPermit, local_faults};
 use crate::telemetry::chain;
 use crate::watch::LastChangeTracker;
 use bytes::Bytes;
@@ -64,8 +64,6 @@ enum Job {
         frame_sender: FrameSender,
         stop: CancellationToken,
     },
-    /// Is done as soon as the thread drops it.
-    Probe(oneshot::Sender<()>),
 }
 
 type FrameSender = mpsc::Sender<io::Result<Bytes>>;
@@ -79,7 +77,8 @@ impl DnsForAgents {
         stop: CancellationToken,
     ) -> io::Result<(DnsForAgents, impl Future<Output = ()> + Send)> {
         let (jobs, received) = mpsc::channel(QUEUED_JOBS_MAX);
-        let ended = spawn_runtime_thread("dns-agents", async move || {
+        let faults = local_faults(&consensus).clone();
+        let ended = spawn_runtime_thread("dns-agents", "answer the DNS queries of agents", faults, async move || {
             let worker = Worker {
                 config,
                 acl,
@@ -105,13 +104,6 @@ impl DnsForAgents {
         // If the thread has ended, the job is dropped with its sender.
         drop(self.0.send((host, Job::Resolve { query, protocol, reply_sender })).await);
         response.await.map_err(|_ended| ReadError::Stopping)?
-    }
-
-    /// Returns when the thread has taken a job, or has ended.
-    pub async fn probe(&self) {
-        let (done, taken) = oneshot::channel();
-        drop(self.0.send((RequestingAgent { name: String::new(), overrides: None }, Job::Probe(done))).await);
-        drop(taken.await);
     }
 
     /// Returns the answers to these questions, and each one again when it changes. They end when `stop` is cancelled, or when this node may
@@ -154,7 +146,6 @@ impl Worker {
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
         let resolver = self.resolver(host.overrides.clone().unwrap_or_default());
         match job {
-            Job::Probe(done) => drop(done),
             // The host has given up.
             Job::Resolve { reply_sender, .. } if reply_sender.is_closed() => {}
             Job::Resolve { query, protocol, reply_sender } => {

@@ -11,6 +11,7 @@ use super::subscription::{AnswerFrame, read_answer, read_udp_limits, split_fresh
 use super::tcp::{self, Connections, QueryHandler};
 use super::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
 use crate::metrics::{DnsMetrics, DnsResult};
+use crate::raft::LocalFaults;
 use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::BytesMut;
 use hickory_proto::op::{Query, ResponseCode};
@@ -57,6 +58,7 @@ pub struct ForwarderResources {
     pub sockets: Sockets,
     pub config: DnsConfig,
     pub metrics: DnsMetrics,
+    pub faults: LocalFaults,
     pub upstream: Upstream,
 }
 
@@ -67,13 +69,15 @@ pub fn start(
     runtime: Handle,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    spawn_runtime_thread("dns", async move || serve(parts, runtime, stop).await)
+    spawn_runtime_thread("dns", "answer DNS queries", parts.faults.clone(), async move || {
+        serve(parts, runtime, stop).await
+    })
 }
 
 async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationToken) {
-    let ForwarderResources { sockets, config, metrics, upstream } = parts;
+    let ForwarderResources { sockets, config, metrics, faults, upstream } = parts;
     let connections = Connections::new(config.tcp, stop.clone());
-    let admission = QueryAdmission::new(&config, metrics);
+    let admission = QueryAdmission::new(&config, metrics, faults);
     let forwarder = Rc::new(Forwarder {
         admission,
         upstream,

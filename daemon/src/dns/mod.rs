@@ -39,7 +39,7 @@ pub use subscription::decode_questions;
 
 use crate::acl::AclResolver;
 use crate::metrics::DnsMetrics;
-use crate::raft::{Consensus, Consistency};
+use crate::raft::{Consensus, Consistency, LocalFaults};
 use responder::Responder;
 use std::future::Future;
 use std::io;
@@ -77,6 +77,7 @@ pub struct DnsResources {
     pub sockets: Sockets,
     pub config: DnsConfig,
     pub metrics: DnsMetrics,
+    pub faults: LocalFaults,
     /// Whether this node was a member before it started. Its state can then answer queries without a leader.
     pub was_member: bool,
 }
@@ -88,32 +89,40 @@ pub fn start(
     member: oneshot::Receiver<Consensus>,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    spawn_runtime_thread("dns", async move || serve(parts, member, stop).await)
+    spawn_runtime_thread("dns", "answer DNS queries", parts.faults.clone(), async move || {
+        serve(parts, member, stop).await
+    })
 }
 
-/// Starts a thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future completes
-/// when the thread has ended.
+/// Starts a thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future records a
+/// fault while the thread hangs, and completes when the thread has ended.
 fn spawn_runtime_thread(
     name: &'static str,
+    purpose: &'static str,
+    faults: LocalFaults,
     work: impl AsyncFnOnce() + Send + 'static,
 ) -> io::Result<impl Future<Output = ()> + Send> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let (end, ended) = oneshot::channel::<()>();
+    let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel::<()>());
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         LocalSet::new().block_on(&runtime, work());
         drop(end);
     })?;
-    // A dropped sender also means that the thread has ended.
-    Ok(async { ended.await.unwrap_or(()) })
+    Ok(async move {
+        tokio::select! {
+            _sender_dropped = ended => {}
+            () = faults.watch_thread(name, purpose, &handle) => {}
+        }
+    })
 }
 
 async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: CancellationToken) {
-    let DnsResources { acl, sockets, config, metrics, was_member } = parts;
+    let DnsResources { acl, sockets, config, metrics, faults, was_member } = parts;
     if sockets.udp.is_empty() && sockets.tcp.is_empty() {
         return;
     }
     let limits = config.tcp;
-    let responder = Rc::new(Responder::new(config, acl, metrics));
+    let responder = Rc::new(Responder::new(config, acl, metrics, faults));
     let mut tasks = JoinSet::new();
     let mut beginning = Box::pin(provide_state_when_recent(Rc::clone(&responder), member, was_member));
     // A new member has no state yet, so its clients get an error at once and can ask another server.

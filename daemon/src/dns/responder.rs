@@ -10,7 +10,7 @@ use super::zone::NameCategory;
 use crate::acl::AclResolver;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::metrics::{DnsMetrics, DnsResult};
-use crate::raft::{Consensus, ReadError, ReadPermit};
+use crate::raft::{Consensus, LocalFaults, ReadError, ReadPermit};
 use crate::standby;
 use crate::telemetry::chain;
 use hickory_proto::op::{Query, ResponseCode};
@@ -64,14 +64,14 @@ pub(super) struct QueryAdmission {
 }
 
 impl QueryAdmission {
-    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> QueryAdmission {
+    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics, faults: LocalFaults) -> QueryAdmission {
         let limits = &config.udp.rate;
         // All addresses of a network share one limit, so exempt addresses are checked before.
         let rate = RateLimit::new(RateConfig { exempt: Vec::new(), ..limits.clone() });
         QueryAdmission {
             rate_exempt_networks: limits.exempt.clone(),
             rate,
-            recursor: Recursor::new(config, metrics.clone()),
+            recursor: Recursor::new(config, metrics.clone(), faults),
             metrics,
         }
     }
@@ -133,8 +133,8 @@ impl QueryAdmission {
 }
 
 impl Responder {
-    pub(super) fn new(config: DnsConfig, access: AclResolver, metrics: DnsMetrics) -> Responder {
-        let admission = QueryAdmission::new(&config, metrics);
+    pub(super) fn new(config: DnsConfig, access: AclResolver, metrics: DnsMetrics, faults: LocalFaults) -> Responder {
+        let admission = QueryAdmission::new(&config, metrics, faults);
         let memory = ResponderState { cache: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
         Responder {
             resolver: Resolver::new(config, access),

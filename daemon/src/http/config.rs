@@ -13,7 +13,7 @@ use crate::http::limits::{HttpLimits, LiveLimits};
 use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
 use crate::metrics::{Metrics, RefusalCounters};
-use crate::raft::{Consensus, Consistency};
+use crate::raft::{Consensus, Consistency, LocalFaults};
 use crate::text_file;
 use crate::tls::ClientTlsConfig;
 use crate::upstream::Upstream;
@@ -135,6 +135,8 @@ pub struct HostContext {
     pub sockets: Arc<[ListenSocket]>,
     /// Set when the node stops, unless its ports stay open for the next process.
     pub are_ports_closing: Arc<AtomicBool>,
+    /// The faults that only this host can observe.
+    pub faults: LocalFaults,
     /// A directory for files that exist only during a request.
     pub work_dir: PathBuf,
     pub clock: Clock,

@@ -11,8 +11,8 @@ use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
 use super::supervise::AGENT_LAG_PROBE_INTERVAL;
 use super::{
-    ExitReason, HttpServer, NodeError, build, data_dir, host_address, listen, read_token_file, rejoin, supervise,
-    tls_ports,
+    ExitReason, HttpServer, NodeError, agent_faults, build, data_dir, host_address, listen, read_token_file, rejoin,
+    self_check, supervise, tls_ports,
 };
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
@@ -21,10 +21,11 @@ use crate::cluster::discovery::Discovery;
 use crate::cluster::init_or_join_requests::{self, InitOrJoinReceiver};
 use crate::cluster::token::Purpose;
 use crate::config::{Config, LoadedConfig};
-use crate::dns::forwarder::{self, ForwarderResources};
+use crate::dns::{self, forwarder, forwarder::ForwarderResources};
 use crate::durable::DurableError;
-use crate::http::{self, AgentResources, Listeners, LiveLimits, PendingChanges};
+use crate::http::{self, AgentResources, HostContext, Listeners, LiveLimits, PendingChanges};
 use crate::metrics::Metrics;
+use crate::raft::LocalFaults;
 use crate::shutdown::ReloadSignals;
 use crate::storage;
 use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
@@ -194,9 +195,8 @@ impl StartingAgent {
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
-        let datacenter = host.datacenter.clone();
-        let pending_changes = build::load_pending_changes(&config, &host_checks);
-        let is_leaving = Arc::<AtomicBool>::default();
+        let (datacenter, has_rebooted) = (host.datacenter.clone(), host_checks.has_rebooted());
+        let (pending_changes, is_leaving) = (build::load_pending_changes(&config, &host_checks), Arc::default());
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
         init_or_join.set_activity("using a cluster through its agent", true);
         let parts = AgentResources {
@@ -205,27 +205,28 @@ impl StartingAgent {
             catalog: catalog.clone(),
             upstream: upstream.with_server_wait_timeout(config.raft.hold),
             pending_changes: pending_changes.clone(),
-            is_leaving: is_leaving.clone(),
+            is_leaving: Arc::clone(&is_leaving),
             init_or_join,
             tasks: tasks.clone(),
         };
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
-        let dns = ForwarderResources {
-            sockets: ports.dns,
-            config: config.dns.clone(),
-            metrics: metrics.dns.clone(),
-            upstream: upstream.clone(),
-        };
-        let dns = forwarder::start(dns, http_runtime.clone(), stop.clone());
-        tasks.spawn(dns.map_err(|source| NodeError::StartDnsThread { source })?);
+        tasks.spawn(start_dns(ports.dns, &config, &host, &upstream, http_runtime, &stop)?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
         let (seen, waiting) = (upstream.clone(), pending_changes.clone());
         supervisor.set_status_provider(move || waiting_unit_status(status_line(&seen, &waiting)));
-        spawn_background_tasks(&config, &catalog, &upstream, connected, &tasks, &stop);
+        tasks.spawn(self_check::watch_host(&host, http_runtime, &config.storage.data_dir, &stop));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
+        spawn_background_tasks(&config, &catalog, &upstream, &host.faults, &tasks, &stop);
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let membership =
-            DepartureWatcher { catalog: catalog.clone(), server_search, join_requests, is_leaving, datacenter };
+        let membership = DepartureWatcher {
+            catalog: catalog.clone(),
+            server_search,
+            join_requests,
+            is_leaving,
+            datacenter,
+            has_rebooted,
+        };
         Ok(RunningAgent {
             upstream,
             catalog,
@@ -242,17 +243,33 @@ impl StartingAgent {
     }
 }
 
-/// Starts the tasks that report readiness, keep the address of the host current, and choose its server.
+/// Starts the DNS thread. The returned future completes when it has ended.
+fn start_dns(
+    sockets: dns::Sockets,
+    config: &Config,
+    host: &HostContext,
+    upstream: &Upstream,
+    http_runtime: &Handle,
+    stop: &CancellationToken,
+) -> Result<impl Future<Output = ()> + Send + use<>, NodeError> {
+    let (metrics, faults) = (host.metrics.dns.clone(), host.faults.clone());
+    let parts = ForwarderResources { sockets, config: config.dns.clone(), metrics, faults, upstream: upstream.clone() };
+    forwarder::start(parts, http_runtime.clone(), stop.clone()).map_err(|source| NodeError::StartDnsThread { source })
+}
+
+/// Starts the tasks that report the faults of the host, keep its address current, and choose its server.
 fn spawn_background_tasks(
     config: &Config,
     catalog: &Arc<RemoteCatalog>,
     upstream: &Upstream,
-    connected: ReadyCondition,
+    faults: &LocalFaults,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) {
-    tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
-    let address = host_address::keep_address_current(catalog.clone(), upstream.clone(), config.node.clone());
+    let publishing = agent_faults::publish(catalog.clone(), upstream.clone(), config.node.name.clone(), faults.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(publishing)));
+    let address =
+        host_address::keep_address_current(catalog.clone(), upstream.clone(), config.node.clone(), faults.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(address));
     tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
 }
@@ -264,12 +281,13 @@ struct DepartureWatcher {
     join_requests: InitOrJoinReceiver,
     is_leaving: Arc<AtomicBool>,
     datacenter: Datacenter,
+    has_rebooted: bool,
 }
 
 impl DepartureWatcher {
     /// Keeps the host in its cluster until it has to stop.
     fn spawn(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<DepartureHandler>> {
-        let DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter } = self;
+        let DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter, has_rebooted } = self;
         let (departure, receiver) = watch::channel::<Option<DepartureHandler>>(None);
         let moved = departure.clone();
         let identity = server_search.identity.clone();
@@ -284,7 +302,7 @@ impl DepartureWatcher {
             moved.send_replace(Some(RunningAgent::on_joined_other_cluster));
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            let is_copy = catalog.sync_until_refused(identity, &data_dir, &datacenter).await;
+            let is_copy = catalog.sync_until_refused(identity, &data_dir, &datacenter, has_rebooted).await;
             departure.send_replace(Some(
                 match (is_copy, is_leaving.load(Ordering::Relaxed), upstream.is_leader_unreachable()) {
                     (true, _, _) => RunningAgent::on_clone_detected,

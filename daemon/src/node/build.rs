@@ -16,7 +16,7 @@ use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
 use crate::metrics::Metrics;
 use crate::peer::{LocalIdentity, Transport};
-use crate::raft::RaftConfig;
+use crate::raft::{LocalFaults, RaftConfig};
 use crate::raft_types::NodeInfo;
 use crate::storage::Identity;
 use crate::tls::{PeerTls, TlsError};
@@ -198,6 +198,7 @@ pub(super) fn http_host_context(
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
         sockets: listening.into(),
         are_ports_closing: Arc::default(),
+        faults: LocalFaults::default(),
         work_dir: config.storage.data_dir.join("tmp"),
         clock,
     })

@@ -12,7 +12,8 @@ use crate::config::Config;
 use crate::durable::DurableError;
 use crate::metrics::PeerMetrics;
 use crate::peer::{LocalIdentity, Pool};
-use crate::raft::propose_at_address;
+use crate::raft::{is_original_running, propose_at_address};
+use crate::raft_types::NodeInfo;
 use crate::storage::{self, OpenError, Storage, StorageConfig};
 use konsul_state::AuditEvent;
 use ring::rand::SystemRandom;
@@ -33,6 +34,8 @@ const REJOIN_REASON: &str = "its log is damaged";
 pub(super) enum QuarantineError {
     #[error("this node knows no other member")]
     NoOtherMember,
+    #[error("another process with the identity of node {node_id} is running, as the member at {witness} reports")]
+    OriginalRuns { node_id: u64, witness: String },
     #[error("read member.json")]
     MemberFile(#[from] io::Error),
     #[error("read the certificates of this node")]
@@ -91,7 +94,8 @@ async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option
         target: &what,
         outcome: "ok",
     };
-    let leader = commit_audit_event(&pool, &addresses, row).await?;
+    let info = NodeInfo { name: member.name.clone(), ..build::node_info(&config) };
+    let leader = commit_unless_cloned(&pool, &addresses, info, row).await?;
     let Some(ca_pin) = member.pin else { return Ok(None) };
     let contacts = rejoin::token_contacts(&leader, addresses.into_iter());
     let token = token::generate(Purpose::Join { ca_pin }, contacts, &SystemRandom::new())?;
@@ -102,10 +106,12 @@ async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option
     Ok(Some(token))
 }
 
-/// Proposes the row to one member after the other. Returns the address of the leader that has committed it.
-async fn commit_audit_event(
+/// Proposes the row to one member after the other. Returns the address of the leader that has committed it. A clone must not get that far,
+/// because it would replace the original.
+async fn commit_unless_cloned(
     pool: &Pool,
     addresses: &BTreeSet<String>,
+    info: NodeInfo,
     row: AuditEvent<'_>,
 ) -> Result<String, QuarantineError> {
     let rows = vec![row];
@@ -113,7 +119,15 @@ async fn commit_audit_event(
     loop {
         let mut replies = Vec::new();
         for address in addresses {
-            match propose_at_address(pool, address, &rows, RESPONSE_TIMEOUT).await {
+            let committed = match is_original_running(pool, address, info.clone(), RESPONSE_TIMEOUT).await {
+                Ok(true) => {
+                    let node_id = pool.local_identity().node_id;
+                    return Err(QuarantineError::OriginalRuns { node_id, witness: address.clone() });
+                }
+                Ok(false) => propose_at_address(pool, address, &rows, RESPONSE_TIMEOUT).await,
+                Err(why) => Err(why),
+            };
+            match committed {
                 Ok(()) => return Ok(address.clone()),
                 Err(why) => replies.push(format!("{address}: {why}")),
             }

@@ -5,6 +5,7 @@ use crate::checks::{Catalog as _, CatalogError, RowSelection};
 use crate::cluster::catalog_address::AddressSelector;
 use crate::cluster::local_address;
 use crate::config::NodeSection;
+use crate::raft::{LocalFault, LocalFaults};
 use crate::telemetry::chain;
 use crate::upstream::Upstream;
 use konsul_state::{CatalogWrite, Node, Registration};
@@ -20,6 +21,7 @@ const CATALOG_RECHECK_DELAY: Duration = Duration::from_millis(250);
 /// Pause before a refused address is proposed again. Behind NAT, servers see another address than this host has.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(600);
 const EARLIER_ADDRESSES_MAX: usize = 8;
+const FAULT_SUBJECT: &str = "address";
 
 #[derive(Debug, thiserror::Error)]
 enum AddressError {
@@ -27,7 +29,7 @@ enum AddressError {
     Catalog(#[from] CatalogError),
     #[error("no address of this host matches {0}; check node.address")]
     NoMatch(AddressSelector),
-    #[error("the server refuses {0}; servers up to 0.4.0 accept only the address from which this host connects")]
+    #[error("the server refuses {0}")]
     Refused(IpAddr, #[source] CatalogError),
 }
 
@@ -58,14 +60,18 @@ impl RefusedAddress {
 }
 
 /// Writes each new address of this host. Never returns.
-pub(super) async fn keep_address_current(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: NodeSection) {
+pub(super) async fn keep_address_current(
+    catalog: Arc<RemoteCatalog>,
+    upstream: Upstream,
+    host: NodeSection,
+    faults: LocalFaults,
+) {
     let mut earlier = EarlierAddresses::default();
     let mut refused = RefusedAddress::default();
-    let mut is_reported = false;
     loop {
         let pause = match write_address_if_changed(&catalog, &upstream, &host, &mut earlier, &mut refused).await {
             Ok(pause) => {
-                is_reported = false;
+                faults.set(FAULT_SUBJECT, None);
                 pause
             }
             Err(AddressError::Catalog(error)) => {
@@ -73,7 +79,8 @@ pub(super) async fn keep_address_current(catalog: Arc<RemoteCatalog>, upstream: 
                 POLL_INTERVAL
             }
             Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
-                if !std::mem::replace(&mut is_reported, true) {
+                let text = "keeps its former address in the catalog".to_owned();
+                if faults.set(FAULT_SUBJECT, Some(LocalFault { text, cause: chain(&error), prevents_serving: false })) {
                     tracing::warn!(
                         error = chain(&error),
                         "this host keeps its present address in the catalog, and tries again"

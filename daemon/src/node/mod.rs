@@ -1,5 +1,6 @@
 //! Assembles a node from its parts, and defines the order in which they start and stop. The logic is in the parts.
 
+mod agent_faults;
 mod agent_host;
 mod build;
 mod ca_setup;
@@ -481,6 +482,10 @@ async fn open_storage(
             let moved = stop.run_until_cancelled(Box::pin(damaged_log::quarantine_damaged_data(config, wanted))).await;
             let aside = match moved.ok_or(NodeError::StoppedBeforeJoin)? {
                 Ok(aside) => aside,
+                Err(clone @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
+                    let (data_dir, why) = (wanted.data_dir.clone(), clone.to_string());
+                    return Err(NodeError::ExcludedFromCluster { data_dir, why });
+                }
                 Err(error) => {
                     tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");
                     return Err(failed(damage));

@@ -3,24 +3,25 @@
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
 //! change. During an outage the last rows stay in use, so that health checks continue.
 
+mod errors;
+
 use super::ended_processes;
 use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::local_address;
-use crate::raft::NotCommitted;
 use crate::telemetry::chain;
-use crate::upstream::{self, Upstream, UpstreamError, is_no_leader_error};
+use crate::upstream::{self, Upstream, UpstreamError, link_failure};
 use bytes::Bytes;
+use errors::{body_text, no_leader_error, refusal_error, unknown_outcome_error};
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::headers::{INDEX, KNOWN_LEADER, MISSING_PERMISSION};
+use konsul_api::headers::{INDEX, KNOWN_LEADER};
 use konsul_api::text::{from_hex, hex};
-use konsul_api::time::millis;
-use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, Proposal as _};
+use konsul_state::{CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Index, Proposal as _, Row};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -48,6 +49,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(10);
 /// After an orderly restart, a registration waits this long for the first response of a server before it is queued.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a reboot, the first heartbeat waits this long for the reset of the checks.
+const CHECK_RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The rows of this host, as a server has sent them last.
 pub struct RemoteCatalog {
@@ -154,10 +157,11 @@ impl RemoteCatalog {
         mut identity: AgentIdentity,
         data_dir: &Path,
         datacenter: &Datacenter,
+        has_rebooted: bool,
     ) -> bool {
         let (mut pause, mut is_reported) = (RETRY_DELAY_MIN, false);
         loop {
-            let error = match self.poll().await {
+            let error = match self.poll(has_rebooted).await {
                 Ok(headers) => {
                     if headers.get(KNOWN_LEADER).is_some_and(|known| known == "false") {
                         self.upstream.record_leaderless_contact();
@@ -199,7 +203,10 @@ impl RemoteCatalog {
     }
 
     /// Waits for a change of the rows, and returns the headers of the response.
-    async fn poll(&self) -> Result<HeaderMap, PollError> {
+    async fn poll(&self, has_rebooted: bool) -> Result<HeaderMap, PollError> {
+        if has_rebooted && self.rows.borrow().hash.is_none() {
+            Box::pin(self.wait_for_check_reset()).await?;
+        }
         let known = self.rows.borrow().clone();
         let response = self.upstream.long_poll(self.rows_request(&known)?).await.ok_or(PollError::NoResponse)??;
         match response.status() {
@@ -215,6 +222,28 @@ impl RemoteCatalog {
             status => return Err(PollError::Refused { status, text: body_text(&response) }),
         }
         Ok(response.into_parts().0.headers)
+    }
+
+    /// Reads the rows without a heartbeat, and waits until no check has its status from before the reboot. The first heartbeat makes the host
+    /// passing, which would put its dead instances into DNS.
+    async fn wait_for_check_reset(&self) -> Result<(), PollError> {
+        let request = upstream::build_request(Method::GET, "/v1/internal/agent/rows", Bytes::new())?;
+        let response = self.upstream.send_own_request(request).await?;
+        // Servers before 0.6.0 refuse this request. Any other error is repeated by the next one.
+        if response.status() != StatusCode::OK {
+            return Ok(());
+        }
+        let before = decode_rows(&response, &HostRows::default())?;
+        let boot_index = before.rows.newest_modify_index().map_err(RowsError::from)?;
+        replace_rows_if_newer(&self.rows, before, |known| known == Index::ZERO);
+        let is_outdated = |row: &Row<Check<'_>>| {
+            row.modify_index <= boot_index
+                && row.value.status != CheckStatus::Critical
+                && !row.value.agent_run_spec.is_empty()
+        };
+        let is_reset = |known: &CachedHostRows| known.rows.checks().is_ok_and(|checks| !checks.iter().any(is_outdated));
+        drop(timeout(CHECK_RESET_TIMEOUT, self.rows.subscribe().wait_for(is_reset)).await);
+        Ok(())
     }
 
     /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
@@ -326,6 +355,21 @@ impl RemoteCatalog {
         let mut command = Vec::new();
         write.encode(&mut command);
         self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
+    }
+
+    /// Writes over a connection of its own, which works although the link or its threads fail. The new rows arrive like a change of the leader.
+    pub(super) async fn write_without_link(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
+        let began = Instant::now();
+        let sent = async {
+            self.upstream.confirmed_not_cloned().get_or_try_init(|| self.confirm_not_cloned()).await?;
+            let mut command = Vec::new();
+            write.encode(&mut command);
+            let request = upstream::build_request(Method::PUT, "/v1/internal/agent/write", command);
+            let response = link_failure::send_without_link(&self.upstream, request.expect("the path is valid")).await;
+            let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))?;
+            if response.status() == StatusCode::OK { Ok(()) } else { Err(refusal_error(&response, began.elapsed())) }
+        };
+        timeout(self.server_wait_timeout, sent).await.unwrap_or_else(|_| Err(unknown_outcome_error(began.elapsed())))
     }
 
     fn has_catalog_address(&self) -> bool {
@@ -484,43 +528,9 @@ fn index(response: &Response<Bytes>) -> Result<Index, RowsError> {
     index.map(Index::new).ok_or(RowsError::InvalidHeader { name: INDEX })
 }
 
-fn body_text(response: &Response<Bytes>) -> String {
-    String::from_utf8_lossy(response.body()).into_owned()
-}
-
-/// Returns the error of a write that a server has refused.
-fn refusal_error(response: &Response<Bytes>, waited: Duration) -> CatalogError {
-    match (response.status(), body_text(response)) {
-        (StatusCode::GATEWAY_TIMEOUT, _) => unknown_outcome_error(waited),
-        (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader_error(waited),
-        _ if is_no_leader_error(response) => no_leader_error(waited),
-        (StatusCode::FORBIDDEN, text) => {
-            let missing_permission =
-                response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
-            CatalogError::PermissionDenied { text, missing_permission }
-        }
-        (_, text) => CatalogError::Refused(NotApplied::Refused(text)),
-    }
-}
-
-fn no_leader_error(waited: Duration) -> CatalogError {
-    CatalogError::Unavailable(NotCommitted::NoLeader { waited_ms: millis(waited) }.into())
-}
-
-fn unknown_outcome_error(waited: Duration) -> CatalogError {
-    CatalogError::Unavailable(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) }.into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hyper::header::HeaderValue;
-
-    fn response(status: StatusCode, body: &'static str) -> Response<Bytes> {
-        let mut reply = Response::new(Bytes::from_static(body.as_bytes()));
-        *reply.status_mut() = status;
-        reply
-    }
 
     #[test]
     fn a_host_counts_as_reachable_only_at_its_own_non_loopback_addresses() {
@@ -529,32 +539,6 @@ mod tests {
             ["10.0.0.7", "10.0.0.8", "127.0.0.1"].map(|known| is_own_non_loopback_address(known, &own)),
             [true, false, false]
         );
-    }
-
-    #[test]
-    fn a_refused_catalog_write_is_final_and_a_server_error_is_retryable() {
-        let is_final = |status, body| {
-            !matches!(refusal_error(&response(status, body), Duration::ZERO), CatalogError::Unavailable(_))
-        };
-        assert!(is_final(StatusCode::CONFLICT, "the check has too many bytes"));
-        assert!(is_final(StatusCode::FORBIDDEN, "not your row"));
-        assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
-        assert!(!is_final(StatusCode::GATEWAY_TIMEOUT, "outcome unknown"));
-        assert!(!is_final(StatusCode::SERVICE_UNAVAILABLE, "stopping"));
-    }
-
-    #[test]
-    fn a_refusal_names_the_missing_permission() {
-        let mut denied = response(StatusCode::FORBIDDEN, "not this service");
-        let missing_permission = |reply: &Response<Bytes>| match refusal_error(reply, Duration::ZERO) {
-            CatalogError::PermissionDenied { text, missing_permission } if text == "not this service" => {
-                missing_permission
-            }
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(missing_permission(&denied), None);
-        denied.headers_mut().insert("x-konsul-missing", HeaderValue::from_static("service:write db"));
-        assert_eq!(missing_permission(&denied).as_deref(), Some("service:write db"));
     }
 
     #[test]

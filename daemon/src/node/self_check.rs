@@ -1,81 +1,77 @@
-//! Checks the parts of a server that no other member can observe, and reports their faults to the cluster.
+//! Checks the parts of this host that no other one can observe, and records their faults. Parts such as the DNS interface record their own.
 
 use crate::cluster::identity::CertificateStatus;
-use crate::dns::DnsForAgents;
-use crate::raft::{Consensus, LocalFault, LocalFaults, local_faults};
-use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use crate::http::HostContext;
+use crate::metrics::RefusalCounters;
+use crate::raft::{LocalFault, LocalFaults};
+use std::fs::File;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The DNS thread has stopped if it has not answered for this many intervals. A pause of the whole process counts as one.
-const DNS_SILENT_INTERVALS_MAX: u32 = 15;
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A refused connection is a fault for this time.
+const REFUSAL_RETENTION: Duration = Duration::from_secs(60);
 
-/// The parts that are checked.
-pub(super) struct SelfCheck {
-    faults: LocalFaults,
-    certificates: CertificateStatus,
-    agent_dns: DnsForAgents,
-    data_dir: PathBuf,
+/// Returns the task that keeps the faults current that servers and agents can have, until `stop`.
+pub(super) fn watch_host(
+    host: &HostContext,
+    http_runtime: &Handle,
+    data_dir: &Path,
+    stop: &CancellationToken,
+) -> impl Future<Output = Option<()>> + use<> {
+    let (faults, refusals) = (host.faults.clone(), host.metrics.http.refusals.clone());
+    let (http_runtime, data_dir) = (http_runtime.clone(), data_dir.to_owned());
+    stop.clone().run_until_cancelled_owned(Box::pin(async move {
+        tokio::join!(
+            faults.watch_thread("http", "answer HTTP requests", &http_runtime),
+            watch_connections(&faults, &refusals),
+            watch_data_dir(&faults, &data_dir),
+        );
+    }))
 }
 
-impl SelfCheck {
-    pub(super) fn new(
-        consensus: &Consensus,
-        certificates: &CertificateStatus,
-        agent_dns: &DnsForAgents,
-        data_dir: &Path,
-    ) -> SelfCheck {
-        SelfCheck {
-            faults: local_faults(consensus).clone(),
-            certificates: certificates.clone(),
-            agent_dns: agent_dns.clone(),
-            data_dir: data_dir.to_owned(),
+/// Keeps the fault of a server's certificate current. Never returns.
+pub(super) async fn watch_certificate(faults: LocalFaults, certificates: CertificateStatus) {
+    loop {
+        let fault = |cause| LocalFault { text: "has no valid certificate".to_owned(), cause, prevents_serving: true };
+        faults.set("certificate", certificates.not_ready_reason().map(fault));
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// The node stays ready, because it serves the connections that it has.
+async fn watch_connections(faults: &LocalFaults, refusals: &RefusalCounters) {
+    let (mut known_count, mut refused_at) = (0, None);
+    loop {
+        let count = refusals.connection_limit.get() + refusals.client_connection_limit.get();
+        // Without a free descriptor, a connection is not even accepted.
+        if std::mem::replace(&mut known_count, count) != count || File::open("/dev/null").is_err() {
+            refused_at = Some(Instant::now());
         }
+        let fault = refused_at.filter(|at| at.elapsed() < REFUSAL_RETENTION).map(|_| LocalFault {
+            text: "refuses connections of clients".to_owned(),
+            cause: "they exceed http.connections_max, http.connections_per_client_max or the limit of open files"
+                .to_owned(),
+            prevents_serving: false,
+        });
+        faults.set("connections", fault);
+        sleep(CHECK_INTERVAL).await;
     }
+}
 
-    /// Keeps the faults current. Never returns.
-    pub(super) async fn run(self) {
-        tokio::join!(self.watch_certificate(), self.watch_data_dir(), self.watch_agent_dns());
-    }
-
-    fn report(&self, subject: &str, text: &str, cause: Option<String>) {
-        let fault = cause.map(|cause| LocalFault { text: text.to_owned(), cause, prevents_serving: true });
-        self.faults.set(subject, fault);
-    }
-
-    async fn watch_certificate(&self) {
-        loop {
-            self.report("certificate", "has no valid certificate", self.certificates.not_ready_reason());
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Open files stay usable after their deletion, but the next start would find nothing.
-    async fn watch_data_dir(&self) {
-        loop {
-            let is_gone = tokio::fs::try_exists(&self.data_dir).await.is_ok_and(|exists| !exists);
-            let cause =
-                || format!("{} no longer exists; restart the node, and let it join again", self.data_dir.display());
-            self.report("data-dir", "has lost its data directory", is_gone.then(cause));
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn watch_agent_dns(&self) {
-        let report = |cause| self.report("agent-dns", "does not answer the DNS queries of agents", cause);
-        loop {
-            let mut probe = pin!(self.agent_dns.probe());
-            let mut silent_intervals = 0;
-            while timeout(CHECK_INTERVAL, &mut probe).await.is_err() {
-                silent_intervals += 1;
-                if silent_intervals == DNS_SILENT_INTERVALS_MAX {
-                    report(Some("the thread dns-agents makes no progress; restart the node".to_owned()));
-                }
-            }
-            report(None);
-            sleep(CHECK_INTERVAL).await;
-        }
+/// Open files stay usable after their deletion, but the next start would find nothing.
+async fn watch_data_dir(faults: &LocalFaults, data_dir: &Path) {
+    loop {
+        let is_gone = tokio::fs::try_exists(data_dir).await.is_ok_and(|exists| !exists);
+        let fault = is_gone.then(|| LocalFault {
+            text: "has lost its data directory".to_owned(),
+            cause: format!("{} no longer exists; restart the node, and let it join again", data_dir.display()),
+            prevents_serving: true,
+        });
+        faults.set("data-dir", fault);
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -9,10 +9,9 @@ use super::handler::{PeerRequestHandler, PeerServices};
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
-use super::self_check::SelfCheck;
 use super::{
     ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation,
-    datacenter, enter, member_tasks, recovered, supervise, tls_ports,
+    datacenter, enter, member_tasks, recovered, self_check, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
 use crate::clock::Clock;
@@ -118,6 +117,8 @@ impl Node {
             supervise::SERVER_LAG_PROBE_INTERVAL,
             &work.stop_peers,
         );
+        let data_dir = &self.config.storage.data_dir;
+        work.tasks.spawn(self_check::watch_host(&open.host, http_runtime, data_dir, &work.stop_peers));
         self.status_sources.set_init_or_join_handle(&open.init_or_join_handle);
         let files = self.spawn_file_reloaders(&open.host, hangups, &work);
         let identified = self.identity_or_enter_cluster(&mut open, stop).await;
@@ -171,6 +172,7 @@ impl Node {
             sockets: ports.dns,
             config: self.config.dns.clone(),
             metrics: self.metrics.dns.clone(),
+            faults: host.faults.clone(),
             was_member,
         };
         let answering = dns::start(parts, state, work.stop_peers.clone());
@@ -290,6 +292,7 @@ impl Node {
             space: disk_space,
             metrics: metrics.for_replication(),
             clock,
+            local_faults: open.host.faults.clone(),
         };
         // Committed entries are applied first, which waits while the disk is full.
         let starting = Consensus::start(parts, form);
@@ -423,8 +426,8 @@ impl StartingMember {
         let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
         tasks.spawn(answering);
-        let self_check = SelfCheck::new(&consensus, &certificates, &agent_dns, &config.storage.data_dir);
-        tasks.spawn(stop_peers.clone().run_until_cancelled_owned(Box::pin(self_check.run())));
+        let watching = self_check::watch_certificate(http.host.faults.clone(), certificates.clone());
+        tasks.spawn(stop_peers.clone().run_until_cancelled_owned(watching));
         let cluster = ClusterHandles {
             consensus: consensus.clone(),
             acl,

@@ -16,6 +16,7 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The id of the problem that the cluster has no leader, or too few members.
 const QUORUM_PROBLEM_ID: &str = "quorum";
+pub(super) const AWAITS_STATE_TEXT: &str = "has not received the state yet";
 /// As the alerts KonsulBackupStale and KonsulBackupNever.
 const BACKUP_AGE_MS_MAX: u64 = 2 * DAY_MS;
 /// As the alert KonsulBackupUnverified.
@@ -43,7 +44,8 @@ pub(super) fn member_problems(
         let (reason, what, silence_ms) = match member.state {
             Some(MemberState::Down) => (ProblemReason::MemberDown, "does not answer", member.last_contact_ms),
             Some(MemberState::Unhealthy | MemberState::Alive) | None => {
-                (ProblemReason::MemberUnhealthy, "is not reliable", None)
+                let what = if awaits_state(status, member) { AWAITS_STATE_TEXT } else { "is not reliable" };
+                (ProblemReason::MemberUnhealthy, what, None)
             }
         };
         // That of a silent member only repeats how long it has been silent.
@@ -64,6 +66,19 @@ pub(super) fn member_problems(
     }
     found.extend(quorum_problem(status, learners, missed.first().copied()));
     found
+}
+
+/// Returns whether this is a learner that lacks most of the log, as a new server does during its first snapshot.
+pub(super) fn awaits_state(status: &ClusterStatus, member: &Member) -> bool {
+    !member.voter && member.lag.is_none_or(|lag| lag.saturating_mul(2) > status.node.commit_index)
+}
+
+/// Replaces the claim that the cluster has no leader, because this member leads it.
+pub(super) fn blame_own_host(found: &mut [Problem], status: &ClusterStatus, leader: &str) {
+    for problem in found.iter_mut().filter(|problem| problem.id == QUORUM_PROBLEM_ID) {
+        problem.text = format!("{} does not hear the leader {leader}: writes fail there", status.node.name);
+        problem.explanation.cause = format!("check that {leader} can connect to its port for other nodes");
+    }
 }
 
 /// The id of the problem that a member does not work.

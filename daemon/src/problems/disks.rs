@@ -1,6 +1,6 @@
 //! Members without progress, the disks that explain that, the faults that members observe on their hosts, and a state that has reached its size limit.
 
-use super::cluster::member_problem_id;
+use super::cluster::{AWAITS_STATE_TEXT, awaits_state, member_problem_id};
 use crate::raft::{LocalFault, MemberFault};
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
@@ -31,7 +31,9 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
             MemberFault::NoProgress(_) if status.leader.is_none() => continue,
             MemberFault::NoProgress(progress) => {
                 let cause = progress.stall_description().unwrap_or_default();
-                (format!("the member {name} does not keep up"), "wait", cause, ProblemReason::NoProgress)
+                let is_new = status.members.iter().any(|member| member.name == *name && awaits_state(status, member));
+                let what = if is_new { AWAITS_STATE_TEXT } else { "does not keep up" };
+                (format!("the member {name} {what}"), "wait", cause, ProblemReason::NoProgress)
             }
         };
         let id = member_problem_id(name);
@@ -117,6 +119,18 @@ mod tests {
         };
         assert_eq!(found(true), ["quorum", "member/n3"]);
         assert_eq!(found(false), ["member/n3", "quorum", "address/n3"]);
+    }
+
+    #[test]
+    fn a_new_server_that_waits_for_its_first_snapshot_is_not_called_unreliable() {
+        let mut status = status(&["alive", "alive", "unhealthy"], 0, true);
+        status.node.commit_index = 1_000;
+        status.members[2].voter = false;
+        for (lag, expected) in [(1_000, "has not received the state yet"), (300, "is not reliable")] {
+            status.members[2].lag = Some(lag);
+            let found = member_problems(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
+            assert_eq!(found[0].text, format!("the member n3 {expected}"));
+        }
     }
 
     #[test]

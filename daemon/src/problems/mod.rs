@@ -41,6 +41,8 @@ pub(crate) struct ProblemInputs {
     pub(crate) status: ClusterStatus,
     /// The faults that members report of themselves, by name.
     pub(crate) faults_by_member: BTreeMap<String, Vec<MemberFault>>,
+    /// The name of a leader that answers this node, but whose own messages do not arrive.
+    pub(crate) unheard_leader: Option<String>,
     /// The description of a state that has reached its size limit.
     pub(crate) state_full_message: Option<String>,
     pub(crate) cert_expiries: CertificateExpiries,
@@ -120,10 +122,14 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
         &facts.permanent_learner_ids,
         *now_ms,
     ));
+    if let Some(leader) = facts.unheard_leader.as_ref().filter(|_| status.leader.is_none()) {
+        cluster::blame_own_host(&mut found, status, leader);
+    }
     disks::name(&mut found, status, &facts.faults_by_member);
     found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
+    found.extend(settings::agent_fault_problems(view)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));

@@ -1,9 +1,10 @@
-//! Hosts that work, but whose configuration is wrong.
+//! Hosts whose configuration is wrong, and agents that observe faults of their own.
 
+use crate::checks::LOCAL_FAULTS_CHECK_ID;
 use crate::cluster::datacenter::MemberDatacenter;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
-use konsul_state::{RegistrationOrigin, StateError, View};
+use konsul_state::{CheckStatus, RegistrationOrigin, SERF_HEALTH, StateError, View};
 
 /// Returns one problem for each host that ignores files with definitions. The host reports them in a check that passes.
 pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateError> {
@@ -27,6 +28,23 @@ pub(super) fn ignored_file_problems(view: &View) -> Result<Vec<Problem>, StateEr
             format!("{host} ignores a file with service definitions"),
         );
         found.push(Problem { output: row.value.output.to_owned(), explanation, ..problem });
+    }
+    Ok(found)
+}
+
+/// Returns one problem for each agent that reports faults. The report of a silent one is outdated.
+pub(super) fn agent_fault_problems(view: &View) -> Result<Vec<Problem>, StateError> {
+    let mut found = Vec::new();
+    for agent in view.agent_hosts()? {
+        let host = agent.value.name;
+        let Some(report) = view.check(host, LOCAL_FAULTS_CHECK_ID)?.map(|row| row.value) else { continue };
+        let is_silent = view.check(host, SERF_HEALTH)?.is_some_and(|row| row.value.status == CheckStatus::Critical);
+        if report.origin != RegistrationOrigin::ConfigFile || is_silent {
+            continue;
+        }
+        let explanation = Explanation { cause: report.output.replace('\n', "; "), ..Explanation::default() };
+        let problem = host_problem(host, "faults", ProblemReason::LocalFault, format!("{host} {}", report.name));
+        found.push(Problem { output: report.output.to_owned(), explanation, ..problem });
     }
     Ok(found)
 }

@@ -84,6 +84,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
     let facts = ProblemInputs {
         status: status(members, may_fail, has_leader),
         faults_by_member: BTreeMap::new(),
+        unheard_leader: None,
         state_full_message: None,
         cert_expiries: CertificateExpiries { node_cert_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
         permanent_learner_ids: BTreeSet::new(),

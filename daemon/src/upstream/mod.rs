@@ -10,8 +10,10 @@ mod freshness;
 mod last_responses;
 mod leader_search;
 mod link;
+pub mod link_failure;
 mod nearness;
 mod servers;
+mod silent_links;
 
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
@@ -36,6 +38,7 @@ use link::ServerLink;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
 use rustix::time::{ClockId, clock_gettime};
 use servers::RankedServers;
+use silent_links::SilentLinks;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -117,8 +120,7 @@ struct ConnectionState {
     connect_attempt: Option<ConnectAttempt>,
     /// For each server: cancelled when it is given up, which ends its connections.
     stop_tokens_by_server: HashMap<String, CancellationToken>,
-    /// For each server: when its link last fell silent, in the time of [`time_since_boot`].
-    silent_link_times_by_server: HashMap<String, Duration>,
+    silent_links: SilentLinks,
     /// Cancelled when this host uses another server. The former one may have lost its contact to the cluster, and never notice a change.
     server_switch_token: CancellationToken,
     /// When servers last answered, in the time of [`time_since_boot`].
@@ -183,7 +185,7 @@ impl Upstream {
             link: None,
             connect_attempt: None,
             stop_tokens_by_server: HashMap::new(),
-            silent_link_times_by_server: HashMap::new(),
+            silent_links: SilentLinks::default(),
             server_switch_token: CancellationToken::new(),
             last_contact: LastContact::default(),
             revocation_index: Index::ZERO,

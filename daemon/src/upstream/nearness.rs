@@ -14,8 +14,6 @@ const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CHECKS_PER_MEASUREMENT_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
 const LATENCY_MARGIN: Duration = Duration::from_millis(10);
-/// A server is ranked last for this time after its link fell silent. A measurement would not show the fault: its packets are small.
-const AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 impl Upstream {
     /// Leaves a server whose link has fallen silent. For a while, this host returns only if the others fail.
@@ -25,7 +23,8 @@ impl Upstream {
             "the link to this server fell silent, so this host prefers others; check firewalls and the MTU"
         );
         let mut state = self.state();
-        state.silent_link_times_by_server.insert(server.to_owned(), time_since_boot());
+        let servers = state.servers.all();
+        state.silent_links.record(server, &servers, time_since_boot());
         state.switch_away_from(server);
     }
 
@@ -61,8 +60,7 @@ impl Upstream {
     /// Returns the time to connect. A server that is avoided or has no leader has none, so that this host does not return to one that it had
     /// to leave.
     async fn measure_connect_time(&self, server: String) -> (String, Option<Duration>) {
-        let silent_at = self.state().silent_link_times_by_server.get(&server).copied();
-        if silent_at.is_some_and(|at| time_since_boot().saturating_sub(at) < AVOIDANCE_PERIOD) {
+        if self.state().silent_links.is_avoided(&server, time_since_boot()) {
             return (server, None);
         }
         let began = Instant::now();

@@ -5,6 +5,7 @@ use crate::support::wait::{ensure, retry_on_eintr};
 use crate::support::{Cluster, Node, own_address, wait_until};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use konsul_api::problems::Problems;
 use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -150,6 +151,9 @@ fn a_recursor_that_does_not_reply_is_named_and_skipped_until_it_replies_again() 
     let silent = UdpSocket::bind(dns(first)).unwrap();
     wait_down_count(1.0);
     host.wait_log(&["a recursor does not reply", &dns(first).to_string()]);
+    let Problems { headline, problems, .. } = host.get("/v1/cluster/problems").unwrap().json();
+    assert_eq!(headline, format!("{} skips a DNS recursor", host.name));
+    assert!(problems[0].explanation.cause.contains(&dns(first).to_string()), "{problems:?}");
     silent.set_nonblocking(true).unwrap();
     let mut attempt = 0;
     wait_until("a lookup skips the first recursor", || {

@@ -105,7 +105,7 @@ async fn start(name: &str, token: &Token, dir: &Path) {
     );
     let catalog = RemoteCatalog::new(name, clock, upstream, Duration::ZERO);
     let datacenter = Datacenter::new(None, "dc1".to_owned());
-    tokio::spawn(async move { catalog.sync_until_refused(identity, &data_dir, &datacenter).await });
+    tokio::spawn(async move { catalog.sync_until_refused(identity, &data_dir, &datacenter, false).await });
 }
 
 impl Usage {

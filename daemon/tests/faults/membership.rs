@@ -297,12 +297,9 @@ fn a_node_removed_while_offline_learns_of_its_removal_when_it_returns() {
     cluster.assert_digests_equal();
 }
 
-#[test]
-fn a_clone_of_a_member_is_rejected_and_the_original_stays_a_member() {
-    let cluster = Cluster::start(3);
-    let member = &cluster.nodes[cluster.followers()[0]];
+/// Returns a stopped node like the clone of a virtual machine: the same data, key, name and configuration, but another address.
+pub(crate) fn clone_member(cluster: &Cluster, member: &Node) -> Node {
     member.terminate();
-    // This is like cloning a virtual machine: the same data, key, name and configuration, but another address.
     let copy = cluster.extra_node(90, "");
     fs::create_dir(copy.data_dir.parent().unwrap()).unwrap();
     let copied = Command::new("cp").arg("-a").args([&member.data_dir, &copy.data_dir]).status().unwrap();
@@ -314,6 +311,14 @@ fn a_clone_of_a_member_is_rejected_and_the_original_stays_a_member() {
         .unwrap();
     member.start();
     cluster.wait_healthy();
+    copy
+}
+
+#[test]
+fn a_clone_of_a_member_is_rejected_and_the_original_stays_a_member() {
+    let cluster = Cluster::start(3);
+    let member = &cluster.nodes[cluster.followers()[0]];
+    let copy = clone_member(&cluster, member);
     // Now the disk of the clone also looks like one that was reset, with which a node joins again.
     assert!(member.client().put("newer", "", b"than the clone").unwrap().is_true());
     let before = cluster.wait_healthy();

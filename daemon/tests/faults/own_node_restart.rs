@@ -1,9 +1,9 @@
 //! An orderly stop or restart of the node that a client uses gives that client no wrong picture.
 
-use crate::support::agents::{agents, wait_ready};
+use crate::support::agents::{self, agents, wait_ready};
 use crate::support::wait::ensure;
-use crate::support::{Http, Node, send_as, wait_until};
-use serde_json::json;
+use crate::support::{Http, Node, Options, net, send_as, skip, wait_until};
+use serde_json::{Value, json};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -57,4 +57,29 @@ fn after_an_orderly_restart_of_an_agent_an_acknowledged_registration_can_be_used
             assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, None), "{line}: {reply}");
         }
     }
+}
+
+#[test]
+fn after_a_reboot_an_agent_becomes_passing_only_when_its_checks_are_reset() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    // An address other than loopback lets the host report its checks before it is known to be no clone.
+    let cluster = agents::with_agent(Options { nodes: 1, net: true, ..Options::default() });
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    for number in 0..20 {
+        agents::register(
+            agent,
+            &json!({ "Name": format!("web{number}"), "Check": { "TTL": "30m", "Status": "passing" } }),
+        );
+    }
+    agent.terminate();
+    agents::wait_status(server, agent, "serfHealth", "critical");
+    fs::write(agent.data_dir.join("boot-id"), "an earlier boot").unwrap();
+    agent.start();
+    agents::wait_status(server, agent, "serfHealth", "passing");
+    let checks: Vec<Value> = server.get(&format!("/v1/health/node/{}", agent.name)).unwrap().json();
+    let newest = checks.iter().max_by_key(|check| (check["ModifyIndex"].as_u64(), check["CheckID"] == "serfHealth"));
+    assert_eq!(newest.unwrap()["CheckID"], "serfHealth", "{checks:#?}");
+    assert_eq!(checks.iter().filter(|check| check["Status"] == "critical").count(), 20, "{checks:#?}");
 }

@@ -19,7 +19,9 @@ use konsuld::metrics::Metrics;
 use konsuld::peer::{
     LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
-use konsuld::raft::{AutopilotConfig, Consensus, ConsensusInputs, RaftConfig, RequestingMember, SupportedVersions};
+use konsuld::raft::{
+    AutopilotConfig, Consensus, ConsensusInputs, LocalFaults, RaftConfig, RequestingMember, SupportedVersions,
+};
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, NodeInfo, SnapshotMeta, SnapshotResponse,
     TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
@@ -249,6 +251,7 @@ impl Node {
             space: Arc::new(SpaceMonitor::open(space, metrics.storage.clone()).unwrap()),
             metrics: metrics.for_replication(),
             clock,
+            local_faults: LocalFaults::default(),
         };
         let consensus = Consensus::start(parts, is_founder && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();

@@ -93,6 +93,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
         findings.extend(of_cluster.map(|found| if is_agent { finding::with_agent_remedy(found) } else { found }));
     }
     findings.push(net::check_service_dns(&settings).await);
+    findings.extend(net::check_recursor_loop(&settings));
     let findings = finding::merge_sudo_findings(findings);
     let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingLevel::Ok);
     let report = Report { headline: cluster_problems::headline(failures.as_ref(), &findings), verdict, findings };

@@ -17,6 +17,7 @@ use std::{
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The link that configures systemd-resolved to ask Konsul.
 const SYSTEMD_RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
+const SYSTEMD_RESOLVED_ADDRESS: &str = "127.0.0.53";
 /// The service that every cluster has. Its instances are the members.
 const SERVER_SERVICE_NAME: &str = "consul";
 const PORT_CHECK_NAME: &str = "port";
@@ -154,6 +155,15 @@ pub(super) async fn check_name_resolution(settings: &DaemonSettings, members: Ve
             "correct the name, /etc/hosts or /etc/resolv.conf; every node has to resolve it",
         ),
     }
+}
+
+/// Reports that Konsul and systemd-resolved ask each other for unknown names.
+pub(super) fn check_recursor_loop(settings: &DaemonSettings) -> Option<Finding> {
+    let recursor = settings.recursors().into_iter().find(|recursor| recursor.starts_with(SYSTEMD_RESOLVED_ADDRESS))?;
+    Path::new(SYSTEMD_RESOLVED_DROP_IN).symlink_metadata().is_ok().then(|| {
+        let found = format!("{recursor} sends queries back to Konsul, so each name that does not exist takes 4 s");
+        warning("recursors", found, "set dns.recursors to the servers that `resolvectl dns` shows, or remove the key")
+    })
 }
 
 /// Checks whether applications on this host find services by name.

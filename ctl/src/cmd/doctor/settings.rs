@@ -79,6 +79,10 @@ impl DaemonSettings {
         self.get_str("dns", "domain").unwrap_or("consul")
     }
 
+    pub(super) fn recursors(&self) -> Vec<&str> {
+        self.get_str_list("dns", "recursors")
+    }
+
     pub(super) fn data_dir(&self) -> PathBuf {
         PathBuf::from(self.get_str("storage", "data_dir").unwrap_or("/var/lib/konsul"))
     }

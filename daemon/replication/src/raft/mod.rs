@@ -44,7 +44,7 @@ pub use messages::{
     MemberDigest, MemberReport, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, MembershipStatus,
     NotCommitted, Progress,
 };
-pub use propose_at::propose_at_address;
+pub use propose_at::{is_original_running, propose_at_address};
 pub use proposer::ProposeError;
 pub use quorum_contact::QuorumContact;
 pub use reachability::probe_member;
@@ -89,6 +89,7 @@ pub struct ConsensusInputs {
     pub space: Arc<SpaceMonitor>,
     pub metrics: ReplicationMetrics,
     pub clock: Clock,
+    pub local_faults: LocalFaults,
 }
 
 /// The replicated state of this node, and the only way to write and read it. Cheap to clone.
@@ -369,7 +370,12 @@ pub fn local_faults(consensus: &Consensus) -> &LocalFaults {
     &consensus.inner.replica.participation.local_faults
 }
 
-/// Whether this node is stalled while another server is clearly faster, or its requests do not reach the leader.
+/// Returns the name of a member that leads and answers this node, although this node hears no leader.
+pub async fn find_unheard_leader(consensus: &Consensus) -> Option<String> {
+    reachability::find_unheard_leader(&consensus.inner.replica).await
+}
+
+/// Whether this node is stalled while another server is clearly faster, or a local fault prevents it from serving.
 pub fn is_outpaced(consensus: &Consensus) -> bool {
     consensus.inner.replica.progress_meter().is_outpaced()
 }
@@ -441,7 +447,7 @@ async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus
 
 /// Builds the raft core, which does not run yet.
 async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
-    let ConsensusInputs { config, storage, identity, info, pool, space, metrics, clock } = parts;
+    let ConsensusInputs { config, storage, identity, info, pool, space, metrics, clock, local_faults } = parts;
     let core = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
     pool.set_election_grace(storage.log.election_grace().clone());
     let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
@@ -451,7 +457,7 @@ async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
         state.watches().publish(applied, &konsul_state::Changes::default());
     }
     let applied = state.view().and_then(|view| position_of(&view)).ok().and_then(|(applied, _)| applied);
-    let participation = Participation::new(clock.now(), applied.max(storage.log.committed()));
+    let participation = Participation::new(clock.now(), applied.max(storage.log.committed()), local_faults);
     let fenced = storage.fence.reason();
     metrics.raft.fenced.set(u64::from(fenced.is_some()));
     if let Some(why) = fenced {

@@ -1,6 +1,6 @@
 //! Checks which members answer this node.
 
-use super::messages::Request;
+use super::messages::{EncodedAutopilotReport, Request};
 use super::replica::Replica;
 use crate::peer::{CallError, NoResponseReason, NotSentReason, PeerIdentity, Pool};
 use bytes::Bytes;
@@ -22,6 +22,18 @@ pub(super) async fn reachability(replica: &Replica) -> BTreeMap<u64, Result<(), 
         (peer.id, response.map(drop).map_err(|error| unreachable_reason(&error, PROBE_TIMEOUT)))
     });
     future::join_all(requested).await.into_iter().collect()
+}
+
+/// Returns the name of the member that answers as the leader while this node hears none. Only a leader has a report of autopilot.
+pub(super) async fn find_unheard_leader(replica: &Replica) -> Option<String> {
+    if replica.leader().is_some() {
+        return None;
+    }
+    let requests = replica.other_members().into_iter().map(async |peer| {
+        let report = replica.call::<EncodedAutopilotReport>(&peer, &Request::AutopilotReport, PROBE_TIMEOUT).await;
+        report.is_ok().then_some(peer.info.name)
+    });
+    future::join_all(requests).await.into_iter().flatten().next()
 }
 
 /// Returns what the member at this address says about itself in a handshake. The caller needs no running consensus, and the member

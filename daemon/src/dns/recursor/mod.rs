@@ -12,6 +12,7 @@ use super::zone::{NameCategory, Zone};
 use crate::clock::rate::client_ip_prefix;
 use crate::clock::slots::{ClientSlot, ClientSlots};
 use crate::metrics::{DnsMetrics, DnsResult};
+use crate::raft::LocalFaults;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RData, RecordType};
 use ipnet::IpNet;
@@ -61,11 +62,11 @@ pub(super) struct PendingReply {
 
 impl Recursor {
     /// Returns `None` if no recursor is configured.
-    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> Option<Rc<Recursor>> {
+    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics, faults: LocalFaults) -> Option<Rc<Recursor>> {
         let recursion = config.recursion.as_ref()?;
         let tasks = TaskTracker::new();
         Some(Rc::new(Recursor {
-            servers: RecursorServers::new(&recursion.servers, metrics.recursors_down.clone(), tasks.clone()),
+            servers: RecursorServers::new(&recursion.servers, metrics.recursors_down.clone(), faults, tasks.clone()),
             clients: recursion.clients.clone(),
             zone: Zone::new(&config.domains, &config.datacenter)?,
             answers_reverse: config.answers_reverse,

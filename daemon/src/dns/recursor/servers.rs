@@ -7,10 +7,12 @@ use super::reply::{self, EncodedReply};
 use crate::dns::message;
 use crate::metrics::Gauge;
 use crate::open_files;
+use crate::raft::{LocalFault, LocalFaults};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
+use konsul_api::number::to_u64;
 use std::cell::Cell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -45,6 +47,7 @@ pub(super) struct RecursorQuestion {
 pub(super) struct RecursorServers {
     servers: Vec<Rc<Server>>,
     down_count: Gauge,
+    faults: LocalFaults,
     timeout_warned_at: Cell<Option<Instant>>,
     /// Owns the probes.
     tasks: TaskTracker,
@@ -64,14 +67,19 @@ enum Health {
 }
 
 impl RecursorServers {
-    pub(super) fn new(addresses: &[SocketAddr], down_count: Gauge, tasks: TaskTracker) -> Rc<RecursorServers> {
+    pub(super) fn new(
+        addresses: &[SocketAddr],
+        down_count: Gauge,
+        faults: LocalFaults,
+        tasks: TaskTracker,
+    ) -> Rc<RecursorServers> {
         let server = |address: &SocketAddr| Rc::new(Server { address: *address, health: Cell::new(Health::Up) });
         let servers = addresses.iter().map(server).collect();
-        Rc::new(RecursorServers { servers, down_count, timeout_warned_at: Cell::default(), tasks })
+        Rc::new(RecursorServers { servers, down_count, faults, timeout_warned_at: Cell::default(), tasks })
     }
 
     /// Returns the first answer; `None`: all recursors have failed.
-    pub(super) async fn look_up(&self, question: &RecursorQuestion) -> Option<EncodedReply> {
+    pub(super) async fn look_up(self: &Rc<Self>, question: &RecursorQuestion) -> Option<EncodedReply> {
         timeout(LOOKUP_TIMEOUT, self.first_answer(question)).await.unwrap_or_else(|_elapsed| {
             self.warn_of_timeout();
             None
@@ -90,7 +98,7 @@ impl RecursorServers {
     }
 
     /// Asks the servers in their order, and then once more, because a datagram may be lost.
-    async fn first_answer(&self, question: &RecursorQuestion) -> Option<EncodedReply> {
+    async fn first_answer(self: &Rc<Self>, question: &RecursorQuestion) -> Option<EncodedReply> {
         let mut order: Vec<&Rc<Server>> = self.servers.iter().collect();
         order.sort_by_key(|server| server.health.get() == Health::Down);
         let mut servers = order.iter().chain(&order).copied();
@@ -111,33 +119,41 @@ impl RecursorServers {
             };
             if let Some(server) = failed.filter(|server| server.health.get() == Health::Up) {
                 server.health.set(Health::Suspected);
-                self.tasks.spawn_local(Rc::clone(server).probe_until_up(question.clone(), self.down_count.clone()));
+                self.tasks.spawn_local(Rc::clone(self).probe_until_up(Rc::clone(server), question.clone()));
             }
         }
     }
-}
 
-impl Server {
     /// `failed`: the question that the server did not answer. It is the second probe, for servers that ignore the first one.
-    async fn probe_until_up(self: Rc<Server>, failed: RecursorQuestion, down_count: Gauge) {
-        let recursor = self.address;
+    async fn probe_until_up(self: Rc<Self>, server: Rc<Server>, failed: RecursorQuestion) {
+        let recursor = server.address;
         // Servers answer or refuse this question themselves (RFC 4892).
         let mut query = Query::query(Name::from_ascii("id.server.").expect("the name is valid"), RecordType::TXT);
         query.set_query_class(DNSClass::CH);
         let own_name = RecursorQuestion { query, ..failed };
         while is_silent(recursor, &own_name).await && is_silent(recursor, &failed).await {
-            if self.health.replace(Health::Down) != Health::Down {
-                down_count.inc();
+            if server.health.replace(Health::Down) != Health::Down {
+                self.report_down_servers();
                 tracing::warn!(%recursor, "a recursor does not reply; it is asked last until it replies again");
             }
             sleep(PROBE_INTERVAL).await;
         }
-        if self.health.replace(Health::Suspected) == Health::Down {
-            down_count.dec();
+        if server.health.replace(Health::Suspected) == Health::Down {
+            self.report_down_servers();
             tracing::info!(%recursor, "a recursor replies again");
         }
         sleep(PROBE_INTERVAL).await;
-        self.health.set(Health::Up);
+        server.health.set(Health::Up);
+    }
+
+    fn report_down_servers(&self) {
+        let down = self.servers.iter().filter(|server| server.health.get() == Health::Down);
+        let down: Vec<String> = down.map(|server| server.address.to_string()).collect();
+        self.down_count.set(to_u64(down.len()));
+        let text = if down.len() == self.servers.len() { "reaches no DNS recursor" } else { "skips a DNS recursor" };
+        let cause = format!("no reply from {}; check dns.recursors", down.join(", "));
+        let fault = LocalFault { text: text.to_owned(), cause, prevents_serving: false };
+        self.faults.set("recursors", (!down.is_empty()).then_some(fault));
     }
 }
 

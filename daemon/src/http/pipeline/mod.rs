@@ -382,7 +382,7 @@ async fn handle_on_member(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     if let Some(host) = request.client.agent() {
-        context.cluster.liveness.record_request(&host.name);
+        context.cluster.liveness.record_request_if_alive(&host.name);
     }
     // If the body decides whether a request writes, the handler performs the checks that depend on it.
     if route.writes_state == WritesState::Yes

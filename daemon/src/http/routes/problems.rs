@@ -16,7 +16,7 @@ use crate::http::routes::kv::changes;
 use crate::http::validity::CacheValidity;
 use crate::leader::Report;
 use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problem_reasons, visible_problems};
-use crate::raft::Consensus;
+use crate::raft::{self, Consensus};
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
 use konsul_api::problems::{ProblemReason, Problems};
@@ -76,15 +76,17 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
 async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
     let member_disks = context.cluster.consensus.member_disks();
     let member_datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
-    let (status, faults_by_member, member_datacenters) = tokio::join!(
+    let (status, faults_by_member, unheard_leader, member_datacenters) = tokio::join!(
         Box::pin(describe_cluster(context)),
         Box::pin(member_disks.faults_by_member()),
+        Box::pin(raft::find_unheard_leader(&context.cluster.consensus)),
         member_datacenters
     );
     ProblemInputs {
         permanent_learner_ids: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
         faults_by_member,
+        unheard_leader,
         state_full_message: member_disks.state_full_message(),
         cert_expiries: CertificateExpiries::from_status(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),

@@ -159,6 +159,9 @@ async fn run(
     let grace = host.config.shutdown_grace;
     let admission = ConnectionLimiter::new(host.limits.clone(), host.refusal_metrics().idle_closed.clone());
     let probes = ProbeThread::start().expect("a process that starts may have one thread more");
+    let (faults, accepting) = (host.faults.clone(), probes.handle.clone());
+    let watching = async move { faults.watch_thread("probes", "accept HTTP connections", &accepting).await };
+    connections.spawn(shutdown.clone().run_until_cancelled_owned(watching));
     // These tasks only accept connections. The connections outlive them and are drained below.
     for listener in listeners.tcp {
         let accepting = accept(listener, server.clone(), admission.clone(), connections.clone());

@@ -1,6 +1,8 @@
 //! A node with a damaged log returns by itself, but only while the others are a majority.
 
 use super::{files, flip_log, put};
+use crate::membership::clone_member;
+use crate::support::agents::EXIT_REMOVED;
 use crate::support::wait::ensure;
 use crate::support::workload::read_all;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
@@ -50,6 +52,25 @@ fn a_server_that_joined_with_a_token_rejoins_after_each_kind_of_log_damage() {
         assert_eq!(read_all(node, "marked")["marked"], MARKER);
     }
     cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_clone_with_a_damaged_log_stops_and_does_not_replace_the_original() {
+    let cluster = konsulctl::joined_cluster(Options { nodes: 3, ..Options::default() });
+    write_marker(&cluster);
+    let original = &cluster.nodes[cluster.followers()[0]];
+    let clone = clone_member(&cluster, original);
+    let ids = || cluster.wait_healthy().members.iter().map(|member| member.id).collect::<Vec<_>>();
+    let before = ids();
+    flip_log(&clone, MARKER);
+    for name in [original.name.as_str(), "renamed"] {
+        clone.replace_in_config(&format!("name = {:?}", original.name), &format!("name = {name:?}"));
+        clone.start();
+        assert_eq!(clone.wait_exit().code(), EXIT_REMOVED, "{name}");
+        assert!(!has_moved_its_data(&clone));
+    }
+    clone.wait_log(&["another process with the identity of node"]);
+    assert_eq!(ids(), before);
 }
 
 fn keeps_its_data(cluster: &Cluster, damaged: usize) {

@@ -1,8 +1,16 @@
-//! The faults that this node observes on its own host. They are part of its readiness, and of its report to the other members.
+//! The faults that a server or agent observes on its own host. They are part of its readiness, and of its report to the cluster.
 
 use super::super::messages::{LocalFault, LocalFaultsBySubject};
 use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+const THREAD_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A thread has stopped if it has not run a task for this many intervals. A pause of the whole process counts as one.
+const SILENT_INTERVALS_MAX: u32 = 7;
 
 /// The present faults. Each part that observes one sets it under a subject of its own. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -18,13 +26,35 @@ impl LocalFaults {
         }
     }
 
+    /// Records a fault while the thread with this name runs no task of its runtime. `work`: what it does, such as "answer DNS queries".
+    /// Never returns.
+    pub async fn watch_thread(&self, name: &str, work: &str, runtime: &Handle) {
+        let subject = format!("thread-{name}");
+        loop {
+            let mut probe = AbortOnDropHandle::new(runtime.spawn(async {}));
+            let mut silent_intervals = 0;
+            while timeout(THREAD_PROBE_INTERVAL, &mut probe).await.is_err() {
+                silent_intervals += 1;
+                if silent_intervals == SILENT_INTERVALS_MAX {
+                    let cause = format!("the thread {name} makes no progress; restart the node");
+                    self.set(
+                        &subject,
+                        Some(LocalFault { text: format!("does not {work}"), cause, prevents_serving: true }),
+                    );
+                }
+            }
+            self.set(&subject, None);
+            sleep(THREAD_PROBE_INTERVAL).await;
+        }
+    }
+
     /// Describes the faults that leave this node ready.
     pub fn warnings(&self) -> Vec<String> {
         self.describe(false)
     }
 
     /// Describes the faults that prevent this node from serving.
-    pub(super) fn not_ready_reasons(&self) -> Vec<String> {
+    pub fn not_ready_reasons(&self) -> Vec<String> {
         self.describe(true)
     }
 
@@ -34,11 +64,7 @@ impl LocalFaults {
         chosen.map(|LocalFault { text, cause, .. }| format!("the node {text}: {cause}")).collect()
     }
 
-    pub(in crate::raft) fn contains(&self, subject: &str) -> bool {
-        lock(&self.0).contains_key(subject)
-    }
-
-    pub(in crate::raft) fn all(&self) -> LocalFaultsBySubject {
+    pub fn all(&self) -> LocalFaultsBySubject {
         lock(&self.0).clone()
     }
 }

@@ -37,7 +37,11 @@ pub(in crate::raft) struct Participation {
 }
 
 impl Participation {
-    pub(in crate::raft) fn new(started_at: Timestamp, applied_at_start: Option<LogId>) -> Participation {
+    pub(in crate::raft) fn new(
+        started_at: Timestamp,
+        applied_at_start: Option<LogId>,
+        local_faults: LocalFaults,
+    ) -> Participation {
         Participation {
             departure_reason: watch::Sender::new(None),
             is_leaving: AtomicBool::new(false),
@@ -50,7 +54,7 @@ impl Participation {
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
             log_agreement: LogAgreement::new(applied_at_start),
-            local_faults: LocalFaults::default(),
+            local_faults,
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! A server is *stalled* if that wait exceeds its limit. Then it is a problem, and does not count towards the failure tolerance. It is
 //! *outpaced* if other servers are clearly faster, too. Only then do its agents and its leadership move, because during a large restore or on
-//! slow storage all servers wait alike. A follower whose requests do not reach the leader counts as outpaced, too.
+//! slow storage all servers wait alike. A server that a local fault prevents from serving counts as outpaced, too.
 
 use super::super::messages::Progress;
 use super::disk::STALL_THRESHOLD;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// The subject of the local fault.
-pub(super) const LEADER_PATH: &str = "leader-path";
+const LEADER_PATH: &str = "leader-path";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than the time after which a silent connection is replaced, so the next probe uses a new one.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);

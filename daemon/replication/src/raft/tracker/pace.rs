@@ -3,7 +3,6 @@
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
-use super::leader_path::LEADER_PATH;
 use crate::peer::HealthProbeLink;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -62,7 +61,12 @@ pub(super) fn update_outpaced(replica: &Replica) {
             members.is_empty() && !replica.claims_leadership() && replica.leader_contact().is_leader_known;
         is_left_out || members.values().any(|member| member.is_faster(waited))
     };
-    let is_outpaced = is_behind || replica.participation.local_faults.contains(LEADER_PATH);
+    // The agents of a follower can use the leader, and those of the leader need a member that works.
+    let is_blocked = replica.progress().is_blocked_locally && {
+        let members = replica.progress_meter().member_reports(now);
+        !replica.claims_leadership() || members.values().any(|member| member.progress.unhealthy_reason().is_none())
+    };
+    let is_outpaced = is_behind || is_blocked;
     if !replica.progress_meter().set_outpaced(is_outpaced) {
         return;
     }

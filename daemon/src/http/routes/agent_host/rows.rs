@@ -51,8 +51,11 @@ struct HashedRows {
 }
 
 /// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
-/// is a copy.
+/// is a copy. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    if !request.query.has("process") {
+        return rows_response(context, request, read(context, request.node_name).await?);
+    }
     let process = parse_agent_process(request)?;
     context.cluster.liveness.record_heartbeat(request.node_name, process);
     tokio::select! {

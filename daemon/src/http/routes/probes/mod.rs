@@ -7,7 +7,6 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, value};
 use crate::http::route::{Handler, Route, RouteBuilder};
-use crate::raft;
 use hyper::Response;
 use konsul_api::health::Health;
 use konsul_api::number::to_u64;
@@ -37,8 +36,9 @@ fn report_readiness(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<B
         NodeState::Member(context) => report_member_readiness(context, request),
         NodeState::Agent(agent) => {
             let reasons = agent_unready_reasons(agent);
-            let warnings =
-                agent.pending_changes.summary().into_iter().chain(agent.host.datacenter.describe_mismatch()).collect();
+            let mut warnings = agent.host.faults.warnings();
+            warnings
+                .extend(agent.pending_changes.summary().into_iter().chain(agent.host.datacenter.describe_mismatch()));
             let server = Some(agent.upstream.current_server().unwrap_or_default());
             respond(
                 request,
@@ -63,7 +63,7 @@ fn agent_unready_reasons(agent: &AgentNode) -> Vec<String> {
         )
     };
     let stopping = agent.stop.is_cancelled().then(|| STOPPING_MESSAGE.to_owned());
-    (!is_connected).then(silent).into_iter().chain(stopping).collect()
+    (!is_connected).then(silent).into_iter().chain(agent.host.faults.not_ready_reasons()).chain(stopping).collect()
 }
 
 fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
@@ -73,7 +73,7 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
         reasons.push(STOPPING_MESSAGE.to_owned());
     }
     let mut warnings = context.cluster.certificates.warnings();
-    warnings.extend(raft::local_faults(&context.cluster.consensus).warnings());
+    warnings.extend(context.host.faults.warnings());
     warnings.extend(context.cluster.pending_changes.summary());
     respond(
         request,

@@ -1,0 +1,57 @@
+//! Reports the local faults of an agent to its cluster. They are one check of the host, so every server knows them, also a new leader.
+
+use super::remote_catalog::RemoteCatalog;
+use crate::checks::{Catalog as _, CatalogError, LOCAL_FAULTS_CHECK_ID, RowSelection};
+use crate::raft::{LocalFault, LocalFaults};
+use crate::telemetry::chain;
+use crate::upstream::{Upstream, link_failure};
+use konsul_state::{CatalogWrite, Check, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Keeps the check of the host with this name current. Never returns.
+pub(super) async fn publish(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: String, faults: LocalFaults) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let of_links = link_failure::concerns_all_servers(&upstream).then(|| LocalFault {
+            text: "loses its connections to all servers".to_owned(),
+            cause: "they fall silent while small packets pass; check firewalls and the MTU of this host".to_owned(),
+            prevents_serving: false,
+        });
+        faults.set("links", of_links);
+        if let Err(error) = write_if_changed(&catalog, &host, &faults).await {
+            tracing::debug!(error = chain(&error), "the faults of this host were not written to the catalog");
+        }
+    }
+}
+
+async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFaults) -> Result<(), CatalogError> {
+    let rows = catalog.selected_rows(host, &RowSelection::check(LOCAL_FAULTS_CHECK_ID)).await?;
+    let unreadable = |error: konsul_state::DecodeError| CatalogError::Unavailable(error.into());
+    let checks = rows.checks().map_err(unreadable)?;
+    let known = checks.first().map(|row| (row.value.name, row.value.output));
+    let (texts, causes): (Vec<_>, Vec<_>) = faults.all().into_values().map(|fault| (fault.text, fault.cause)).unzip();
+    let (name, output) = (texts.join(" and "), causes.join("\n"));
+    if known.unwrap_or_default() == (&name, &output) || rows.node().map_err(unreadable)?.is_none() {
+        return Ok(());
+    }
+    let write = if texts.is_empty() {
+        CatalogWrite::Deregister(Deregistration { node: host, service_id: "", check_id: LOCAL_FAULTS_CHECK_ID })
+    } else {
+        // Any other status would withdraw the services of the host. Earlier versions remove the row like that of a deleted file.
+        let (status, origin) = (CheckStatus::Passing, RegistrationOrigin::ConfigFile);
+        let check =
+            Check { id: LOCAL_FAULTS_CHECK_ID, name: &name, output: &output, status, origin, ..Check::default() };
+        let node = Node { name: host, ..Node::default() };
+        CatalogWrite::Register(Registration {
+            node,
+            skip_node_update: true,
+            checks: vec![check],
+            ..Registration::default()
+        })
+    };
+    catalog.write_without_link(&write).await
+}
