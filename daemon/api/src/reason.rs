@@ -171,7 +171,7 @@ impl ProblemReason {
             Self::MemberDown => on_its_host(Member, "node-down.md", "systemctl status konsul"),
             Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
             Self::NoProgress => on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
-            Self::LocalFault => on_its_host(Member, "local-fault.md", "sudo konsulctl doctor"),
+            Self::LocalFault => on_its_host(Member, "local-fault.md", "sudo journalctl --unit konsul"),
             Self::DiskFull => {
                 on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
             }

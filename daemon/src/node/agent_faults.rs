@@ -8,7 +8,7 @@ use crate::upstream::{Upstream, link_failure};
 use konsul_state::{CatalogWrite, Check, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -53,5 +53,12 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
             ..Registration::default()
         })
     };
-    catalog.write_without_link(&write).await
+    match catalog.write_without_link(&write).await {
+        // Without a free descriptor, only the link is left.
+        Err(CatalogError::Unavailable(why)) => {
+            let written = timeout(POLL_INTERVAL, catalog.write(&write)).await;
+            written.map_err(|_elapsed| CatalogError::Unavailable(why))?.map(drop)
+        }
+        written => written,
+    }
 }

@@ -12,7 +12,8 @@ use konsul_state::{CatalogWrite, Node, Registration};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use tokio::net::lookup_host;
+use tokio::time::{sleep, timeout};
 
 /// Pause between two reads of the addresses of this host.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -109,8 +110,10 @@ async fn write_address_if_changed(
         Some(choice) => Some(choice.select(&own).ok_or_else(|| AddressError::NoMatch(choice.clone()))?),
         None => earlier.record_and_find_assigned(known.address.parse().ok(), &own),
     };
-    let address =
-        chosen.map(|ip| ip.to_string()).or_else(|| replacement_address(known.address, upstream.current_server()));
+    let address = match chosen {
+        Some(ip) => Some(ip.to_string()),
+        None => replacement_address(known.address, upstream.current_server()).await,
+    };
     let is_due =
         |address: &String| address != known.address && (chosen.is_some() || refused.allows(address, Instant::now()));
     let Some(address) = address.filter(is_due) else { return Ok(POLL_INTERVAL) };
@@ -131,12 +134,13 @@ async fn write_address_if_changed(
     Ok(CATALOG_RECHECK_DELAY)
 }
 
-/// Returns the address from which this host reaches its server; `None`: it still has the known one.
-fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
+/// Returns the address from which this host reaches its server; `None`: it still has the known one, or cannot resolve the server's name.
+async fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
     let ip: IpAddr = known.parse().ok()?;
     // The port has no meaning here.
     let (before, any) = (SocketAddr::new(ip, 1), SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1));
-    let servers: Vec<String> = server.into_iter().collect();
+    let resolved = timeout(POLL_INTERVAL, lookup_host(server?)).await.ok()?.ok()?;
+    let servers: Vec<String> = resolved.map(|address| address.to_string()).collect();
     let now: SocketAddr = local_address::current_address(&before.to_string(), any, &servers).parse().ok()?;
     (now.ip() != ip).then(|| now.ip().to_string())
 }
@@ -144,6 +148,14 @@ fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_host_that_lost_its_address_takes_the_one_toward_its_server_also_if_that_has_a_name() {
+        for server in ["127.0.0.1:8300", "localhost:8300"] {
+            let found = replacement_address("192.0.2.77", Some(server.to_owned())).await;
+            assert!(found.unwrap().parse::<IpAddr>().unwrap().is_loopback(), "{server}");
+        }
+    }
 
     #[test]
     fn a_refusal_delays_only_the_refused_address() {

@@ -57,7 +57,11 @@ async fn watch_connections(faults: &LocalFaults, refusals: &RefusalCounters) {
                 .to_owned(),
             prevents_serving: false,
         });
-        faults.set("connections", fault);
+        if faults.set("connections", fault.clone())
+            && let Some(LocalFault { cause, .. }) = fault
+        {
+            tracing::warn!(cause, "this node refuses connections of clients");
+        }
         sleep(CHECK_INTERVAL).await;
     }
 }

@@ -44,7 +44,8 @@ pub(super) fn agent_fault_problems(view: &View) -> Result<Vec<Problem>, StateErr
         }
         let explanation = Explanation { cause: report.output.replace('\n', "; "), ..Explanation::default() };
         let problem = host_problem(host, "faults", ProblemReason::LocalFault, format!("{host} {}", report.name));
-        found.push(Problem { output: report.output.to_owned(), explanation, ..problem });
+        let since = view.status_changed_ms(&report)?;
+        found.push(Problem { output: report.output.to_owned(), explanation, since, ..problem });
     }
     Ok(found)
 }

@@ -152,7 +152,7 @@ fn a_recursor_that_does_not_reply_is_named_and_skipped_until_it_replies_again() 
     wait_down_count(1.0);
     host.wait_log(&["a recursor does not reply", &dns(first).to_string()]);
     let Problems { headline, problems, .. } = host.get("/v1/cluster/problems").unwrap().json();
-    assert_eq!(headline, format!("{} skips a DNS recursor", host.name));
+    assert_eq!(headline, format!("{} has a failing DNS recursor", host.name));
     assert!(problems[0].explanation.cause.contains(&dns(first).to_string()), "{problems:?}");
     silent.set_nonblocking(true).unwrap();
     let mut attempt = 0;
@@ -170,4 +170,22 @@ fn a_recursor_that_does_not_reply_is_named_and_skipped_until_it_replies_again() 
     first.start();
     wait_down_count(0.0);
     wait_answers(host, FOREIGN, &["10.1.1.1"]);
+}
+
+#[test]
+fn a_recursor_that_only_refuses_is_named_until_it_answers_a_client() {
+    let other = servers(1, 0);
+    configure(&other, "domain = \"test\"");
+    let cluster = servers(1, 0);
+    let host = &cluster.nodes[0];
+    configure(&cluster, &format!("recursors = [\"{}\"]", dns(&other.nodes[0])));
+    let wait_headline = |name: &str, expected: &str| {
+        wait_until(expected, || {
+            over_udp("127.0.0.1", host, &[name]);
+            let Problems { headline, .. } = host.get("/v1/cluster/problems").unwrap().json();
+            ensure(headline.ends_with(expected), headline)
+        });
+    };
+    wait_headline("refused.example.", "has no working DNS recursor");
+    wait_headline(FOREIGN, "Everything works");
 }

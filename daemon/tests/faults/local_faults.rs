@@ -17,6 +17,11 @@ fn wait_status_begins_with(node: &Node, headline: &str) {
     });
 }
 
+fn use_up_descriptors(host: &Node) {
+    let pid = Pid::from_raw(host.process_id().try_into().unwrap());
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(8), maximum: Some(1_024) }).unwrap();
+}
+
 fn assert_is_no_reserve(leader: &Node, follower: &Node, fault: &str) {
     wait_status_begins_with(leader, &format!("{} {fault}", follower.name));
     wait_reported(leader, follower);
@@ -60,8 +65,7 @@ fn a_follower_that_cannot_serve_http_is_named() {
     let stopped = StoppedThreads::named(follower.process_id(), "probes");
     wait_status_begins_with(leader, &format!("{} does not accept HTTP connections", follower.name));
     drop(stopped);
-    let pid = Pid::from_raw(follower.process_id().try_into().unwrap());
-    prlimit(pid, Resource::Nofile, Rlimit { current: Some(8), maximum: Some(1_024) }).unwrap();
+    use_up_descriptors(follower);
     wait_status_begins_with(leader, &format!("{} refuses connections of clients", follower.name));
 }
 
@@ -76,7 +80,7 @@ fn the_headline_names_the_wrong_address_and_the_dead_recursor_of_an_agent_until_
     agent.start();
     wait_ready(agent);
     assert!(addresses(agent, "example.test.").is_err());
-    let faults = "keeps its former address in the catalog and reaches no DNS recursor";
+    let faults = "keeps its former address in the catalog and has no working DNS recursor";
     wait_status_begins_with(server, &format!("{} {faults}", agent.name));
     let report = String::from_utf8(konsulctl::run(agent, "doctor").stdout).unwrap();
     assert!(report.contains("absent7") && report.contains(":5353"), "{report}");
@@ -88,7 +92,7 @@ fn the_headline_names_the_wrong_address_and_the_dead_recursor_of_an_agent_until_
 }
 
 #[test]
-fn the_headline_names_an_agent_whose_threads_for_clients_have_stopped() {
+fn the_headline_names_an_agent_whose_threads_have_stopped_or_whose_descriptors_are_used_up() {
     let cluster = agents::agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     agents::register(agent, &serde_json::json!({ "Name": "web" }));
@@ -98,6 +102,8 @@ fn the_headline_names_an_agent_whose_threads_for_clients_have_stopped() {
     assert_eq!(agent.ready().unwrap().0, 503);
     drop(stopped);
     wait_status_begins_with(server, "Everything works");
+    use_up_descriptors(agent);
+    wait_status_begins_with(server, &format!("{} refuses connections of clients", agent.name));
 }
 
 #[test]

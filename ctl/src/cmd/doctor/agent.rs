@@ -40,7 +40,8 @@ pub(super) async fn detect_node(context: &Context) -> DetectedNode {
     } else if health.ok {
         ok(CHECK_NAME, found)
     } else {
-        let remedy = "let this host connect to port 8300 of the servers; runbooks/agent-silent.md lists what to check";
+        let remedy = "if no server answers, let this host connect to port 8300 of the servers, as runbooks/agent-silent.md \
+                      describes; for other causes, see runbooks/local-fault.md";
         problem(CHECK_NAME, found, remedy)
     })
 }

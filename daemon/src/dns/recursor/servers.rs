@@ -1,7 +1,7 @@
-//! Sends a question to the recursors, and notices those that do not reply.
+//! Sends a question to the recursors, and notices those that do not answer.
 //!
-//! A late reply does not show that a recursor is down, because some names take long. So the recursor is then probed with a question that
-//! needs no other server. If it stays silent, it is asked last until it replies to a probe again.
+//! An error or a late reply does not show that a recursor fails, because some names are broken. So the recursor is then probed with
+//! questions that have had an answer. Any answer, to a probe or to a client, ends its failure.
 
 use super::reply::{self, EncodedReply};
 use crate::dns::message;
@@ -11,9 +11,9 @@ use crate::raft::{LocalFault, LocalFaults};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
-use hickory_proto::rr::{DNSClass, Name, RecordType};
+use hickory_proto::rr::{Name, RecordType};
 use konsul_api::number::to_u64;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::Rc;
@@ -56,14 +56,18 @@ pub(super) struct RecursorServers {
 struct Server {
     address: SocketAddr,
     health: Cell<Health>,
+    is_probed: Cell<bool>,
+    last_answered: RefCell<Option<RecursorQuestion>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The better one is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
+    /// The server is asked last.
+    Silent,
+    /// The server replies only with errors. That costs no time, and it may know other names, so it keeps its place.
+    Failing,
     Up,
-    /// The server has failed a lookup, and is being probed.
-    Suspected,
-    Down,
 }
 
 impl RecursorServers {
@@ -73,7 +77,14 @@ impl RecursorServers {
         faults: LocalFaults,
         tasks: TaskTracker,
     ) -> Rc<RecursorServers> {
-        let server = |address: &SocketAddr| Rc::new(Server { address: *address, health: Cell::new(Health::Up) });
+        let server = |address: &SocketAddr| {
+            Rc::new(Server {
+                address: *address,
+                health: Cell::new(Health::Up),
+                is_probed: Cell::default(),
+                last_answered: RefCell::default(),
+            })
+        };
         let servers = addresses.iter().map(server).collect();
         Rc::new(RecursorServers { servers, down_count, faults, timeout_warned_at: Cell::default(), tasks })
     }
@@ -100,7 +111,7 @@ impl RecursorServers {
     /// Asks the servers in their order, and then once more, because a datagram may be lost.
     async fn first_answer(self: &Rc<Self>, question: &RecursorQuestion) -> Option<EncodedReply> {
         let mut order: Vec<&Rc<Server>> = self.servers.iter().collect();
-        order.sort_by_key(|server| server.health.get() == Health::Down);
+        order.sort_by_key(|server| server.health.get() == Health::Silent);
         let mut servers = order.iter().chain(&order).copied();
         let mut attempts = FuturesUnordered::new();
         loop {
@@ -110,57 +121,86 @@ impl RecursorServers {
             let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
                 Err(_elapsed) => newest,
                 Ok(ended) => match ended? {
-                    (_, Ok(answer)) => return Some(answer),
+                    (server, Ok(answer)) => {
+                        server.last_answered.replace(Some(question.clone()));
+                        self.set_health(server, Health::Up);
+                        return Some(answer);
+                    }
                     (server, Err(error)) => {
                         tracing::debug!(recursor = %server.address, %error, "a recursor has no answer");
                         Some(server)
                     }
                 },
             };
-            if let Some(server) = failed.filter(|server| server.health.get() == Health::Up) {
-                server.health.set(Health::Suspected);
-                self.tasks.spawn_local(Rc::clone(self).probe_until_up(Rc::clone(server), question.clone()));
+            if let Some(server) = failed.filter(|server| !server.is_probed.replace(true)) {
+                self.tasks.spawn_local(Rc::clone(self).probe_until_up(Rc::clone(server)));
             }
         }
     }
 
-    /// `failed`: the question that the server did not answer. It is the second probe, for servers that ignore the first one.
-    async fn probe_until_up(self: Rc<Self>, server: Rc<Server>, failed: RecursorQuestion) {
+    async fn probe_until_up(self: Rc<Self>, server: Rc<Server>) {
+        loop {
+            let questions = self.probe_questions();
+            let mut health = Health::Silent;
+            // Twice, because a datagram may be lost.
+            for question in questions.iter().chain(&questions) {
+                if health != Health::Up {
+                    health = health.max(probe(server.address, question).await);
+                }
+            }
+            self.set_health(&server, health);
+            sleep(PROBE_INTERVAL).await;
+            if server.health.get() == Health::Up {
+                return server.is_probed.set(false);
+            }
+        }
+    }
+
+    /// Returns the last question that each server has answered, or else that for the root servers.
+    fn probe_questions(&self) -> Vec<RecursorQuestion> {
+        let answered: Vec<_> = self.servers.iter().filter_map(|server| server.last_answered.borrow().clone()).collect();
+        if !answered.is_empty() {
+            return answered;
+        }
+        let query = Query::query(Name::root(), RecordType::NS);
+        vec![RecursorQuestion { query, dnssec_ok: false, checking_disabled: false, wants_authentic_data: false }]
+    }
+
+    fn set_health(&self, server: &Server, health: Health) {
+        if server.health.replace(health) == health {
+            return;
+        }
         let recursor = server.address;
-        // Servers answer or refuse this question themselves (RFC 4892).
-        let mut query = Query::query(Name::from_ascii("id.server.").expect("the name is valid"), RecordType::TXT);
-        query.set_query_class(DNSClass::CH);
-        let own_name = RecursorQuestion { query, ..failed };
-        while is_silent(recursor, &own_name).await && is_silent(recursor, &failed).await {
-            if server.health.replace(Health::Down) != Health::Down {
-                self.report_down_servers();
+        match health {
+            Health::Silent => {
                 tracing::warn!(%recursor, "a recursor does not reply; it is asked last until it replies again");
             }
-            sleep(PROBE_INTERVAL).await;
+            Health::Failing => tracing::warn!(%recursor, "a recursor replies only with errors; check its access list"),
+            Health::Up => tracing::info!(%recursor, "a recursor replies again"),
         }
-        if server.health.replace(Health::Suspected) == Health::Down {
-            self.report_down_servers();
-            tracing::info!(%recursor, "a recursor replies again");
-        }
-        sleep(PROBE_INTERVAL).await;
-        server.health.set(Health::Up);
-    }
-
-    fn report_down_servers(&self) {
-        let down = self.servers.iter().filter(|server| server.health.get() == Health::Down);
-        let down: Vec<String> = down.map(|server| server.address.to_string()).collect();
-        self.down_count.set(to_u64(down.len()));
-        let text = if down.len() == self.servers.len() { "reaches no DNS recursor" } else { "skips a DNS recursor" };
-        let cause = format!("no reply from {}; check dns.recursors", down.join(", "));
+        let silent = self.servers.iter().filter(|server| server.health.get() == Health::Silent);
+        self.down_count.set(to_u64(silent.count()));
+        let failed = self.servers.iter().filter(|server| server.health.get() != Health::Up);
+        let failed: Vec<String> = failed.map(|server| server.address.to_string()).collect();
+        let text = if failed.len() == self.servers.len() {
+            "has no working DNS recursor"
+        } else {
+            "has a failing DNS recursor"
+        };
+        let cause = format!("no answers from {}; check dns.recursors", failed.join(", "));
         let fault = LocalFault { text: text.to_owned(), cause, prevents_serving: false };
-        self.faults.set("recursors", (!down.is_empty()).then_some(fault));
+        self.faults.set("recursors", (!failed.is_empty()).then_some(fault));
     }
 }
 
-/// Returns whether the server sends no reply of any kind. A lack of sockets on this host says nothing about the server.
-async fn is_silent(server: SocketAddr, question: &RecursorQuestion) -> bool {
-    let (Ok(socket), Ok(query)) = (open_socket(server).await, encode_query(question)) else { return false };
-    !matches!(timeout(NEXT_RECURSOR_DELAY, exchange_over_udp(socket, server, &query)).await, Ok(Ok(_)))
+/// A lack of sockets on this host says nothing against the server.
+async fn probe(server: SocketAddr, question: &RecursorQuestion) -> Health {
+    let (Ok(socket), Ok(query)) = (open_socket(server).await, encode_query(question)) else { return Health::Up };
+    match timeout(NEXT_RECURSOR_DELAY, exchange_over_udp(socket, server, &query)).await {
+        Ok(Ok(reply)) if reply::error_code(&reply).is_none() => Health::Up,
+        Ok(Ok(_)) => Health::Failing,
+        Ok(Err(_)) | Err(_) => Health::Silent,
+    }
 }
 
 fn encode_query(question: &RecursorQuestion) -> io::Result<Vec<u8>> {

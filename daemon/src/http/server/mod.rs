@@ -362,7 +362,7 @@ async fn handle_accept_error(error: &io::Error) {
     if is_connection_error(error) {
         tracing::debug!(%error, "connection ended before it was accepted");
     } else {
-        tracing::warn!(%error, "cannot accept connections; the node tries again");
+        tracing::debug!(%error, "cannot accept connections; the node tries again");
         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
     }
 }
