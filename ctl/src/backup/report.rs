@@ -76,14 +76,8 @@ pub(crate) async fn send_observation(observed: DestinationObservation, context: 
 }
 
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let mut reported: Result<BackupStatus, _> =
-        context.client.send_for_json(&ApiRequest::put(BACKUP_PATH).json(report)?).await;
-    // A node that still runs an earlier version knows no cause or destination, but it counts the report.
-    if reported.as_ref().is_err_and(|error| error.status() == Some(400)) {
-        let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
-        reported = context.client.send_for_json(&ApiRequest::put(BACKUP_PATH).json(&plain)?).await;
-    }
-    Ok(reported.map(drop)?)
+    context.client.send_for_json::<BackupStatus>(&ApiRequest::put(BACKUP_PATH).json(report)?).await?;
+    Ok(())
 }
 
 /// Returns the previous reports.

@@ -2,7 +2,7 @@
 
 use super::{
     ARCHIVE_TIMEOUT,
-    archive::{age::ArchiveFile, consul, daemon::KonsuldRunner, format::ArchiveFormat},
+    archive::{age::ArchiveFile, consul, format::ArchiveFormat},
     save::map_leaderless_error,
 };
 use crate::{
@@ -47,12 +47,11 @@ pub(crate) enum RestoredArchive {
 pub(crate) async fn replace_state(
     from: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<RestoredArchive> {
     Ok(match from.format()? {
         ArchiveFormat::Konsul => {
-            RestoredArchive::Konsul(Box::new(Box::pin(send_full_archive(from, how, konsuld, context)).await?))
+            RestoredArchive::Konsul(Box::new(Box::pin(send_full_archive(from, how, context)).await?))
         }
         ArchiveFormat::Consul => {
             let archive = consul::verify(from)?;
@@ -62,25 +61,13 @@ pub(crate) async fn replace_state(
     })
 }
 
-/// Sends an archive that replaces all keys. Adds the names of both datacenters, which a server before 0.5.0 does not return.
+/// Sends an archive that replaces all keys.
 pub(crate) async fn send_full_archive(
     archive: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<RestoreResponse> {
-    let mut response: RestoreResponse = send(ARCHIVE_PATH.into(), archive, how, context).await?;
-    if response.datacenter.is_empty() {
-        let add_names = async {
-            response.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
-            [response.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
-            anyhow::Ok(())
-        };
-        if let Err(error) = add_names.await {
-            context.output.warn(&format!("Note: it is unknown whether the archive is of this datacenter: {error:#}"));
-        }
-    }
-    Ok(response)
+    send(ARCHIVE_PATH.into(), archive, how, context).await
 }
 
 pub(crate) async fn send<T: DeserializeOwned>(
@@ -116,7 +103,6 @@ pub(crate) async fn upload<'a>(
 fn explain_rejection(error: ClientError) -> anyhow::Error {
     match error.status() {
         Some(400) => ExitError::with_code(Exit::DamagedArchive, error.to_string()),
-        Some(404) => precondition_error(format!("{error}; the server needs version 0.5.0 or newer for --only")),
         Some(409) => precondition_error(error.to_string()),
         Some(_) | None => map_leaderless_error(error, ""),
     }

@@ -114,11 +114,11 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
         return Box::pin(restore_acl(readable, &only, safety, context)).await;
     }
     if safety.dry_run || !safety.yes {
-        let Some(what) = verify_and_preview(readable, safety, &konsuld, context).await? else { return Ok(Exit::Done) };
+        let Some(what) = verify_and_preview(readable, safety, context).await? else { return Ok(Exit::Done) };
         let prompt = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
         confirm(&prompt, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
-    let restored = replace_state(readable, safety, &konsuld, context).await?;
+    let restored = replace_state(readable, safety, context).await?;
     context.output.print_result(&restored, || restored.describe(readable.name()))
 }
 
@@ -190,7 +190,6 @@ fn restore_empty_host(
 pub(super) async fn verify_and_preview(
     readable: &ArchiveFile,
     how: RestoreOptions,
-    konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     if readable.format()? == ArchiveFormat::Consul {
@@ -202,8 +201,7 @@ pub(super) async fn verify_and_preview(
         }
         return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
     }
-    let would =
-        Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, konsuld, context)).await?;
+    let would = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
     if !how.dry_run {
         if !how.yes {
             context.output.note(&summary::describe(&would));

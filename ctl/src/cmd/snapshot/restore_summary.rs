@@ -42,10 +42,10 @@ pub(super) fn describe_newest_write(archive: &ArchiveInfo) -> String {
     format!("Newest write: {}", output::with_age(&archive.until, now_ms()))
 }
 
-/// Warns if the datacenter had another name than `ours`, or may have had one. `ours` is empty if it is unknown.
+/// Warns if the datacenter had another name than `ours`, or may have had one.
 pub(super) fn datacenter_warning(archive: &ArchiveInfo, ours: &str) -> Option<String> {
     match archive.maker.datacenter.as_deref() {
-        name if ours.is_empty() || name == Some(ours) => None,
+        Some(name) if name == ours => None,
         Some(name) => Some(format!(
             "The datacenter was {name}, and is {ours} here, so DNS names, ?dc= and policies with {name} do not work. To \
              keep them, set http.datacenter = {name:?} on each server, and restart them"

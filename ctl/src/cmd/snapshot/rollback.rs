@@ -99,7 +99,7 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     if !rollback.no_backup {
         rollback.save_current_state(context).await?;
     }
-    let restored = replace_state(readable, how, &rollback.konsuld.runner(), context).await;
+    let restored = replace_state(readable, how, context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -154,7 +154,7 @@ impl RollbackArgs {
         if let Some(earlier) = &state.predecessor {
             earlier.require_user_keys(&state.archive, options_for_hints, &konsuld, context)?;
         }
-        restore::verify_and_preview(&state.archive, how, &konsuld, context).await?;
+        restore::verify_and_preview(&state.archive, how, context).await?;
         Ok(Some(state))
     }
 
@@ -168,7 +168,7 @@ impl RollbackArgs {
     ) -> anyhow::Result<ArchiveFile> {
         let verified = async {
             let readable = archive.fetch(context).await?.decrypted(&self.decryption_key.options())?;
-            restore::verify_and_preview(&readable, how, &self.konsuld.runner(), context).await?;
+            restore::verify_and_preview(&readable, how, context).await?;
             anyhow::Ok(readable)
         };
         let verified = verified.await;
