@@ -34,8 +34,8 @@ function period({ restorable, failures = [] }) {
   const [from, until] = [restorable.from, restorable.until].map((time) => when(Date.parse(time)));
   const span =
     restorable.from === restorable.until ? ['the state of ', from] : ['every point in time from ', from, ' to ', until];
-  const isInDoubt = failures.some(({ kind }) => kind === 'verified');
-  return isInDoubt ? [state('unknown', 'Unknown'), ' Before the failed test: ', span] : [span, ', as last tested'];
+  const isInDoubt = failures.some(({ kind }) => kind !== 'settings');
+  return isInDoubt ? [state('unknown', 'Unknown'), ' Before the failure: ', span] : [span, ', as last tested'];
 }
 
 /** @param {View} view */

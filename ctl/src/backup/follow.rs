@@ -175,7 +175,7 @@ impl LogArchiver<'_> {
         let pause = args.segment_interval.saturating_mul(2).clamp(RETRY_DELAY, REPORT_INTERVAL_MAX);
         tokio::select! {
             never = health.report_periodically(pause, args.check_settings, context) => never,
-            never = continuity.compare_with_records(&args.destination, &health.missing_backup, context) => never,
+            never = continuity.compare_with_records(&args.destination, health, context) => never,
         }
     }
 
@@ -190,7 +190,6 @@ impl LogArchiver<'_> {
             let text = format!("{error:#}");
             if error.is::<ArchivedByOtherNode>() {
                 self.health.read_failure.clear();
-                self.health.missing_backup.clear();
                 self.continuity.leave();
             }
             if !error.is::<ArchivedByOtherNode>() && !log_health::is_cluster_outage(&error) {
@@ -296,6 +295,10 @@ impl LogArchiver<'_> {
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
         let (destination, output) = (&self.args.destination, self.context.output);
+        // Otherwise the newest state would need both the former private key and the new one.
+        if self.health.has_new_recipients.get() {
+            self.save_archive().await?;
+        }
         // A directory is created with its first archive.
         let is_new = destination.path().is_some_and(|dir| !dir.exists());
         let list = self
@@ -304,18 +307,9 @@ impl LogArchiver<'_> {
             .set_while_overdue(Box::pin(listing::archives_and_segments(destination, output)), output);
         let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
         let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.purged_index.get();
-        let newest = archives.into_iter().find(|archive| is_ours(&archive.cluster_id, archive.index));
+        let newest = archives.into_iter().find(|it| is_ours(&it.cluster_id, it.index) && !it.has_wrong_size());
         let Some(newest) = newest else {
-            let mut save = SaveOptions::for_destination(
-                destination.clone(),
-                self.args.recipients.clone(),
-                false,
-                self.args.konsuld.clone(),
-            );
-            save.log_eviction_policy = Some(self.args.log_limits.eviction_policy());
-            save.occasion = if self.args.scheduled { SaveOccasion::OtherService } else { SaveOccasion::Command };
-            let SavedArchive { file, archive: saved, .. } =
-                save::save_archive(&save, self.args.check_settings, self.context).await?.require_done()?;
+            let SavedArchive { file, archive: saved, .. } = self.save_archive().await?;
             self.continuity.resume(ContinuedFiles { cluster_id: saved.cluster_id, archive: file, segment: None });
             self.archived_index.set(saved.index);
             return Ok(LogCursor { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
@@ -331,6 +325,18 @@ impl LogArchiver<'_> {
         };
         self.archived_index.set(at.index);
         Ok(at)
+    }
+
+    async fn save_archive(&self) -> anyhow::Result<SavedArchive> {
+        let LogArchiverOptions { destination, recipients, konsuld, .. } = self.args;
+        let save = SaveOptions {
+            log_eviction_policy: Some(self.args.log_limits.eviction_policy()),
+            occasion: if self.args.scheduled { SaveOccasion::OtherService } else { SaveOccasion::Command },
+            ..SaveOptions::for_destination(destination.clone(), recipients.clone(), false, konsuld.clone())
+        };
+        let saved = Box::pin(save::save_archive(&save, self.args.check_settings, self.context)).await?;
+        self.health.has_new_recipients.set(false);
+        saved.require_done()
     }
 
     /// Writes the segments to their destination, in order, until the end. With `--once`, an error ends it.

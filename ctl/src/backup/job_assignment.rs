@@ -16,7 +16,7 @@ use crate::{
     exit::{Exit, ExitError},
 };
 use konsul_api::{
-    archive::{BackupOperation, BackupSettings, BackupStatus, MemberBackupSettings},
+    archive::{BackupDestination, BackupOperation, BackupSettings, BackupStatus, MemberBackupSettings},
     cluster::{ClusterStatus, MemberState},
 };
 
@@ -45,6 +45,13 @@ pub(crate) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
     Ok(status(context).await?.leader.is_some())
 }
 
+/// Describes the destination of a service. Further recipients of the log are left out, because the settings of the two services would seem
+/// to differ.
+pub(crate) fn reported_destination(target: &BackupLocation, recipients: &Recipients) -> BackupDestination {
+    let configured = Recipients::from_conf(&BackupConf::read());
+    target.to_report(if configured.is_empty() { recipients } else { &configured })
+}
+
 /// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
 pub(crate) async fn report_settings(
     job: BackupOperation,
@@ -56,9 +63,7 @@ pub(crate) async fn report_settings(
     if !BackupLocation::scheduled_destination(&conf).is_some_and(|configured| target.is_same(&configured)) {
         return true;
     }
-    // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
-    let configured = Recipients::from_conf(&conf);
-    let destination = Some(target.to_report(if configured.is_empty() { recipients } else { &configured }));
+    let destination = Some(reported_destination(target, recipients));
     let log = destination.clone().filter(|_| job == BackupOperation::Log);
     let settings = BackupSettings {
         destination,

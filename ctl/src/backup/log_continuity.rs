@@ -1,6 +1,10 @@
 //! Notices that the destination changes under a running `snapshot follow`: it is unmounted, emptied, or replaced by an older copy.
 
-use super::{destination::location::BackupLocation, log_health::CurrentFailure, recognition::DestinationRecords};
+use super::{
+    destination::location::BackupLocation,
+    log_health::LogArchiverHealth,
+    recognition::{DestinationRecords, Sought},
+};
 use crate::{context::Context, output::Output};
 use std::{
     cell::{Cell, RefCell},
@@ -26,15 +30,12 @@ pub(super) struct LogContinuity {
     files: RefCell<Option<ContinuedFiles>>,
     /// Whether one of the files is gone, so that the position has to be found again.
     is_broken: Cell<bool>,
-    /// The index of the recorded backup that needs no further look.
-    checked_index: Cell<Option<u64>>,
     resumed: Notify,
 }
 
 impl LogContinuity {
     pub(super) fn resume(&self, files: ContinuedFiles) {
         self.files.replace(Some(files));
-        self.checked_index.set(None);
         self.resumed.notify_one();
     }
 
@@ -75,37 +76,36 @@ impl LogContinuity {
         is_broken
     }
 
-    /// Sets `failure` while this host archives the log in a destination that lacks the last backup.
+    /// Compares the destination with the cluster's records, and keeps the result in `health`.
     pub(super) async fn compare_with_records(
         &self,
         destination: &BackupLocation,
-        failure: &CurrentFailure,
+        health: &LogArchiverHealth,
         context: &Context,
     ) -> Infallible {
-        let mut sought_index = None;
+        let mut compared_revision = None;
         loop {
             let compare = async {
                 let Some(records) = DestinationRecords::fetch(destination, true, context).await? else { return Ok(()) };
-                let expected = records.expected().map(|it| it.index);
-                if self.cluster_id().is_some() && (failure.is_set() || expected != self.checked_index.replace(expected))
-                {
-                    match records.find_missing_backup(context).await? {
-                        Some(problem) => failure.set(problem, context.output),
-                        None => failure.clear(),
-                    }
+                let is_new = compared_revision != Some(records.revision());
+                if is_new || health.wrong_destination.is_set() {
+                    let problem = match self.cluster_id() {
+                        Some(_) => records.find_missing_backup(Sought::Last, context).await?,
+                        None => records.find_fault_while_idle(context).await?,
+                    };
+                    health.set_wrong_destination(problem, context.output);
                 }
-                let of_other = records.backup_of_other_host().map(|it| it.index);
-                if of_other != sought_index {
+                if is_new {
                     records.report_if_shared(context).await?;
-                    sought_index = of_other;
+                    compared_revision = Some(records.revision());
                 }
                 anyhow::Ok(())
             };
             // The other parts of the command report a node or a destination that does not answer.
-            if Box::pin(compare).await.is_err() {
-                self.checked_index.set(None);
+            drop(Box::pin(compare).await);
+            if timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.is_ok() {
+                compared_revision = None;
             }
-            timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.unwrap_or(());
         }
     }
 }

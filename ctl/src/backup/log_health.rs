@@ -10,8 +10,13 @@ use crate::{
     output::Output,
 };
 use konsul_api::{archive::BackupOperation, cluster::ClusterStatus};
-use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
-use tokio::time::{sleep, timeout};
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    pin::pin,
+    time::Duration,
+};
+use tokio::{sync::Notify, time::timeout};
 
 /// A destination that takes longer for a segment or a list has failed, although the request to a bucket is repeated for minutes.
 const SLOW_DESTINATION_THRESHOLD: Duration = Duration::from_secs(45);
@@ -60,13 +65,26 @@ pub(crate) fn is_cluster_outage(error: &anyhow::Error) -> bool {
 pub(crate) struct LogArchiverHealth {
     pub(crate) read_failure: CurrentFailure,
     pub(crate) write_failure: CurrentFailure,
-    /// The log is written, but not beside the earlier backups.
-    pub(crate) missing_backup: CurrentFailure,
+    /// The destination is not the one that has the earlier backups, or this host could not write to that one.
+    pub(crate) wrong_destination: CurrentFailure,
+    destination_corrected: Notify,
+    /// Whether this host has archived the log for other recipients before, and has saved no archive for the present ones yet.
+    pub(crate) has_new_recipients: Cell<bool>,
     /// The ids of the cluster and the node for which the settings are recorded.
     settings_reported_for: RefCell<Option<(String, u64)>>,
 }
 
 impl LogArchiverHealth {
+    /// The end of the problem is reported at once, because its advice would be wrong after an operator has followed it.
+    pub(crate) fn set_wrong_destination(&self, problem: Option<String>, output: Output) {
+        if let Some(problem) = problem {
+            self.wrong_destination.set(problem, output);
+        } else if self.wrong_destination.is_set() {
+            self.wrong_destination.clear();
+            self.destination_corrected.notify_one();
+        }
+    }
+
     /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
     pub(crate) async fn report_settings(
         &self,
@@ -76,8 +94,16 @@ impl LogArchiverHealth {
     ) -> anyhow::Result<()> {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
         let member = Some((status.cluster_id, status.node.id));
-        let is_known = *self.settings_reported_for.borrow() == member;
-        if !is_known && job_assignment::report_settings(BackupOperation::Log, to, recipients, context).await {
+        if status.members.is_empty() || *self.settings_reported_for.borrow() == member {
+            return Ok(());
+        }
+        let reports = report::local_status(context).await?;
+        let present = job_assignment::reported_destination(to, recipients);
+        if let Some(earlier) = reports.settings_of(&status.node.name).and_then(|own| own.log.as_ref()) {
+            let is_encrypted_there = earlier.location == present.location && !earlier.encryption.is_empty();
+            self.has_new_recipients.set(is_encrypted_there && earlier.encryption != present.encryption);
+        }
+        if job_assignment::report_settings(BackupOperation::Log, to, recipients, context).await {
             self.settings_reported_for.replace(member);
         }
         Ok(())
@@ -97,8 +123,8 @@ impl LogArchiverHealth {
         }
         let mut resolved = Vec::new();
         loop {
-            sleep(pause).await;
-            let fault = [&self.write_failure, &self.read_failure, &self.missing_backup]
+            timeout(pause, self.destination_corrected.notified()).await.unwrap_or(());
+            let fault = [&self.write_failure, &self.read_failure, &self.wrong_destination]
                 .into_iter()
                 .find_map(|fault| fault.0.borrow().clone());
             let faults = Vec::from_iter(fault);

@@ -14,7 +14,7 @@ use super::{
     },
     log::{FetchOutcome, LogCursor},
     predecessor::PredecessorCluster,
-    report, time_parser,
+    recognition, report, time_parser,
 };
 use crate::{
     context::Context,
@@ -142,6 +142,9 @@ impl PointInTime {
             .retain_history_for(target)
             .map_err(|why| precondition_error(format!("{why}; choose one with --of-epoch")))?;
         let present = present.filter(|present| present.cluster_id == cluster);
+        if present.is_some() {
+            recognition::warn_unless_recognized(source.destination, context).await;
+        }
         let search = PointInTimeSearch { source, target, backups: &backups, live_cluster: present.as_ref(), context };
         let state = search.run().await?;
         let newer = present.as_ref().and_then(|present| present.last_backup.as_ref());

@@ -1,21 +1,33 @@
-//! Recognizes a backup destination by the last backup that the cluster has recorded there. Its name is not enough: a share may not be
-//! mounted, or an address may lead to another store.
+//! Recognizes a backup destination by the backups that the cluster has recorded there. Its name is not enough: a share may not be mounted,
+//! or an address may lead to another store.
 //!
-//! The same path may be one shared directory, or a local one on each host. It counts as shared once a server has found a network file
-//! system there, or the backup of another server. Until then, each server looks for its own last backup.
+//! The same path may be one shared directory, or a local one on each host. It counts as shared once a server has seen the backup of another
+//! one there. Until then, a server looks for its own backups. It also looks for those of another server if only one of the two has the
+//! directory on a local disk, because that is how a forgotten mount looks.
 
 use super::{
-    destination::{bucket::CredentialsRejected, listing, location::BackupLocation},
-    report,
+    destination::{
+        bucket::CredentialsRejected,
+        listing::{self, StoredArchive},
+        location::BackupLocation,
+    },
+    report, time_parser,
 };
-use crate::{backup_conf::BackupConf, context::Context, server::ServerAddress};
+use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, server::ServerAddress};
 use konsul_api::{
     archive::{BackupStatus, DestinationObservation, HostBackup},
     cluster::ClusterStatus,
 };
-use rustix::fs::statfs;
+use rustix::{
+    fs::{Access, access, statfs},
+    io::Errno,
+};
 use serde_json::Value;
 use std::{net::IpAddr, path::Path};
+
+/// Only retention may remove a backup that is younger than this. A lifecycle rule may remove one that is a week old.
+const PROTECTED_AGE_MS: u64 = 6 * 24 * 3600 * 1000;
+const ACCEPT_LOSS_COMMAND: &str = "`sudo konsulctl snapshot backup --allow-missing-backups`";
 
 /// The cluster's records about a destination, as they apply to this host.
 #[derive(Debug)]
@@ -27,13 +39,26 @@ pub(crate) struct DestinationRecords {
     /// The id of the answering server, if this is its host.
     host_id: Option<u64>,
     is_own_copy: bool,
+    is_on_local_disk: bool,
     reports: BackupStatus,
 }
 
-/// Returns whether the directory is on a file system for several hosts: NFS, CIFS, SMB2 or Ceph, by the numbers of statfs(2).
-fn is_network_share(dir: &Path) -> bool {
-    const KINDS: [u64; 4] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400];
-    statfs(dir).is_ok_and(|found| u64::try_from(found.f_type).is_ok_and(|kind| KINDS.contains(&kind)))
+/// The backups that a caller looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sought {
+    /// The last one, which identifies the destination.
+    Last,
+    /// Also the recent ones before it.
+    Recent,
+}
+
+/// Returns whether a directory, which need not exist yet, is on a file system that only one host can mount. These are listed, because there
+/// is no end to the kinds of shares.
+fn is_on_local_disk(dir: &Path) -> bool {
+    // The numbers of ext4, XFS, Btrfs, ZFS, F2FS, bcachefs and overlayfs in statfs(2).
+    const KINDS: [u64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0xca45_1a4e, 0x794c_7630];
+    let found = dir.ancestors().map(statfs).find(|found| !matches!(found, Err(Errno::NOENT))).and_then(Result::ok);
+    found.is_some_and(|found| u64::try_from(found.f_type).is_ok_and(|kind| KINDS.contains(&kind)))
 }
 
 /// Returns whether this command runs on the host of the answering server. An agent passes on the status of a server.
@@ -70,6 +95,7 @@ impl DestinationRecords {
         let host_id = (is_scheduled || runs_on_host_of(&status, context).await).then_some(status.node.id);
         Ok(Some(Self {
             destination: destination.clone(),
+            is_on_local_disk: destination.path().is_some() && is_on_local_disk(Path::new(&location)),
             location,
             cluster_id: status.cluster_id,
             host_id,
@@ -92,6 +118,8 @@ impl DestinationRecords {
         Some(HostBackup {
             id: server.map_or(0, |server| server.id),
             own_copy: server.is_some_and(|server| server.settings.own_copy),
+            // That report does not say it.
+            on_local_disk: self.is_on_local_disk,
             node,
             location: self.location.clone(),
             index: saved.index,
@@ -99,126 +127,251 @@ impl DestinationRecords {
         })
     }
 
-    /// Returns the newest of the servers' last backups under this name that `is_wanted` accepts.
-    fn newest(&self, is_wanted: impl Fn(&HostBackup) -> bool) -> Option<HostBackup> {
+    /// Returns the recorded backups under this name, the newest first.
+    fn recorded(&self) -> impl Iterator<Item = HostBackup> {
         let by_host = &self.reports.saved_by_host;
         // Version 0.5.0 records only the last report. That may be of an agent, which has a default directory, too.
         let is_chosen = self.reports.destination.as_ref().is_some_and(|at| at.is_configured());
         let of_earlier_version = self.last_reported().filter(|_| by_host.is_empty() && is_chosen);
-        by_host.iter().cloned().chain(of_earlier_version).rfind(|it| it.location == self.location && is_wanted(it))
+        by_host.iter().rev().cloned().chain(of_earlier_version).filter(|it| it.location == self.location)
     }
 
-    /// Returns the backup that the destination has to contain.
-    pub(crate) fn expected(&self) -> Option<HostBackup> {
-        self.newest(|it| if self.is_shared() { !it.own_copy } else { Some(it.id) == self.host_id })
+    /// Returns the backups that were saved where this host saves, or where it should save. The newest is first.
+    fn expected(&self) -> impl Iterator<Item = HostBackup> {
+        self.recorded().filter(|it| {
+            let is_mounted_differently = self.host_id.is_some() && it.on_local_disk != self.is_on_local_disk;
+            if self.is_own_copy || it.own_copy {
+                Some(it.id) == self.host_id && it.own_copy == self.is_own_copy
+            } else {
+                Some(it.id) == self.host_id || self.is_shared() || is_mounted_differently
+            }
+        })
+    }
+
+    /// Returns the backup of another server that would show that this directory is shared, unless that is known.
+    fn backup_of_other_host(&self) -> Option<HostBackup> {
+        let is_open = !self.is_shared() && !self.is_own_copy && self.host_id.is_some();
+        self.recorded().find(|it| is_open && !it.own_copy && Some(it.id) != self.host_id)
+    }
+
+    /// Returns a value that changes when the destination needs another look.
+    pub(crate) fn revision(&self) -> [Option<u64>; 2] {
+        [self.expected().next(), self.backup_of_other_host()].map(|backup| backup.map(|it| it.index))
     }
 
     /// Returns the log indexes of the archives that prove the destination. Retention keeps them.
     pub(crate) fn proving_indexes(&self) -> Vec<u64> {
-        self.expected().into_iter().chain(self.last_reported()).map(|it| it.index).collect()
+        self.expected().take(1).chain(self.last_reported()).map(|it| it.index).collect()
     }
 
-    async fn has_archive(&self, indexes: &[u64], context: &Context) -> anyhow::Result<bool> {
+    async fn list_archives(&self, context: &Context) -> anyhow::Result<Vec<StoredArchive>> {
         if self.destination.path().is_some() && !self.destination.exists(context.output).await? {
-            return Ok(false);
+            return Ok(Vec::new());
         }
-        let archives = listing::archives(&self.destination, context.output).await?;
-        Ok(archives.iter().any(|it| it.cluster_id == self.cluster_id && indexes.contains(&it.index)))
+        Ok(listing::of_cluster(&self.destination, &self.cluster_id, context.output).await?.0)
     }
 
-    /// Returns the problem, if the destination lacks the expected backup.
-    pub(crate) async fn find_missing_backup(&self, context: &Context) -> anyhow::Result<Option<String>> {
-        let Some(HostBackup { node, index, time, .. }) = self.expected() else { return Ok(None) };
-        let is_there = match self.has_archive(&self.proving_indexes(), context).await {
+    /// Returns the newest of the sought backups that is not among these archives, and the problem.
+    fn first_missing(&self, archives: &[StoredArchive], sought: Sought, now_ms: u64) -> Option<(HostBackup, String)> {
+        let has = |index: u64| archives.iter().any(|it| it.index == index && !it.has_wrong_size());
+        let is_recent = |it: &HostBackup| time_parser::parse(&it.time).is_ok_and(|ms| ms + PROTECTED_AGE_MS > now_ms);
+        let is_recognized = self.proving_indexes().into_iter().any(has);
+        let missing = if is_recognized {
+            self.expected().skip(1).find(|it| sought == Sought::Recent && is_recent(it) && !has(it.index))?
+        } else {
+            self.expected().next()?
+        };
+        let HostBackup { node, index, time, .. } = &missing;
+        let advice = if let Some(damaged) = archives.iter().find(|it| it.index == *index) {
+            format!("{} is damaged. Remove it, then", damaged.file)
+        } else if missing.on_local_disk && !self.is_on_local_disk {
+            format!("{node} saved it on a local disk, probably below the mount point. Mount the share there, then")
+        } else if is_recognized {
+            "a later one is there, and retention has not removed this one. Find out what did, then".to_owned()
+        } else {
+            let check = if self.destination.path().is_some() { "the mount" } else { "AWS_ENDPOINT_URL" };
+            format!("check {check}. Only if that is right now, and that backup is lost,")
+        };
+        let problem = format!(
+            "{} lacks the backup that {node} saved there at {time}, with index {index}; {advice} run {ACCEPT_LOSS_COMMAND}",
+            self.location
+        );
+        Some((missing, problem))
+    }
+
+    /// Returns the problem, if the destination lacks one of the sought backups.
+    pub(crate) async fn find_missing_backup(
+        &self,
+        sought: Sought,
+        context: &Context,
+    ) -> anyhow::Result<Option<String>> {
+        if self.expected().next().is_none() {
+            return Ok(None);
+        }
+        let archives = match self.list_archives(context).await {
             // Keys that may only write are a valid choice. The weekly test needs others.
             Err(error) if error.is::<CredentialsRejected>() => {
                 context.output.warn(&format!("Note: it is unknown whether the earlier backups are there: {error:#}"));
-                true
+                return Ok(None);
             }
-            found => found?,
+            listed => listed?,
         };
-        let check = if self.destination.path().is_some() { "the mount" } else { "AWS_ENDPOINT_URL" };
-        Ok((!is_there).then(|| {
-            format!(
-                "{} lacks the backup that {node} saved there at {time}, with index {index}; check {check}. Only if that is \
-                 right now, and that backup is lost, run `sudo konsulctl snapshot backup --allow-missing-backups`",
-                self.location
-            )
-        }))
+        let Some((missing, problem)) = self.first_missing(&archives, sought, now_ms()) else { return Ok(None) };
+        // Retention may have removed it since the records were read. It reports that first.
+        let was_removed = self.reports.saved_by_host.contains(&missing)
+            && !report::local_status(context).await?.saved_by_host.contains(&missing);
+        Ok((!was_removed).then_some(problem))
     }
 
-    /// Returns the backup of another server that would show that this directory is shared, unless that is known.
-    pub(crate) fn backup_of_other_host(&self) -> Option<HostBackup> {
-        let is_open = !self.is_shared() && !self.is_own_copy && self.host_id.is_some();
-        self.newest(|it| !it.own_copy && Some(it.id) != self.host_id).filter(|_| is_open)
+    /// Returns a problem with the directory that only this host can see, although another one writes the backups.
+    pub(crate) async fn find_fault_while_idle(&self, context: &Context) -> anyhow::Result<Option<String>> {
+        let Some(dir) = self.destination.path().map(|dir| dir.join(&self.cluster_id)) else { return Ok(None) };
+        if access(&dir, Access::WRITE_OK) == Err(Errno::ACCESS) {
+            let dir = dir.display();
+            return Ok(Some(format!("this user may not write {dir}; on a share, it needs the same id on all servers")));
+        }
+        // A server that has never had the mount finds all of its backups below the mount point.
+        if !self.is_on_local_disk && self.expected().next().is_some_and(|last| last.on_local_disk) {
+            return self.find_missing_backup(Sought::Last, context).await;
+        }
+        Ok(None)
     }
 
     /// Reports that the servers share the directory, if this host sees the backup of another one.
     pub(crate) async fn report_if_shared(&self, context: &Context) -> anyhow::Result<()> {
-        match self.backup_of_other_host() {
-            Some(other) if self.has_archive(&[other.index], context).await? => {
-                report::send_observation(DestinationObservation { shared: true, ..self.observation() }, context).await
-            }
-            Some(_) | None => Ok(()),
+        let Some(other) = self.backup_of_other_host() else { return Ok(()) };
+        if self.list_archives(context).await?.iter().all(|it| it.index != other.index) {
+            return Ok(());
         }
+        report::send_observation(DestinationObservation { shared: true, ..self.observation() }, context).await
     }
 
-    /// Reports the archive that later jobs expect. With `reset`, they no longer expect the earlier ones.
+    /// Reports an archive that later jobs expect. With `reset`, they no longer expect the earlier ones.
     pub(crate) async fn report_saved(&self, index: u64, reset: bool, context: &Context) -> anyhow::Result<()> {
         let saved_index = self.host_id.map(|_| index);
-        let shared =
-            saved_index.is_some() && !self.is_own_copy && self.destination.path().is_some_and(is_network_share);
-        let observed = DestinationObservation { saved_index, shared, reset, ..self.observation() };
-        report::send_observation(observed, context).await
+        report::send_observation(DestinationObservation { saved_index, reset, ..self.observation() }, context).await
+    }
+
+    /// Reports the archives that retention is about to remove, so that later jobs do not expect them.
+    pub(crate) async fn report_removal(&self, indexes: &[u64], context: &Context) -> anyhow::Result<()> {
+        let removed_indexes: Vec<u64> = self.recorded().map(|it| it.index).filter(|it| indexes.contains(it)).collect();
+        if removed_indexes.is_empty() {
+            return Ok(());
+        }
+        report::send_observation(DestinationObservation { removed_indexes, ..self.observation() }, context).await
     }
 
     fn observation(&self) -> DestinationObservation {
-        DestinationObservation { location: self.location.clone(), own_copy: self.is_own_copy, ..Default::default() }
+        DestinationObservation {
+            location: self.location.clone(),
+            own_copy: self.is_own_copy,
+            on_local_disk: self.is_on_local_disk,
+            ..Default::default()
+        }
+    }
+}
+
+/// Returns the problem, if a job would not find the sought backups in this destination.
+pub(crate) async fn find_missing_backup(
+    destination: &BackupLocation,
+    is_scheduled: bool,
+    sought: Sought,
+    context: &Context,
+) -> anyhow::Result<Option<String>> {
+    match Box::pin(DestinationRecords::fetch(destination, is_scheduled, context)).await? {
+        Some(records) => Box::pin(records.find_missing_backup(sought, context)).await,
+        None => Ok(None),
+    }
+}
+
+/// Warns before a restore from a directory that only has the name of the cluster's destination. A restore needs no records.
+pub(crate) async fn warn_unless_recognized(destination: &BackupLocation, context: &Context) {
+    if let Ok(Some(problem)) = find_missing_backup(destination, false, Sought::Last, context).await {
+        context.output.warn(&format!("Note: {problem}"));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use konsul_api::archive::DEFAULT_DESTINATION;
+    use konsul_api::{archive::DEFAULT_DESTINATION, time::rfc3339};
     use serde_json::json;
 
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    const START_MS: u64 = 20_000 * DAY_MS;
+
+    /// The backups have the indexes 1, 2, 3 and so on, which are also their days. Server 4 keeps its own copy, and server 5 has a share.
+    fn records(location: &str, savers: &[u64], is_seen_by_others: bool, host_id: Option<u64>) -> DestinationRecords {
+        let at = json!({ "location": location, "encryption": "" });
+        let saved = |(index, id): (u64, &u64)| {
+            json!({ "id": id, "node": "", "location": location, "own_copy": *id == 4, "on_local_disk": *id != 5,
+                    "index": index, "time": rfc3339(START_MS + index * DAY_MS) })
+        };
+        let reports = json!({
+            "destination": at, "shared_directory": is_seen_by_others.then_some(location),
+            "saved_by_host": (1..).zip(savers).map(saved).collect::<Vec<_>>(),
+            "servers": [{ "id": 2, "node": "n2", "voter": true, "must_report": true }],
+            "on_shelf": { "time": "", "index": 99, "bytes": 0, "took_ms": 0, "node": "n2", "destination": at },
+        });
+        DestinationRecords {
+            destination: location.parse().expect("a location"),
+            location: location.to_owned(),
+            cluster_id: String::new(),
+            host_id,
+            is_own_copy: host_id == Some(4),
+            is_on_local_disk: host_id != Some(5),
+            reports: serde_json::from_value(reports).expect("a status"),
+        }
+    }
+
     #[test]
-    fn a_server_expects_its_own_last_backup_unless_the_destination_is_shared() {
-        // Each server has saved the archive with its id as the index, and server 4 keeps its own copy.
+    fn a_server_expects_only_its_own_backups_unless_the_destination_is_shared_or_mounted_differently() {
         for (location, savers, is_seen_by_others, host_id, expected) in [
-            ("/b", &[1, 2, 4][..], false, Some(1), Some(1)),
-            ("/b", &[1, 2, 4], false, Some(3), None),
-            ("/b", &[1, 2, 4], false, None, None),
-            ("/b", &[1, 2, 4], true, Some(3), Some(2)),
-            ("/b", &[1, 2, 4], true, None, Some(2)),
-            ("/b", &[1, 2, 4], true, Some(4), Some(4)),
-            ("s3://b", &[1, 2], false, Some(3), Some(2)),
+            ("/b", &[1, 2, 1, 4][..], false, Some(1), &[3, 1][..]),
+            ("/b", &[1, 2, 4], false, Some(3), &[]),
+            ("/b", &[1, 2, 4], false, None, &[]),
+            ("/b", &[1, 2, 4], true, Some(3), &[2, 1]),
+            ("/b", &[1, 2, 4], true, None, &[2, 1]),
+            ("/b", &[1, 2, 4], true, Some(4), &[3]),
+            ("/b", &[5, 2], false, Some(1), &[1]),
+            ("/b", &[5, 2, 4], false, Some(5), &[2, 1]),
+            ("/b", &[5], false, Some(4), &[]),
+            ("/b", &[5], false, None, &[]),
+            ("s3://b", &[1, 2], false, Some(3), &[2, 1]),
             // After an upgrade, only the last report is known.
-            ("s3://b", &[], false, Some(3), Some(2)),
-            ("/b", &[], false, Some(2), Some(2)),
-            ("/b", &[], false, Some(3), None),
-            (DEFAULT_DESTINATION, &[], false, Some(2), None),
+            ("s3://b", &[], false, Some(3), &[99]),
+            ("/b", &[], false, Some(2), &[99]),
+            ("/b", &[], false, Some(5), &[]),
+            (DEFAULT_DESTINATION, &[], false, Some(2), &[]),
         ] {
-            let at = json!({ "location": location, "encryption": "" });
-            let saved = |id: &u64| json!({ "id": id, "node": "", "location": location, "own_copy": *id == 4, "index": id, "time": "" });
-            let reports = json!({
-                "destination": at, "shared_directory": is_seen_by_others.then_some(location),
-                "saved_by_host": savers.iter().map(saved).collect::<Vec<_>>(),
-                "servers": [{ "id": 2, "node": "n2", "voter": true, "must_report": true }],
-                "on_shelf": { "time": "", "index": 2, "bytes": 0, "took_ms": 0, "node": "n2", "destination": at },
-            });
-            let records = DestinationRecords {
-                destination: location.parse().expect("a location"),
-                location: location.to_owned(),
-                cluster_id: String::new(),
-                host_id,
-                is_own_copy: host_id == Some(4),
-                reports: serde_json::from_value(reports).expect("a status"),
-            };
-            assert_eq!(records.expected().map(|it| it.index), expected, "{records:?}");
+            let records = records(location, savers, is_seen_by_others, host_id);
+            assert_eq!(records.expected().map(|it| it.index).collect::<Vec<_>>(), expected, "{records:?}");
             let renamed = DestinationRecords { location: "/other".to_owned(), ..records };
-            assert_eq!(renamed.expected(), None, "{renamed:?}");
+            assert_eq!(renamed.expected().next(), None, "{renamed:?}");
+        }
+    }
+
+    #[test]
+    fn the_last_backup_and_those_of_the_last_six_days_have_to_be_there_with_their_size() {
+        let records = records("/b", &[1; 9], false, Some(1));
+        for (present, emptied, sought, day, expected) in [
+            (4..=9, 0, Sought::Recent, 9, None),
+            (5..=9, 0, Sought::Recent, 9, Some((4, "retention has not removed"))),
+            (9..=9, 0, Sought::Recent, 9, Some((8, "retention has not removed"))),
+            (9..=9, 0, Sought::Last, 9, None),
+            (9..=9, 0, Sought::Recent, 90, None),
+            (1..=8, 0, Sought::Last, 90, Some((9, "check the mount"))),
+            (1..=9, 9, Sought::Last, 9, Some((9, "is damaged"))),
+            (1..=9, 7, Sought::Recent, 9, Some((7, "is damaged"))),
+        ] {
+            let file = |index| (format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"), u64::from(index != emptied));
+            let (archives, _) = listing::parse_and_sort(&records.destination, present.clone().map(file).collect());
+            let found = records.first_missing(&archives, sought, START_MS + day * DAY_MS);
+            assert_eq!(found.as_ref().map(|(it, _)| it.index), expected.map(|(index, _)| index), "{present:?}");
+            assert!(
+                found.zip(expected).is_none_or(|((_, problem), (_, words))| problem.contains(words)),
+                "{present:?}"
+            );
         }
     }
 }

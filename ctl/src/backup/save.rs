@@ -17,7 +17,7 @@ use super::{
         read_back,
     },
     job_assignment::{self, JobOutcome},
-    recognition::DestinationRecords,
+    recognition::{DestinationRecords, Sought},
     report, verify,
 };
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{ARCHIVE_INFO_HEADER, ArchiveInfo, BackupOperation, BackupReport},
+    archive::{ARCHIVE_INFO_HEADER, ArchiveInfo, BackupOperation, BackupReport, RestorablePeriod},
     number::to_u64,
     time::millis,
 };
@@ -238,7 +238,7 @@ async fn report_if_recognized(
         None => None,
     };
     let missing = match &records {
-        Some(records) => records.find_missing_backup(context).await?,
+        Some(records) => records.find_missing_backup(Sought::Recent, context).await?,
         None => None,
     };
     if let Some(problem) = missing.as_ref().filter(|_| save.occasion != SaveOccasion::NewBeginning) {
@@ -253,8 +253,12 @@ async fn report_if_recognized(
         if let Some(records) = &records {
             records.report_saved(report.index, missing.is_some(), context).await?;
         }
-        report::send_success(&BackupReport { on_shelf: save.targets_backup_destination(), ..report.clone() }, context)
-            .await?;
+        // The period of the last weekly test has gone with the earlier backups.
+        let ArchiveInfo { created, index, .. } = &saved.archive;
+        let only_this = RestorablePeriod { from: created.clone(), from_index: *index, until: created.clone() };
+        let restorable = missing.is_some().then_some(only_this);
+        let done = BackupReport { on_shelf: save.targets_backup_destination(), restorable, ..report.clone() };
+        report::send_success(&done, context).await?;
         if saved.verified {
             let test = BackupReport { kind: BackupOperation::Verified, took_ms: saved.test_ms, ..report.clone() };
             report::send_success(&test, context).await?;

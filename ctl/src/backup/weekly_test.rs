@@ -8,7 +8,7 @@ use super::{
     destination::{listing, location::BackupLocation, read_back::EpochInventory},
     job_assignment::{self, JobOutcome, RestoreTestPlan},
     point_in_time::{PointInTime, RestoreSource},
-    recognition::DestinationRecords,
+    recognition::{self, Sought},
     report,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
     verify::{self, VerifyOptions},
@@ -56,21 +56,22 @@ pub(crate) async fn attempt(
             JobOutcome::Done(rehearsal) => rehearsal,
             JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
         };
-    if let Some(records) = DestinationRecords::fetch(destination, true, context).await?
-        && let Some(problem) = Box::pin(records.find_missing_backup(context)).await?
-    {
+    if let Some(problem) = recognition::find_missing_backup(destination, true, Sought::Recent, context).await? {
         return Err(ExitError::with_code(Exit::DamagedArchive, problem));
     }
-    // First, because its errors name the state that can still be restored.
-    let mut newest = Box::pin(restore_newest(verify, destination, &inventory, context)).await;
+    let test = async |inventory: &EpochInventory| {
+        // First, because its errors name the state that can still be restored.
+        let newest = Box::pin(restore_newest(verify, destination, inventory, context)).await?;
+        anyhow::Ok((newest, Box::pin(inventory.clone().read_back(expected_log, context)).await?))
+    };
+    let mut tested = test(&inventory).await;
     // The other jobs may have bundled or removed files in the meantime.
-    if newest.is_err()
+    if tested.is_err()
         && let Some(changed) = Box::pin(inventory.list_if_changed(context)).await?
     {
-        newest = Box::pin(restore_newest(verify, destination, &changed, context)).await;
+        tested = test(&changed).await;
     }
-    let newest = newest?;
-    let restorable = Box::pin(inventory.read_back(expected_log, context)).await?;
+    let (newest, restorable) = tested?;
     let is_encrypted = newest.is_none() || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
     let trial = match newest {
         Some(verified) => TestedArchive::Newest(verified),

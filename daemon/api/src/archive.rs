@@ -175,13 +175,17 @@ pub struct DestinationObservation {
     pub saved_index: Option<u64>,
     /// Whether the destination is for backups of this host's own, as in a second site.
     pub own_copy: bool,
-    /// Whether the servers share the directory: it is on a network, or this host sees the backup of another one there.
+    /// Whether the directory is on a local disk of this host.
+    pub on_local_disk: bool,
+    /// The log indexes of the archives that retention removes there.
+    pub removed_indexes: Vec<u64>,
+    /// Whether the servers share the directory, because this host sees the backup of another one there.
     pub shared: bool,
     /// Whether an operator has accepted that the earlier backups are missing.
     pub reset: bool,
 }
 
-/// The last archive that a server has saved in its backup destination.
+/// An archive that a server has saved in its backup destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostBackup {
     /// Raft node id.
@@ -192,6 +196,8 @@ pub struct HostBackup {
     pub location: String,
     /// Whether the destination is for backups of this host's own.
     pub own_copy: bool,
+    /// Whether the directory was on a local disk of that server.
+    pub on_local_disk: bool,
     /// The log index of the archive.
     pub index: u64,
     /// The time of the report: RFC 3339, UTC.
@@ -335,7 +341,7 @@ pub struct BackupStatus {
     /// The last log entry that the answering node's host has archived since the node has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_index: Option<u64>,
-    /// The last backup of each server, the oldest first.
+    /// The last backups of the servers, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_by_host: Vec<HostBackup>,
     /// The directory that a server has found to be shared.

@@ -1,4 +1,4 @@
-//! The last backup of each server, and whether the servers share their directory. A job recognizes its destination by them. Earlier
+//! The last backups of the servers, and whether the servers share their directory. A job recognizes its destination by them. Earlier
 //! versions ignore this record.
 
 use super::report::{ReportError, decode_or_default, update_record};
@@ -9,27 +9,30 @@ use konsul_state::{StateError, View, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"backup-hosts";
 const RECORD_VERSION: u8 = 1;
+/// Of the backups before these, only the last one of each server is recorded.
+const RECENT_BACKUPS_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct LastBackup {
+struct RecordedBackup {
     node_id: u64,
     node: String,
     location: String,
     is_own_copy: bool,
+    is_on_local_disk: bool,
     index: u64,
     reported_at_ms: u64,
 }
 
-fields!(LastBackup { node_id, node, location, is_own_copy, index, reported_at_ms });
+fields!(RecordedBackup { node_id, node, location, is_own_copy, is_on_local_disk, index, reported_at_ms });
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HostBackups {
     /// In the order of the reports.
-    last: Vec<LastBackup>,
+    backups: Vec<RecordedBackup>,
     pub(super) shared_directory: Option<String>,
 }
 
-fields!(HostBackups { last, shared_directory });
+fields!(HostBackups { backups, shared_directory });
 
 impl HostBackups {
     pub(super) fn read(view: &View) -> Result<Self, StateError> {
@@ -37,30 +40,47 @@ impl HostBackups {
     }
 
     pub(super) fn to_api(&self) -> Vec<HostBackup> {
-        let convert = |it: &LastBackup| HostBackup {
+        let convert = |it: &RecordedBackup| HostBackup {
             id: it.node_id,
             node: it.node.clone(),
             location: it.location.clone(),
             own_copy: it.is_own_copy,
+            on_local_disk: it.is_on_local_disk,
             index: it.index,
             time: rfc3339(it.reported_at_ms),
         };
-        self.last.iter().map(convert).collect()
+        self.backups.iter().map(convert).collect()
     }
 
     /// `saved`: the backup that the observation names.
-    fn add(&mut self, observed: &DestinationObservation, saved: Option<LastBackup>, is_member: impl Fn(u64) -> bool) {
-        if observed.reset && !observed.own_copy {
-            self.last.retain(|it| it.is_own_copy || it.location != observed.location);
-        }
+    fn add(
+        &mut self,
+        observed: &DestinationObservation,
+        saved: Option<RecordedBackup>,
+        is_member: impl Fn(u64) -> bool,
+    ) {
+        let is_there = |it: &RecordedBackup| it.location == observed.location && it.is_own_copy == observed.own_copy;
+        self.backups.retain(|it| !(is_there(it) && observed.removed_indexes.contains(&it.index)));
         if observed.shared {
             self.shared_directory = Some(observed.location.clone());
         }
-        if let Some(saved) = saved {
-            // The backup of a removed server is the last one of the cluster until another server saves one.
-            let stays = |it: &LastBackup| is_member(it.node_id) || (saved.is_own_copy && !it.is_own_copy);
-            self.last.retain(|it| it.node_id != saved.node_id && stays(it));
-            self.last.push(saved);
+        let Some(saved) = saved else { return };
+        self.backups.retain(|it| {
+            if it.node_id == saved.node_id {
+                return is_there(it) && !observed.reset;
+            }
+            // An own copy changes nothing for the cluster, whose last backup may be that of a removed server.
+            if saved.is_own_copy && !it.is_own_copy {
+                return true;
+            }
+            is_member(it.node_id) && (it.is_own_copy || !(observed.reset && is_there(it)))
+        });
+        self.backups.push(saved);
+        let has_later = |number: usize| {
+            self.backups[number + 1..].iter().any(|later| later.node_id == self.backups[number].node_id)
+        };
+        if let Some(oldest) = (0..self.backups.len().saturating_sub(RECENT_BACKUPS_MAX)).find(|it| has_later(*it)) {
+            self.backups.remove(oldest);
         }
     }
 }
@@ -71,11 +91,12 @@ pub async fn record_observation(
     observed: &DestinationObservation,
     reported_at_ms: u64,
 ) -> Result<(), ReportError> {
-    let saved = observed.saved_index.map(|index| LastBackup {
+    let saved = observed.saved_index.map(|index| RecordedBackup {
         node_id: consensus.identity().node_id,
         node: consensus.identity().name.clone(),
         location: observed.location.clone(),
         is_own_copy: observed.own_copy,
+        is_on_local_disk: observed.on_local_disk,
         index,
         reported_at_ms,
     });
@@ -92,26 +113,45 @@ pub async fn record_observation(
 mod tests {
     use super::*;
 
-    fn backup(node_id: u64, is_own_copy: bool) -> LastBackup {
-        LastBackup {
+    fn backup(node_id: u64, is_own_copy: bool, index: u64) -> RecordedBackup {
+        RecordedBackup {
             node_id,
             node: "n".to_owned(),
             location: "/b".to_owned(),
             is_own_copy,
-            index: 7,
+            is_on_local_disk: true,
+            index,
             reported_at_ms: 9,
         }
     }
 
+    fn observation() -> DestinationObservation {
+        DestinationObservation { location: "/b".to_owned(), ..Default::default() }
+    }
+
     #[test]
     fn an_own_copy_neither_replaces_nor_resets_the_last_backup_of_the_cluster() {
-        let mut record = HostBackups { last: vec![backup(1, false)], shared_directory: Some("/b".to_owned()) };
-        assert_eq!(encode_versioned(RECORD_VERSION, &record), b"\x01\x01\x01\x01n\x02/b\x00\x07\x09\x01\x02/b");
-        let reset = DestinationObservation { location: "/b".to_owned(), reset: true, ..Default::default() };
-        record.add(&DestinationObservation { own_copy: true, ..reset.clone() }, Some(backup(4, true)), |id| id != 1);
-        assert_eq!(record.last, [backup(1, false), backup(4, true)]);
-        record.add(&reset, Some(backup(2, false)), |_| true);
-        assert_eq!(record.last, [backup(4, true), backup(2, false)]);
+        let mut record = HostBackups { backups: vec![backup(1, false, 7)], shared_directory: Some("/b".to_owned()) };
+        assert_eq!(encode_versioned(RECORD_VERSION, &record), b"\x01\x01\x01\x01n\x02/b\x00\x01\x07\x09\x01\x02/b");
+        let reset = DestinationObservation { reset: true, ..observation() };
+        let of_own_copy = DestinationObservation { own_copy: true, removed_indexes: vec![7], ..reset.clone() };
+        for index in [8, 9] {
+            record.add(&of_own_copy, Some(backup(4, true, index)), |id| id != 1);
+        }
+        assert_eq!(record.backups, [backup(1, false, 7), backup(4, true, 9)]);
+        record.add(&reset, Some(backup(2, false, 10)), |_| true);
+        assert_eq!(record.backups, [backup(4, true, 9), backup(2, false, 10)]);
         assert!(record.shared_directory.is_some(), "the other servers still compare their directories");
+    }
+
+    #[test]
+    fn the_record_has_the_recent_backups_that_retention_keeps_and_the_last_one_of_each_server() {
+        let mut record = HostBackups::default();
+        for index in 1..=100 {
+            record.add(&observation(), Some(backup(if index <= 2 { 1 } else { 2 }, false, index)), |_| true);
+        }
+        assert_eq!(record.backups.len(), RECENT_BACKUPS_MAX + 1);
+        record.add(&DestinationObservation { removed_indexes: (3..99).collect(), ..observation() }, None, |_| true);
+        assert_eq!(record.backups, [backup(1, false, 2), backup(2, false, 99), backup(2, false, 100)]);
     }
 }

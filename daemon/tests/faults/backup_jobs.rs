@@ -2,6 +2,7 @@
 
 mod damages;
 mod destinations;
+mod losses;
 
 use crate::support::archives::put;
 use crate::support::wait::ensure;
@@ -117,6 +118,8 @@ fn bucket_settings(started: &Value) -> String {
 }
 
 pub(crate) const FOLLOW: &str = "snapshot follow --scheduled --every 1s --to TO";
+const ACCEPT_MISSING: &str = "snapshot backup --allow-missing-backups";
+const LACKS_BACKUP: &str = "lacks the backup that";
 const SAVE: &str = "snapshot save --scheduled --report --to TO";
 const VERIFY: &str = "snapshot verify --scheduled --report --newest TO";
 
@@ -238,6 +241,23 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
     node.start();
     cluster.wait_healthy();
     assert_eq!(konsulctl::run_ok(node, "kv get db/password"), "second");
+}
+
+#[test]
+fn after_a_change_of_the_recipient_the_new_key_alone_restores_the_newest_state() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let host = Host::new(&cluster, node, "");
+    for key in ["former", "new"] {
+        host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipient {}", new_key(&host.dir.join(key))));
+        for value in ["1", "2"] {
+            put(node, key, value);
+            host.run_ok("snapshot follow --scheduled --once --to TO");
+        }
+    }
+    assert_eq!(host.files().iter().filter(|file| file.contains(".kbs")).count(), 2, "one for each key");
+    let plan = host.run_ok("snapshot restore TO --dry-run --identity new");
+    assert!(plan.contains("by 2; nothing was changed"), "{plan}");
 }
 
 #[test]

@@ -209,9 +209,9 @@ impl StoredArchive {
         parse_time_ms(&self.created).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether the file has another size than its name says. Retention does not rely on such an archive.
+    /// Returns whether the file is empty, or has another size than its name says. No job relies on such an archive.
     pub(crate) fn has_wrong_size(&self) -> bool {
-        IntegrityStamp::from_file_name(&self.name).is_some_and(|stamp| stamp.bytes != self.bytes)
+        self.bytes == 0 || IntegrityStamp::from_file_name(&self.name).is_some_and(|stamp| stamp.bytes != self.bytes)
     }
 
     /// Returns whether a rollback has saved this archive before it replaced the state.

@@ -1,7 +1,7 @@
 //! Removes old archives of one cluster from a destination. Other clusters may share it, and have their own rules.
 
 use super::{
-    listing::{self, StoredArchive},
+    listing::{self, StoredArchive, StoredSegment},
     location::BackupLocation,
     retention::RetentionPolicy,
 };
@@ -26,38 +26,44 @@ pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Out
     }
 }
 
-/// Removes the archives of one cluster that no rule keeps, and the log before the oldest remaining one. Archives with one of the
-/// `kept_indexes` stay in any case. A dry run only reports them.
-pub(crate) async fn apply_retention(
-    destination: &BackupLocation,
-    cluster_id: &str,
-    keep: RetentionPolicy,
-    kept_indexes: &[u64],
-    dry_run: bool,
-    output: Output,
-) -> anyhow::Result<Vec<PruneDecision>> {
-    let (mut archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
-    // The weekly test reports them.
-    archives.retain(|archive| !archive.has_wrong_size());
-    let mut decisions = Vec::new();
-    for of_one in group_by_history(archives) {
-        let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
-        for (archive, kept) in of_one.into_iter().zip(keep.keep_mask(&days)) {
-            decisions.push(PruneDecision { kept: kept || kept_indexes.contains(&archive.index), archive });
+/// What retention removes of one cluster: the archives that no rule keeps, and the log before the oldest remaining one.
+pub(crate) struct RetentionPlan {
+    pub(crate) decisions: Vec<PruneDecision>,
+    segments: Vec<StoredSegment>,
+}
+
+impl RetentionPlan {
+    /// Archives with one of the `kept_indexes` stay in any case.
+    pub(crate) fn new(
+        (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
+        keep: RetentionPolicy,
+        kept_indexes: &[u64],
+    ) -> Self {
+        // The weekly test reports them.
+        archives.retain(|archive| !archive.has_wrong_size());
+        let mut decisions = Vec::new();
+        for of_one in group_by_history(archives) {
+            let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
+            for (archive, kept) in of_one.into_iter().zip(keep.keep_mask(&days)) {
+                decisions.push(PruneDecision { kept: kept || kept_indexes.contains(&archive.index), archive });
+            }
         }
+        let kept = decisions.iter().filter(|decision| decision.kept);
+        let oldest = kept.map(|decision| (decision.archive.epoch, decision.archive.index)).min();
+        segments.retain(|segment| Some((segment.epoch, segment.last)) <= oldest);
+        Self { decisions, segments }
     }
-    if dry_run {
-        return Ok(decisions);
+
+    pub(crate) fn removed_archives(&self) -> impl Iterator<Item = &StoredArchive> {
+        self.decisions.iter().filter(|decision| !decision.kept).map(|decision| &decision.archive)
     }
-    for decision in decisions.iter().filter(|decision| !decision.kept) {
-        remove(destination, &decision.archive.name, output).await?;
+
+    pub(crate) async fn apply(&self, destination: &BackupLocation, output: Output) -> anyhow::Result<()> {
+        for name in self.removed_archives().map(|it| &it.name).chain(self.segments.iter().map(|it| &it.name)) {
+            remove(destination, name, output).await?;
+        }
+        Ok(())
     }
-    let kept = decisions.iter().filter(|decision| decision.kept);
-    let oldest = kept.map(|decision| (decision.archive.epoch, decision.archive.index)).min();
-    for segment in segments.iter().filter(|segment| Some((segment.epoch, segment.last)) <= oldest) {
-        remove(destination, &segment.name, output).await?;
-    }
-    Ok(decisions)
 }
 
 /// Removes all archives and the whole log of a cluster. A dry run only reports the archives.

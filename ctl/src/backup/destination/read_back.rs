@@ -42,7 +42,8 @@ pub(crate) struct ExpectedLogRange {
 }
 
 fn damage_error(file: &str, why: &str) -> anyhow::Error {
-    ExitError::with_code(Exit::DamagedArchive, format!("{file} is damaged: {why}; {NEW_BACKUP_HINT}, then remove it"))
+    let advice = "remove it, then run `sudo konsulctl snapshot backup --allow-missing-backups`";
+    ExitError::with_code(Exit::DamagedArchive, format!("{file} is damaged: {why}; {advice}"))
 }
 
 /// Compares a file with the stamp in its name, if it has one.
@@ -165,21 +166,6 @@ impl EpochInventory {
 
     /// Reads the files back, and returns the period that they can restore.
     pub(crate) async fn read_back(
-        &self,
-        expected: ExpectedLogRange,
-        context: &Context,
-    ) -> anyhow::Result<RestorablePeriod> {
-        let first = self.clone().read_back_once(expected, context).await;
-        // The other jobs may have bundled or removed files in the meantime.
-        if first.is_err()
-            && let Some(changed) = self.list_if_changed(context).await?
-        {
-            return changed.read_back_once(expected, context).await;
-        }
-        first
-    }
-
-    async fn read_back_once(
         mut self,
         expected: ExpectedLogRange,
         context: &Context,

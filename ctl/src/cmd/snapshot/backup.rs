@@ -12,14 +12,14 @@ use crate::{
             prune::PruneDecision,
             retention::RetentionPolicy,
         },
-        recognition::DestinationRecords,
+        recognition::{self, Sought},
         save::{self, SaveOccasion, SaveOptions, SavedArchive},
         verify::{self, VerifyOptions},
     },
     backup_conf::{BackupConf, CONF_PATH},
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, precondition_error, usage_error},
+    exit::{Exit, ExitError, precondition_error, usage_error},
     precondition,
 };
 use anyhow::{Context as _, anyhow};
@@ -131,10 +131,13 @@ impl BackupArgs {
             )
         })?;
         if !self.allow_missing_backups
-            && let Some(records) = DestinationRecords::fetch(&self.destination(), false, context).await?
-            && let Some(problem) = records.find_missing_backup(context).await?
+            && let Some(problem) =
+                recognition::find_missing_backup(&self.destination(), false, Sought::Recent, context).await?
         {
-            context.output.warn(&format!("Note: the backup would not count, because {problem}"));
+            return Err(ExitError::with_code(
+                Exit::PartlyDone,
+                format!("the backup would not count, because {problem}"),
+            ));
         }
         match self.retention() {
             Some(keep) => show_pruned(

@@ -136,9 +136,12 @@ pub(crate) enum SnapshotCommand {
         konsuld: KonsuldArgs,
     },
     /// Test a saved file by restoring it into a temporary state, and compare the digest
-    #[command(after_help = "Examples:\n  konsulctl snapshot verify backup.kbs\n  \
+    #[command(
+        after_help = "To test the whole backup destination now, run `sudo systemctl restart konsul-verify` on each server.\n\n\
+                            Examples:\n  konsulctl snapshot verify backup.kbs\n  \
                             konsulctl snapshot verify backup.kbs.age --identity konsul-backup.key\n\n\
-                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
+                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
+    )]
     Verify(verify::VerifyArgs),
     /// Show the backup destination, the last backup and test, the period that can be restored, and what has failed
     Status,
@@ -152,8 +155,8 @@ pub(crate) enum SnapshotCommand {
     /// List the archives in a backup destination
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
-        /// Backup destination
-        #[arg(value_name = "WHERE", default_value_t = BackupLocation::default_destination())]
+        /// Backup destination [default: as in /etc/konsul/backup.conf, or /var/lib/konsul-backup]
+        #[arg(value_name = "WHERE", default_value_t = BackupLocation::default_destination(), hide_default_value = true)]
         destination: BackupLocation,
     },
     /// Remove old archives from a backup destination

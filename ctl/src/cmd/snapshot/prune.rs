@@ -7,7 +7,7 @@ use crate::{
             cluster_backups::cluster_ids,
             listing,
             location::BackupLocation,
-            prune::{self, PruneDecision},
+            prune::{self, PruneDecision, RetentionPlan},
             retention::RetentionPolicy,
         },
         job_assignment,
@@ -108,7 +108,7 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
             prune::remove_cluster(destination, &id, *dry_run, context.output).await?
         }
         Some(id) if own.as_ref() == Some(&id) => prune_own_cluster(destination, &id, keep, *dry_run, context).await?,
-        Some(id) => prune::apply_retention(destination, &id, keep, &[], *dry_run, context.output).await?,
+        Some(id) => apply_retention(destination, &id, keep, None, *dry_run, context).await?,
     };
     context.output.print_result(&fates, || describe(&fates, *dry_run))
 }
@@ -122,8 +122,30 @@ pub(super) async fn prune_own_cluster(
     context: &Context,
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let records = Box::pin(DestinationRecords::fetch(destination, false, context)).await?;
-    let kept_indexes = records.map(|records| records.proving_indexes()).unwrap_or_default();
-    prune::apply_retention(destination, cluster_id, keep, &kept_indexes, dry_run, context.output).await
+    apply_retention(destination, cluster_id, keep, records.as_ref(), dry_run, context).await
+}
+
+async fn apply_retention(
+    destination: &BackupLocation,
+    cluster_id: &str,
+    keep: RetentionPolicy,
+    records: Option<&DestinationRecords>,
+    dry_run: bool,
+    context: &Context,
+) -> anyhow::Result<Vec<PruneDecision>> {
+    let kept_indexes = records.map(DestinationRecords::proving_indexes).unwrap_or_default();
+    let files = listing::of_cluster(destination, cluster_id, context.output).await?;
+    let plan = RetentionPlan::new(files, keep, &kept_indexes);
+    if !dry_run {
+        let removed: Vec<u64> = plan.removed_archives().map(|archive| archive.index).collect();
+        if let Some(records) = records
+            && let Err(error) = Box::pin(records.report_removal(&removed, context)).await
+        {
+            context.output.warn(&format!("Note: the next backup may report the removed archives as lost: {error:#}"));
+        }
+        plan.apply(destination, context.output).await?;
+    }
+    Ok(plan.decisions)
 }
 
 pub(crate) fn describe(fates: &[PruneDecision], dry_run: bool) -> String {

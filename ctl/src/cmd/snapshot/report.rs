@@ -100,10 +100,14 @@ fn describe(status: &BackupStatus) -> String {
     }
     rows.push(("Saved", describe_last_run(status.saved.as_ref())));
     rows.push(("Verified", describe_last_run(status.verified.as_ref())));
-    let restorable = match (status.failure(BackupOperation::Verified), &status.restorable) {
-        (Some(_), _) => "unknown, because the weekly test has failed".to_owned(),
-        (None, Some(period)) => format!("{}, at the last weekly test", describe_period(period)),
-        (None, None) => "unknown until the weekly test has read the destination back".to_owned(),
+    let has_failed = |job| status.failure(job).is_some();
+    let restorable = match &status.restorable {
+        _ if has_failed(BackupOperation::Verified) => "unknown, because the weekly test has failed".to_owned(),
+        _ if has_failed(BackupOperation::Saved) || has_failed(BackupOperation::Log) => {
+            "unknown while a job fails".to_owned()
+        }
+        Some(period) => format!("{}, as last tested", describe_period(period)),
+        None => "unknown until the weekly test has read the destination back".to_owned(),
     };
     rows.push(("Restorable", restorable));
     for BackupFailure { kind, node, since, cause } in &status.failures {

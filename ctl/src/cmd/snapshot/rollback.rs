@@ -15,7 +15,7 @@ use crate::{
         job_assignment::JobOutcome,
         point_in_time::{PointInTime, RestoreSource, RestoredState, suggest_older_archive},
         predecessor::PredecessorCluster,
-        report,
+        recognition, report,
         restore::{RestoreOptions, replace_state},
         save::{self, SaveOccasion, SaveOptions},
     },
@@ -208,6 +208,7 @@ impl RollbackArgs {
             return Ok(archive.clone());
         }
         let from = &self.from;
+        recognition::warn_unless_recognized(from, context).await;
         let mut kept = ClusterBackups::for_cluster(
             listing::archives_and_segments(from, context.output).await?,
             cluster_id,

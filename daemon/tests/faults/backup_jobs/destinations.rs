@@ -1,6 +1,8 @@
 //! Destinations that are not what their name says, as a directory and as a bucket. The jobs run as their units run them.
 
-use super::{FOLLOW, Host, KillOnDrop, SAVE, VERIFY, bucket_settings, files_below, wait_problems};
+use super::{
+    ACCEPT_MISSING, FOLLOW, Host, KillOnDrop, LACKS_BACKUP, SAVE, VERIFY, bucket_settings, files_below, wait_problems,
+};
 use crate::moto::Moto;
 use crate::support::archives::put;
 use crate::support::cluster::Formation;
@@ -10,14 +12,13 @@ use konsul_api::problems::Problems;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 /// Each host has its own working directory, so this name leads to the share only on a host that has a link there.
 const DIRECTORY: &str = "/proc/self/cwd/backups";
 const BUCKET: &str = "s3://backups/konsul";
-const ACCEPT_MISSING: &str = "snapshot backup --allow-missing-backups";
-const LACKS_BACKUP: &str = "lacks the backup that";
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -308,6 +309,82 @@ fn a_local_directory_on_each_host_is_a_problem_only_if_it_lacks_the_backups_of_t
     site.change_leader(second);
     assert!(!site.daily_backup());
     site.has_problem("backup-saved", LACKS_BACKUP).unwrap();
+}
+
+/// Returns a site with a share on a file system that is no disk. The servers in `unmounted` have a disk in its place.
+fn site_with_forgotten_mount<'c>(cluster: &'c Cluster, unmounted: &[usize]) -> Site<'c> {
+    let share = cluster.dir.join("share");
+    fs::create_dir(&share).unwrap();
+    mount::small_tmpfs(&share);
+    let site = Site::start(cluster, Store::Share(share));
+    for host in unmounted.iter().map(|n| &site.hosts[*n]) {
+        site.store.attach(host, false);
+        mount::ext4_gibibyte(&host.dir.join("local"));
+    }
+    site
+}
+
+#[test]
+fn a_share_that_only_the_former_leader_has_ever_mounted_is_a_problem() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::start(3);
+    let followers = cluster.followers();
+    let site = site_with_forgotten_mount(&cluster, &followers);
+    assert!(site.daily_backup());
+    site.change_leader(followers[0]);
+    assert!(!site.daily_backup());
+    site.has_problem("backup-saved", "check the mount").unwrap();
+    let plan = site.leader().run(&site.line("snapshot restore TO --dry-run"));
+    assert!(plan.status.success() && String::from_utf8_lossy(&plan.stderr).contains(LACKS_BACKUP), "{plan:?}");
+
+    site.store.attach(site.leader(), true);
+    assert!(site.daily_backup());
+    wait_problems(site.leader().node, &[]);
+}
+
+#[test]
+fn a_share_that_the_leader_has_never_mounted_is_a_problem() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::start(3);
+    let mut site = site_with_forgotten_mount(&cluster, &[cluster.leader()]);
+    assert!(site.daily_backup());
+    site.start_archivers();
+    wait_until("a server with the share reports it", || site.has_problem("backup-log", "below the mount point"));
+
+    site.store.attach(site.leader(), true);
+    assert!(!site.daily_backup());
+    site.has_problem("backup-saved", "below the mount point").unwrap();
+    site.leader().run_ok(ACCEPT_MISSING);
+    wait_problems(site.leader().node, &[]);
+}
+
+#[test]
+fn a_server_that_may_not_write_to_the_share_is_a_problem_before_it_leads() {
+    let cluster = Cluster::start(3);
+    let share = cluster.dir.join("share");
+    fs::create_dir(&share).unwrap();
+    let site = Site::start(&cluster, Store::Share(share.clone()));
+    assert!(site.daily_backup());
+    let _leading = site.leader().start(&site.line(FOLLOW));
+    site.write_until_restorable();
+    let follower = &site.hosts[cluster.followers()[0]];
+    let backups = share.join(follower.node.status().unwrap().cluster_id);
+    fs::set_permissions(&backups, fs::Permissions::from_mode(0o500)).unwrap();
+
+    // Without its capabilities, root has only the permissions of the owner.
+    let plain = follower.command(&site.line(FOLLOW));
+    let mut command = Command::new("setpriv");
+    command.args(rustix::process::geteuid().is_root().then_some("--bounding-set=-all"));
+    command.arg(plain.get_program()).args(plain.get_args()).current_dir(&follower.dir).stderr(Stdio::null());
+    command.envs(plain.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let _archiver = KillOnDrop(command.spawn().unwrap());
+    wait_until("it reports the fault", || site.has_problem("backup-log", "the same id on all servers"));
+    fs::set_permissions(&backups, fs::Permissions::from_mode(0o700)).unwrap();
+    wait_problems(follower.node, &[]);
 }
 
 #[test]

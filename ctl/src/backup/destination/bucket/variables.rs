@@ -25,16 +25,19 @@ fn has_only_service_keys() -> bool {
         && access(SERVICE_CREDENTIALS_FILE, Access::READ_OK).is_ok()
 }
 
-/// The environment and, for the bucket that `backup.conf` names, that file. Another bucket gets the endpoint of that file only together
-/// with its keys, which are of no use at another store.
+/// Returns whether `backup.conf` configures this bucket. Another bucket than the named one gets its endpoint only together with the keys of
+/// the services, which are of no use at another store.
+fn applies_to(file: &BackupConf, bucket: &str, has_only_service_keys: bool) -> bool {
+    let named = file.value(ENV_BACKUP_TO).and_then(|to| to.strip_prefix("s3://")?.split('/').next());
+    named == Some(bucket) || (has_only_service_keys && file.value("AWS_ENDPOINT_URL").is_some())
+}
+
+/// The environment, and `backup.conf` if it applies.
 pub(super) struct BucketEnvironment(Option<BackupConf>);
 
 impl BucketEnvironment {
     pub(super) fn for_bucket(bucket: &str) -> Self {
-        let file = BackupConf::read_file_only();
-        let named = file.value(ENV_BACKUP_TO).and_then(|to| to.strip_prefix("s3://")?.split('/').next());
-        let is_same_store = file.value("AWS_ENDPOINT_URL").is_some() && has_only_service_keys();
-        Self((named == Some(bucket) || is_same_store).then(BackupConf::read))
+        Self(applies_to(&BackupConf::read_file_only(), bucket, has_only_service_keys()).then(BackupConf::read))
     }
 
     /// Returns whether the services for backups use this bucket, or its store.
@@ -54,5 +57,18 @@ impl BucketEnvironment {
         let variables = self.0.iter().flat_map(BackupConf::variables);
         let settings = variables.filter_map(|(name, value)| Some((s3_config_key(name)?, value)));
         settings.fold(AmazonS3Builder::from_env(), |builder, (key, value)| builder.with_config(key, value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_the_services_go_only_to_the_endpoint_of_the_services() {
+        let file =
+            BackupConf::parse(b"KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_ENDPOINT_URL=https://s3.example.net\n");
+        assert!(applies_to(&file, "backups", false) && applies_to(&file, "other", true));
+        assert!(!applies_to(&file, "other", false), "a user with other keys chooses the store");
     }
 }

@@ -113,6 +113,8 @@ impl Object<'_> for DestinationObservation {
         list.field("location", &mut self.location, "A path, or the address of a bucket.");
         list.field("saved_index", &mut self.saved_index, "The log index of an archive that this host has saved there.");
         list.field("own_copy", &mut self.own_copy, "Whether the host keeps backups of its own there.");
+        list.field("on_local_disk", &mut self.on_local_disk, "Whether the directory is on a local disk of this host.");
+        list.field("removed_indexes", &mut self.removed_indexes, "The archives that retention removes there.");
         list.field("shared", &mut self.shared, "Whether this host sees the last backup of another one there.");
         list.field("reset", &mut self.reset, "Whether the earlier backups are no longer expected there.");
     }
