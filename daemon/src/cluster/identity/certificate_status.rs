@@ -60,13 +60,9 @@ impl CertificateStatus {
     pub fn not_ready_reason(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
         let replaced = self.ca.as_ref().and_then(ClusterCa::premature_cert_validity);
-        let leaderless = || self.ca.as_ref().is_some_and(|own| !own.consensus().leader_contact().is_leader_known);
         let own = self.tls.as_ref()?.own_cert()?;
-        why_not_valid_now(own.validity, now_ms, self.renewal_advice()).or_else(|| {
-            replaced
-                .filter(|_| leaderless())
-                .and_then(|before| why_not_valid_now(before, now_ms, SELF_ISSUED_CERT_ADVICE))
-        })
+        why_not_valid_now(own.validity, now_ms, self.renewal_advice())
+            .or_else(|| why_not_valid_now(replaced?, now_ms, SELF_ISSUED_CERT_ADVICE))
     }
 
     /// Returns problems that will stop this node from working unless an operator acts.

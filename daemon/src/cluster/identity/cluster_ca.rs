@@ -136,9 +136,12 @@ impl ClusterCa {
         &self.inner.tls
     }
 
-    /// Returns the validity of a certificate that this node replaced before it became valid. This node's clock may be wrong then.
+    /// Returns the validity of a certificate that this node replaced before it became valid. This node's clock may be wrong then. Contact
+    /// with a leader ends that suspicion, which must not return at each election.
     pub(super) fn premature_cert_validity(&self) -> Option<Validity> {
-        *lock(&self.inner.premature_cert_validity)
+        let mut validity = lock(&self.inner.premature_cert_validity);
+        *validity = validity.filter(|_| !self.consensus().leader_contact().is_leader_known);
+        *validity
     }
 
     pub(super) fn record_premature_cert(&self, validity: Validity) {
