@@ -118,7 +118,10 @@ impl ApiResponse<'_> {
             Some(_) | None => text,
         };
         let text = match missing {
-            Some(missing) if !text.contains(&missing) => format!("{text}: this needs {missing}; {PERMISSION_REMEDY}"),
+            // Servers before 0.6.0 name it only in the header.
+            Some(missing) if !text.contains(&missing) && !text.contains(" lacks permission ") => {
+                format!("{text}: this needs {missing}; {PERMISSION_REMEDY}")
+            }
             Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
             _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {
                 format!("{text}: the token of KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN is unknown, or it has expired")

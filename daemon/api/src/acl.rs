@@ -11,7 +11,7 @@ pub struct Token {
     /// The public id of the token, a UUID. It is not a secret.
     #[serde(rename = "AccessorID")]
     pub accessor_id: String,
-    /// The secret that the client sends. Lists do not contain it.
+    /// The secret that the client sends, or `<hidden>`.
     #[serde(rename = "SecretID", skip_serializing_if = "String::is_empty")]
     pub secret_id: String,
     /// A description for operators.

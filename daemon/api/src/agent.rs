@@ -1,6 +1,6 @@
 //! `/v1/agent`: the answering node as an agent, its services and their health.
 
-use crate::catalog::{ServiceAddress, Weights};
+use crate::catalog::{Locality, ServiceAddress, Weights};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -33,6 +33,9 @@ pub struct AgentSelf {
 pub struct AgentConfig {
     /// Name of the datacenter.
     pub datacenter: String,
+    /// The same name, because there is only one datacenter.
+    #[serde(default)]
+    pub primary_datacenter: String,
     /// Name of the node.
     pub node_name: String,
     /// A UUID.
@@ -113,6 +116,9 @@ pub struct AgentService {
     /// The address of the instance; empty: the address of the host.
     #[serde(default)]
     pub address: String,
+    /// The path of the Unix socket on which the instance listens; empty: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub socket_path: String,
     /// Addresses for other networks, by name of the network.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
@@ -125,6 +131,12 @@ pub struct AgentService {
     /// A hash of the definition. Only the response about a single service contains it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_hash: Option<String>,
+    /// The name of the datacenter.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub datacenter: String,
+    /// Where the instance runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
 }
 
 /// The health of a service on the answering host.

@@ -82,6 +82,9 @@ pub struct Node {
     pub tagged_addresses: Option<BTreeMap<String, String>>,
     /// Metadata that clients store with the host.
     pub meta: Option<BTreeMap<String, String>>,
+    /// Where the host runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
 }
 
 /// An instance of a service in the format of Consul's API.
@@ -109,6 +112,22 @@ pub struct Service {
     pub weights: Weights,
     /// Whether clients may change the tags in the catalog.
     pub enable_tag_override: bool,
+    /// Where the instance runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locality: Option<Locality>,
+    /// The path of the Unix socket on which the instance listens; empty: none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub socket_path: String,
+}
+
+/// Where a host or an instance runs.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Locality {
+    /// The region of a cloud.
+    pub region: String,
+    /// The zone in this region.
+    pub zone: String,
 }
 
 /// An address with its port.

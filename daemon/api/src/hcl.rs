@@ -7,7 +7,7 @@ const DEPTH_MAX: usize = 32;
 /// The forms that a caller accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
-    /// Definitions of services and checks, in which a label or a word without quotes is a mistake.
+    /// Definitions of services and checks, in which a word without quotes, or a label of an outermost block, is a mistake.
     StrictDefinitions,
     /// Configuration and policies that Consul has validated: also labels, JSON, words without quotes, and any use of commas.
     LenientConfig,
@@ -146,7 +146,7 @@ impl Parser<'_> {
             self.skip_trivia()?;
             return Ok((name, self.parse_value(depth)?));
         }
-        if self.is_lenient {
+        if self.is_lenient || (depth > 0 && self.rest().starts_with('"')) {
             return Ok((
                 name,
                 Value { offset: self.offset, kind: ValueKind::Object(vec![self.parse_field(depth + 1)?]) },
@@ -237,8 +237,30 @@ impl Parser<'_> {
             self.offset += next.len_utf8();
             match next {
                 '"' => return Ok(text),
-                '\\' => text.push(self.parse_escape()?),
+                '\\' => match self.parse_escaped_bytes() {
+                    Some(decoded) => text.push_str(&decoded),
+                    None => text.push(self.parse_escape()?),
+                },
                 next => text.push(next),
+            }
+        }
+    }
+
+    /// Reads one character whose bytes in UTF-8 are written as escapes, such as `\xc3\xa4`. It begins after the first backslash.
+    fn parse_escaped_bytes(&mut self) -> Option<String> {
+        let mut bytes = Vec::new();
+        let mut rest = self.rest();
+        loop {
+            let (escape, after) = rest.split_at_checked(3)?;
+            let (digits, radix) = escape.strip_prefix('x').map_or((escape, 8), |digits| (digits, 16));
+            bytes.push(u8::from_str_radix(digits, radix).ok().filter(|byte| !byte.is_ascii())?);
+            match str::from_utf8(&bytes) {
+                Ok(character) => {
+                    self.offset = self.text.len() - after.len();
+                    return Some(character.to_owned());
+                }
+                Err(e) if e.error_len().is_none() => rest = after.strip_prefix('\\')?,
+                Err(_) => return None,
             }
         }
     }
@@ -373,6 +395,8 @@ mod tests {
             (r#""${a "b" {c}}""#, r#""${a \"b\" {c}}""#),
             (r#""\t\n\"\\\u00e4\x41\101""#, r#""\t\n\"\\äAA""#),
             (r#""\ud83d\ude00\u0041\u0042""#, r#""\ud83d\ude00AB""#),
+            (r#""\xc3\xa4\303\244\xe2\x82\xac \xe4\xe4""#, r#""ää€ ää""#),
+            (r#"{ a "b" { c = 1 } }"#, r#"{"a": {"b": {"c": 1}}}"#),
             ("0x51", "81"),
             ("0121", "81"),
             ("81.0", "81"),

@@ -15,7 +15,29 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z", of_day % 1_000)
 }
 
-/// Parses such a text, also with another offset from UTC and with more or fewer digits, and returns milliseconds since 1970.
+/// Formats a time as clients write it: with an offset from [`utc_offset`], and without zeros at the end of the seconds.
+pub fn rfc3339_with_offset(ms: u64, offset: &str) -> String {
+    let local = offset_seconds(offset).and_then(|seconds| ms.checked_add_signed(seconds * 1_000));
+    let (local, offset) = local.map_or((ms, "Z"), |local| (local, offset));
+    let text = rfc3339(local);
+    format!("{}{offset}", text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.'))
+}
+
+/// Returns the offset from UTC with which a time ends, such as `+02:00`; empty: it is zero or invalid.
+pub fn utc_offset(text: &str) -> &str {
+    let offset = text.rfind(['+', '-']).map_or("", |at| &text[at..]);
+    if offset_seconds(offset).is_some_and(|seconds| seconds != 0) { offset } else { "" }
+}
+
+fn offset_seconds(offset: &str) -> Option<i64> {
+    let (sign, clock) = offset.split_at_checked(1)?;
+    let [hours, minutes] = parse_separated_numbers(clock, ':')?;
+    let is_valid = offset.len() == "+00:00".len() && clock.find(':') == Some(2) && hours < 24 && minutes < 60;
+    let seconds = i64::try_from((hours * 60 + minutes) * 60).ok().filter(|_| is_valid)?;
+    Some(if sign == "-" { -seconds } else { seconds })
+}
+
+/// Parses a time, also with another offset from UTC and with more or fewer digits, and returns milliseconds since 1970.
 /// `None`: the text is invalid, or the time is before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let (date, time) = text.split_once(['T', 't'])?;
@@ -69,7 +91,7 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse_rfc3339, rfc3339};
+    use super::*;
 
     #[test]
     fn times_are_formatted_as_rfc_3339_in_utc() {
@@ -108,11 +130,27 @@ mod tests {
     }
 
     #[test]
+    fn a_time_is_formatted_as_its_client_wrote_it() {
+        let again = |text| rfc3339_with_offset(parse_rfc3339(text).unwrap(), utc_offset(text));
+        for text in [
+            "2030-01-01T00:00:00Z",
+            "2030-01-01T00:00:10+02:00",
+            "2029-12-31T23:50:00.5-09:30",
+            "2030-01-01T10:00:00.123Z",
+        ] {
+            assert_eq!(again(text), text);
+        }
+        for text in ["2030-01-01T00:00:00+00:00", "2030-01-02T01:00:00+25:00", "2030-01-01T02:00:00+2:000"] {
+            assert_eq!(again(text), "2030-01-01T00:00:00Z", "{text}");
+        }
+    }
+
+    #[test]
     fn dates_are_consecutive_for_a_thousand_years() {
         let leap = |year: u64| (year.is_multiple_of(4) && !year.is_multiple_of(100)) || year.is_multiple_of(400);
         let (mut year, mut month, mut day) = (1970, 1, 1);
         for days in 0..365_242 {
-            assert_eq!(super::civil_from_days(days), (year, month, day));
+            assert_eq!(civil_from_days(days), (year, month, day));
             let of_month = match month {
                 2 => 28 + u64::from(leap(year)),
                 4 | 6 | 9 | 11 => 30,

@@ -3,7 +3,9 @@
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
-use konsul_state::{Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service};
+use konsul_state::{
+    ANONYMOUS_ACCESSOR, Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service,
+};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +14,20 @@ use uuid::Uuid;
 
 /// The error for a client that lacks a permission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Permission denied")]
+#[error("Permission denied: {} lacks permission {}", describe_token(.accessor), .missing.in_consuls_words())]
 pub struct Denied {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
     /// The permission that the client lacks.
     pub missing: MissingPermission,
+}
+
+fn describe_token(accessor: &[u8; 16]) -> String {
+    if *accessor == ANONYMOUS_ACCESSOR {
+        "anonymous token".to_owned()
+    } else {
+        format!("token with AccessorID '{}'", Uuid::from_bytes(*accessor))
+    }
 }
 
 /// How much of a resource a client may see.
@@ -200,6 +210,23 @@ impl AclGuard {
             (false, true) => Visibility::Part,
             (false, false) => Visibility::Nothing,
         }
+    }
+
+    /// Returns whether the client must not learn anything about the resource with this name, not even whether it exists.
+    pub fn hides(&self, resource: Resource, name: &str) -> bool {
+        let Some(Enforcement { token, watch_mode: None, .. }) = &self.0 else { return false };
+        !token.permissions.allows(resource, name.as_bytes(), Level::Read)
+    }
+
+    /// Like `hides`, for a resource that the client has given by id. `name`: `None` if there is none. Such an id could belong to any name.
+    pub fn hides_id(&self, resource: Resource, name: Option<&str>) -> bool {
+        name.map_or_else(|| self.visibility(resource) != Visibility::Everything, |name| self.hides(resource, name))
+    }
+
+    /// Marks the response about a hidden resource, and returns its index. Neither depends on whether the resource exists or changes.
+    pub fn index_of_hidden(&self) -> Index {
+        self.mark_filtered();
+        self.index().max(Index::new(1))
     }
 
     /// Returns whether the client may see every key with this prefix, whichever exist.

@@ -12,6 +12,7 @@ mod method;
 mod mode;
 mod refusals;
 mod resolver;
+mod secrets;
 
 pub use guard::{AclGuard, Denied, Visibility};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
@@ -20,3 +21,4 @@ pub(crate) use method::MethodConfig;
 pub(crate) use mode::api_mode;
 pub use refusals::{MissingPermission, Refusal, Refusals};
 pub use resolver::{AccessError, AclResolver, Caller, Principal};
+pub(crate) use secrets::{accessor_of_secret, without_secrets, without_uuids};

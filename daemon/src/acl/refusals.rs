@@ -38,6 +38,17 @@ impl MissingPermission {
         MissingPermission::of(Resource::Acl, b"a token that exists", false, Level::Read)
     }
 
+    /// Describes it as the errors of Consul do: `'key:write' on "app/a"`.
+    pub(super) fn in_consuls_words(&self) -> String {
+        let MissingPermission { resource, name, is_prefix, level } = self;
+        let permission = format!("'{}:{}'", resource.keyword(), level.keyword());
+        match (is_prefix, name.is_empty()) {
+            (true, _) => format!("{permission} on the prefix {name:?}"),
+            (false, true) => permission,
+            (false, false) => format!("{permission} on {name:?}"),
+        }
+    }
+
     /// Returns whether this stands for an unknown token. Rules of the kind `acl` have no names.
     pub fn is_unknown_token(&self) -> bool {
         self.resource == Resource::Acl && !self.name.is_empty()

@@ -65,19 +65,22 @@ pub fn names_datacenter(view: &View) -> Result<bool, StateError> {
 
 /// An encoded change, which no longer borrows from a view.
 #[derive(Debug)]
-pub(super) struct EncodedCommand(Vec<u8>);
+pub(super) struct EncodedCommand {
+    bytes: Vec<u8>,
+    cluster_version_min: u32,
+}
 
 impl EncodedCommand {
     pub(super) fn of(proposal: &impl Proposal) -> EncodedCommand {
-        let mut command = Vec::new();
-        proposal.encode(&mut command);
-        EncodedCommand(command)
+        let mut bytes = Vec::new();
+        proposal.encode(&mut bytes);
+        EncodedCommand { bytes, cluster_version_min: proposal.cluster_version_min() }
     }
 }
 
 impl Encode for EncodedCommand {
     fn put(&self, to: &mut Writer) {
-        to.raw(&self.0);
+        to.raw(&self.bytes);
     }
 }
 
@@ -87,9 +90,13 @@ impl Proposal for EncodedCommand {
     const METRIC_LABELS: &'static [&'static str] = AclWrite::METRIC_LABELS;
     const CLUSTER_VERSION_MIN: u32 = AclWrite::CLUSTER_VERSION_MIN;
 
+    fn cluster_version_min(&self) -> u32 {
+        self.cluster_version_min
+    }
+
     /// The version of the format is already in front of the bytes.
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.0);
+        out.extend_from_slice(&self.bytes);
     }
 
     fn convert_outcome(response: Outcome) -> Result<(), NotApplied> {

@@ -176,6 +176,11 @@ impl CheckScheduler {
         let Some(definitions) = self.definitions.borrow().clone() else { return Ok(POLL_INTERVAL) };
         self.has_started_checks = true;
         let writes = self.registrar.sync_definitions(&host, &definitions).await?;
+        // Files that were read again in the meantime have not been compared yet.
+        if writes == 0 && host.node()?.is_some() && self.definitions.has_changed().is_ok_and(|has_changed| !has_changed)
+        {
+            self.host_checks.shared.registered_definitions.send_replace(Some(definitions));
+        }
         // The written definitions have checks to start, and there may be more definitions to write.
         Ok(if writes > 0 { Duration::ZERO } else { POLL_INTERVAL })
     }

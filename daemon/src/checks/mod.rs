@@ -33,7 +33,7 @@ pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
-pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance};
+pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance, locality_row};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequester;
@@ -145,6 +145,8 @@ struct HostChecksState {
     refresh_requests: mpsc::Sender<RefreshRequest>,
     /// `None`: the files have not been read yet.
     definitions: watch::Sender<Option<Arc<Definitions>>>,
+    /// The newest of them that the catalog has, as far as it accepts them.
+    registered_definitions: watch::Sender<Option<Arc<Definitions>>>,
     deadlines: TtlDeadlines,
     has_rebooted: bool,
     metrics: AgentMetrics,
@@ -193,6 +195,7 @@ impl HostChecks {
             state_by_check_id,
             refresh_requests,
             definitions,
+            registered_definitions: watch::Sender::new(None),
             deadlines: deadlines_path,
             has_rebooted,
             metrics,
@@ -223,6 +226,15 @@ impl HostChecks {
     /// Requests the same reload as SIGHUP. The error has one line for each mistake.
     pub async fn request_reload(&self) -> Result<(), String> {
         self.shared.reload.request().await
+    }
+
+    /// Waits until the catalog has the definitions that were read last. Returns `false` if that takes too long.
+    pub async fn wait_until_definitions_registered(&self) -> bool {
+        let HostChecksState { definitions, registered_definitions, host_registration_timeout, .. } = &*self.shared;
+        let address = |definitions: &Option<Arc<Definitions>>| definitions.as_ref().map(Arc::as_ptr);
+        let mut registered = registered_definitions.subscribe();
+        let current = registered.wait_for(|registered| address(registered) == address(&definitions.borrow()));
+        tokio::time::timeout(*host_registration_timeout, current).await.is_ok()
     }
 
     fn check_states(&self) -> MutexGuard<'_, HashMap<String, Arc<CheckState>>> {

@@ -3,7 +3,7 @@
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::lowercase_id;
 use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
-use konsul_state::{Check, CheckStatus, DecodeError, HostRows, RegistrationOrigin, Service};
+use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Locality, RegistrationOrigin, Service};
 use std::collections::BTreeMap;
 
 /// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
@@ -37,8 +37,14 @@ pub(super) fn service_row(definition: &ServiceDefinition, origin: RegistrationOr
         weight_passing: definition.weights.passing,
         weight_warning: definition.weights.warning,
         enable_tag_override: definition.enable_tag_override,
+        locality: locality_row(&definition.locality),
+        socket_path: &definition.socket_path,
         origin,
     }
+}
+
+pub(crate) fn locality_row(locality: &konsul_api::catalog::Locality) -> Locality<'_> {
+    Locality { region: &locality.region, zone: &locality.zone }
 }
 
 /// Checks with their jobs in the stored form.

@@ -318,9 +318,9 @@ keys! {
     HTTP_ALLOWED_HOSTS: Vec<String> = reloadable(key("http.allowed_hosts", Kind::HOST_NAMES, "[]",
         &["Other host names of this node for browsers and for proxies on this host, as [\"konsul.example.net\"]. \
            Addresses,",
-          "localhost, names without a dot, `node.name`, `advertise` and the names in /etc/hosts are always allowed. \
-           Other names",
-          "are refused, because a web page could use them to read everything. Only web pages from allowed hosts may \
+          "localhost, names without a dot or under .internal or .consul, `node.name`, `advertise` and the names in /etc/hosts",
+          "are always allowed. Other names are refused,",
+          "because a web page could use them to read everything. Only web pages from allowed hosts may \
            write.",
           "\"*\" accepts every name, as Consul does, but no writes from pages of other origins."])),
     HTTP_NON_LEADER_WRITES: NonLeaderWrites = choice_key("http.non_leader_writes", "\"forward\"",

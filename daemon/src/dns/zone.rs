@@ -92,7 +92,7 @@ impl Zone {
             _ if !self.is_own_datacenter(&labels[at + 1..]) => NameSubject::Nonexistent,
             "service" | "node" | "addr" | "query" if parts.is_empty() => NameSubject::EmptyNonTerminal,
             "service" => service(parts),
-            "query" => NameSubject::PreparedQuery { name: parts.join(".") },
+            "query" => prepared_query(parts),
             "node" => NameSubject::Node { name: parts.join(".") },
             "addr" => match parts {
                 [digits] => parse_hex_address(digits).map_or(NameSubject::Nonexistent, NameSubject::Address),
@@ -174,6 +174,15 @@ fn service(parts: &[String]) -> NameSubject {
     }
 }
 
+/// Parses the labels in front of `query`: the name, or `_name._tcp` according to RFC 2782.
+fn prepared_query(parts: &[String]) -> NameSubject {
+    let name = match parts {
+        [name, protocol] if protocol == "_tcp" => name.strip_prefix('_').map(str::to_owned),
+        _ => None,
+    };
+    NameSubject::PreparedQuery { name: name.unwrap_or_else(|| parts.join(".")) }
+}
+
 fn parse_hex_address(digits: &str) -> Option<IpAddr> {
     if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
@@ -244,6 +253,7 @@ mod tests {
             ("0a0001.addr.consul.", NameSubject::Nonexistent),
             ("xa000001.addr.consul.", NameSubject::Nonexistent),
             ("x.y.query.consul.", NameSubject::PreparedQuery { name: "x.y".to_owned() }),
+            ("_x._tcp.query.consul.", NameSubject::PreparedQuery { name: "x".to_owned() }),
             ("query.consul.", NameSubject::EmptyNonTerminal),
             ("x.connect.consul.", NameSubject::Nonexistent),
         ];

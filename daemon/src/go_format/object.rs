@@ -327,13 +327,13 @@ pub(crate) fn read_default_scope_name(value: Value<'_>, context: FieldContext) -
 }
 
 /// Refuses every value but those that mean nothing: the zero values, the defaults, and objects of such values.
-fn refuse_unless_zero_value(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
+pub(crate) fn refuse_unless_zero_value(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
     let refused = || JsonError::invalid(value, format!("{} is not supported; leave it out", context.name));
     let is_nothing = serde_json::from_slice(value.text()).is_ok_and(|value| is_zero_value(&value));
     is_nothing.then_some(()).ok_or_else(refused)
 }
 
-fn is_zero_value(value: &serde_json::Value) -> bool {
+pub(crate) fn is_zero_value(value: &serde_json::Value) -> bool {
     match value {
         serde_json::Value::Null => true,
         serde_json::Value::Bool(is_set) => !is_set,

@@ -1,10 +1,11 @@
 //! Audit events for operations that go through the API: transfers of leadership, changes of autopilot's settings, replaced data,
 //! and deletions of many keys at once.
 
+use crate::acl::without_secrets;
 use crate::cluster::audit::{Audit, Event, Outcome, event};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::query::quoted;
-use crate::raft::{Peer, TransferError};
+use crate::raft::{Consensus, Peer, TransferError};
 use konsul_api::audit::DeletedPrefixes;
 use konsul_state::{KvWrite, StateError};
 use serde_json::Value;
@@ -20,6 +21,7 @@ const COUNTED_KEYS_MAX: usize = 1_000;
 /// An operation that a client has started. It may continue after the client has disconnected, and the audit records it in any case.
 pub(crate) struct AuditedOperation {
     audit: Audit,
+    consensus: Consensus,
     /// The event to record, or `None` if the audit has it already.
     unrecorded_event: Option<Event>,
 }
@@ -35,6 +37,7 @@ impl AuditedOperation {
         let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
         AuditedOperation {
             audit: context.cluster.audit.clone(),
+            consensus: context.cluster.consensus.clone(),
             unrecorded_event: Some(Event { kind, actor, client_address, target, outcome }),
         }
     }
@@ -44,21 +47,31 @@ impl AuditedOperation {
         self.unrecorded_event.iter_mut().for_each(|event| event.target.clone_from(&what));
     }
 
+    /// Sets the outcome. The event is recorded when the operation is dropped.
     pub(crate) fn record_result<T, E: Display>(mut self, done: &Result<T, E>) {
         let outcome = match done {
             Ok(_) => Outcome::Done,
             Err(error) => Outcome::Refused(error.to_string()),
         };
-        if let Some(event) = self.unrecorded_event.take() {
-            self.audit.record_failed_attempt(Event { outcome, ..event });
-        }
+        self.unrecorded_event = self.unrecorded_event.take().map(|event| Event { outcome, ..event });
     }
 
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
     fn record_success_once_per_day(mut self, topic: String) {
-        if let Some(event) = self.unrecorded_event.take() {
+        if let Some(event) = self.take_event() {
             self.audit.record_once_per_day(Event { outcome: Outcome::Done, ..event }, topic);
         }
+    }
+
+    /// Returns the event without the secrets of tokens. Its texts repeat what the client has sent as a name or an id.
+    fn take_event(&mut self) -> Option<Event> {
+        let event = self.unrecorded_event.take()?;
+        let clean = |text: &str| without_secrets(self.consensus.state().view(), text);
+        let outcome = match event.outcome {
+            Outcome::Refused(why) => Outcome::Refused(clean(&why)),
+            other @ (Outcome::Done | Outcome::Unknown(_)) => other,
+        };
+        Some(Event { target: clean(&event.target), outcome, ..event })
     }
 
     /// Drops the event, because nothing happened.
@@ -69,7 +82,7 @@ impl AuditedOperation {
 
 impl Drop for AuditedOperation {
     fn drop(&mut self) {
-        self.unrecorded_event.take().into_iter().for_each(|event| self.audit.record_failed_attempt(event));
+        self.take_event().into_iter().for_each(|event| self.audit.record_failed_attempt(event));
     }
 }
 

@@ -5,6 +5,7 @@ use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::datacenter::Datacenter;
+use crate::cluster::failure_rate_limit::FailureRateLimiter;
 use crate::cluster::identity::CertificateStatus;
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::liveness::AgentLiveness;
@@ -22,8 +23,8 @@ use hyper::header::HeaderValue;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
@@ -139,6 +140,8 @@ pub struct HostContext {
     pub faults: LocalFaults,
     /// A directory for files that exist only during a request.
     pub work_dir: PathBuf,
+    /// Limits the lines about refused registrations in the log.
+    pub refused_registrations: Arc<Mutex<FailureRateLimiter<()>>>,
     pub clock: Clock,
 }
 

@@ -21,6 +21,7 @@ mod pipeline;
 mod protocol;
 mod proxy;
 mod read;
+mod refusal_log;
 mod remote_view;
 mod route;
 mod router;

@@ -168,8 +168,12 @@ impl AgentNode {
         let rows = self.own_catalog_rows().await?;
         let node = rows.node()?.map(|row| row.value).unwrap_or_default();
         let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
-        let server = BTreeMap::from([("server".to_owned(), "false".to_owned())]);
-        let stats = BTreeMap::from([("consul".to_owned(), server)]);
+        let values = [
+            ("server", "false".to_owned()),
+            ("known_servers", crate::upstream::known_server_count(&self.upstream).to_string()),
+        ];
+        let stats =
+            BTreeMap::from([("consul".to_owned(), values.map(|(name, value)| (name.to_owned(), value)).into())]);
         Ok(assemble_agent_self(&self.host, false, member, stats, &node))
     }
 

@@ -9,6 +9,7 @@ use super::message::{GrantError, IssuedToken, MemberRequest, MemberResponse, Tok
 use super::signer::SigningError;
 use super::tenants::Tenant;
 use super::{Issuer, IssuerError};
+use crate::acl::without_secrets;
 use crate::cluster::audit::{Event, Outcome, event};
 use crate::metrics::IssuerMetric;
 use crate::telemetry::chain;
@@ -86,7 +87,7 @@ impl Issuer {
         if issued == Err(GrantError::InvalidClient) {
             let may_try = attempts().may_try(&origin, now);
             if may_try {
-                let what = origin.1.clone();
+                let what = without_secrets(self.inner.consensus.state().view(), &origin.1);
                 let is_slowed = attempts().record_failure(origin, now);
                 self.record_refusal(from, what, is_slowed);
             } else {

@@ -12,8 +12,8 @@ use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use konsul_state::{
-    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin, SERF_HEALTH,
-    Service, StateError, StringPairs, VERSION_OF_SESSIONS, View,
+    CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Locality, Node, Registration, RegistrationOrigin,
+    SERF_HEALTH, Service, StateError, StringPairs, VERSION_OF_SESSIONS, View,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -65,6 +65,8 @@ pub(super) struct HostUpdate {
 struct ClientOwnedFields {
     tagged_addresses: Vec<(String, String)>,
     meta: Vec<(String, String)>,
+    region: String,
+    zone: String,
 }
 
 /// The rows of a host in the catalog.
@@ -224,6 +226,8 @@ impl ClientOwnedFields {
             tagged_addresses: of_clients(&node.tagged_addresses, is_own_address),
             // An import changes and removes the hosts with its mark. This one belongs to the cluster now.
             meta: of_clients(&node.meta, |name| name == NETWORK_SEGMENT_META.0 || name == IMPORTED_FROM_META_KEY),
+            region: node.locality.region.to_owned(),
+            zone: node.locality.zone.to_owned(),
         }
     }
 }
@@ -271,7 +275,8 @@ impl DesiredHost {
             all.extend(kept.iter().map(|(name, value)| (name.as_str(), value.as_str())));
             all.sort_unstable();
         }
-        Node { name: &self.name, id: &self.uuid, address, tagged_addresses: Some(tagged), meta: Some(meta) }
+        let locality = Locality { region: &kept.region, zone: &kept.zone };
+        Node { name: &self.name, id: &self.uuid, address, tagged_addresses: Some(tagged), locality, meta: Some(meta) }
     }
 
     fn service_row(&self) -> Option<Service<'_>> {
@@ -368,8 +373,12 @@ mod tests {
     }
 
     fn catalog_rows(host: &DesiredHost, status: CheckStatus) -> CatalogRows<'_> {
-        static NO_CLIENT_FIELDS: ClientOwnedFields =
-            ClientOwnedFields { tagged_addresses: Vec::new(), meta: Vec::new() };
+        static NO_CLIENT_FIELDS: ClientOwnedFields = ClientOwnedFields {
+            tagged_addresses: Vec::new(),
+            meta: Vec::new(),
+            region: String::new(),
+            zone: String::new(),
+        };
         CatalogRows {
             node: Some(host.node_row(&NO_CLIENT_FIELDS)),
             service: host.service_row(),

@@ -200,6 +200,7 @@ pub(super) fn http_host_context(
         are_ports_closing: Arc::default(),
         faults: LocalFaults::default(),
         work_dir: config.storage.data_dir.join("tmp"),
+        refused_registrations: Arc::default(),
         clock,
     })
 }

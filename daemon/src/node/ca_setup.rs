@@ -68,7 +68,7 @@ pub(super) async fn wait_for_ca(
 }
 
 /// Returns the setup that other nodes need to join this one, if it is missing because the node formed a cluster of one on its own.
-/// If the configuration says that others may join, the setup is completed now.
+/// If the configuration says that others may join, the setup is completed now. A node with a port for HTTPS gets its CA now.
 pub(super) async fn deferred_join_setup(
     config: &Config,
     ca: Option<&ClusterCa>,
@@ -96,6 +96,14 @@ pub(super) async fn deferred_join_setup(
                     error = chain(&error),
                     "other nodes cannot join yet; this is tried again for the next join token"
                 );
+            }
+        });
+    } else if !config.http.https.listen.is_empty() && ca.tls().own_cert().is_none() {
+        ensure_no_other_members(config, ca.consensus(), stop).await?;
+        let setup = setup.clone();
+        tasks.spawn(async move {
+            if let Err(error) = setup.ensure_ca().await {
+                tracing::warn!(error = chain(&error), "this node has no certificate of its own for HTTPS");
             }
         });
     }

@@ -21,7 +21,7 @@ use hyper::http::uri::InvalidUri;
 use hyper::{Method, Response, StatusCode};
 use konsul_api::headers::{INDEX, KNOWN_LEADER};
 use konsul_api::text::{from_hex, hex};
-use konsul_state::{CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Index, Proposal as _, Row};
+use konsul_state::{CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Index, Proposal as _, Row, VERSION_MAX};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -249,9 +249,11 @@ impl RemoteCatalog {
     /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
     fn rows_request(&self, known: &CachedHostRows) -> Result<hyper::Request<upstream::Body>, PollError> {
         let hash = known.hash.map(|hash| hex(&hash)).unwrap_or_default();
-        let (since, contacts) = (known.changed_since_param("&")?, self.cluster_info_id.load(Ordering::Relaxed));
-        let path =
-            format!("/v1/internal/agent/rows?hash={hash}{since}&contacts={contacts}&{}", self.process_query_params());
+        let (since, contacts) = (known.changed_since_param()?, self.cluster_info_id.load(Ordering::Relaxed));
+        let path = format!(
+            "/v1/internal/agent/rows?version={VERSION_MAX}&hash={hash}{since}&contacts={contacts}&{}",
+            self.process_query_params()
+        );
         Ok(upstream::build_request(Method::GET, &path, Bytes::new())?)
     }
 
@@ -441,11 +443,13 @@ impl Catalog for RemoteCatalog {
                 // Only all rows show which ones are gone.
                 CatalogWrite::Deregister(_) => String::new(),
                 CatalogWrite::Register(_) | CatalogWrite::ReportCheck(_) => {
-                    known.changed_since_param("?").map_err(|error| CatalogError::Unavailable(error.into()))?
+                    known.changed_since_param().map_err(|error| CatalogError::Unavailable(error.into()))?
                 }
             };
             let began = Instant::now();
-            let response = self.call(Method::PUT, &format!("/v1/internal/agent/write{since}"), command).await?;
+            let response = self
+                .call(Method::PUT, &format!("/v1/internal/agent/write?version={VERSION_MAX}{since}"), command)
+                .await?;
             let index = index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // The change was made, but this host cannot show it yet.
             let rows = self
@@ -470,11 +474,11 @@ impl Catalog for RemoteCatalog {
 
 impl CachedHostRows {
     /// Returns the parameter with which a server only sends the rows that have changed.
-    fn changed_since_param(&self, before: &str) -> Result<String, RowsError> {
+    fn changed_since_param(&self) -> Result<String, RowsError> {
         if self.hash.is_none() {
             return Ok(String::new());
         }
-        Ok(format!("{before}since={}", self.rows.newest_modify_index()?.get()))
+        Ok(format!("&since={}", self.rows.newest_modify_index()?.get()))
     }
 }
 

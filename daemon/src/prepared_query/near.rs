@@ -1,7 +1,8 @@
 //! Determines the order of instances in a response. There are no network coordinates, so only instances on the client's own host are
-//! known to be near. All others are in random order, so that clients that use the first instance are spread over all of them.
+//! known to be near. The order of the others varies, so that clients that use the first instance are spread over all of them.
 
 use rand::seq::SliceRandom as _;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
 /// Selects the host that answers the query.
@@ -44,12 +45,46 @@ impl Near {
     /// element's host.
     pub(crate) fn shuffle_near_first<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
         elements.shuffle(&mut rand::rng());
+        self.move_to_front(elements, host);
+    }
+
+    fn move_to_front<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
         let is_near = |(name, address): (&str, &str)| match self {
             Near::Host(near) => near.eq_ignore_ascii_case(name),
             Near::Address(near) => address.parse() == Ok(*near),
             Near::NoPreference => false,
         };
         elements.sort_by_key(|element| !is_near(host(element)));
+    }
+}
+
+/// The order of the elements in a response of the API.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Order {
+    near: Near,
+    /// The client that always gets the same order; `None`: each response has another one.
+    stable_for: Option<ClientLocation>,
+}
+
+impl Order {
+    /// Returns the order for programs that watch the catalog. They restart a service whenever the order changes.
+    pub(crate) fn stable(near: &str, client: ClientLocation) -> Order {
+        Order { near: Near::parse(near, &client), stable_for: Some(client) }
+    }
+
+    pub(crate) fn random(near: &str, client: &ClientLocation) -> Order {
+        Order { near: Near::parse(near, client), stable_for: None }
+    }
+
+    /// Sorts the elements. `host` returns the name and the address of an element's host.
+    pub(crate) fn arrange<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
+        let Some(client) = &self.stable_for else { return self.near.shuffle_near_first(elements, host) };
+        elements.sort_by_cached_key(|element| {
+            let mut hasher = DefaultHasher::new();
+            (client, host(element).0).hash(&mut hasher);
+            hasher.finish()
+        });
+        self.near.move_to_front(elements, host);
     }
 }
 
@@ -76,5 +111,20 @@ mod tests {
             assert!(found.len() == 6 && found.iter().all(|order| order[0] == first), "{near}: {found:?}");
         }
         assert_eq!((orders("").len(), orders("unknown").len()), (24, 24));
+    }
+
+    #[test]
+    fn a_client_of_the_catalog_keeps_its_order_and_other_clients_get_other_ones() {
+        let order = |client: u8, mut hosts: Vec<&'static str>| {
+            let from = ClientLocation { agent_name: "n3".into(), ip: Some([10, 0, 0, client].into()) };
+            Order::stable("_agent", from).arrange(&mut hosts, |name| (name, ""));
+            hosts
+        };
+        let all = || vec!["n1", "n2", "n3", "n4"];
+        let mut remaining = order(1, all());
+        remaining.retain(|name| *name != "n2");
+        assert_eq!(order(1, vec!["n4", "n3", "n1"]), remaining);
+        let orders: BTreeSet<_> = (0..=255).map(|client| order(client, all())).collect();
+        assert!(orders.len() == 6 && orders.iter().all(|order| order[0] == "n3"), "{orders:?}");
     }
 }

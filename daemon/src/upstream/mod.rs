@@ -36,6 +36,7 @@ pub use last_responses::LastResponses;
 pub use leader_search::is_no_leader_error;
 use link::ServerLink;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
+pub use nearness::known_server_count;
 use rustix::time::{ClockId, clock_gettime};
 use servers::RankedServers;
 use silent_links::SilentLinks;

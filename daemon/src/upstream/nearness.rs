@@ -15,6 +15,11 @@ const CHECKS_PER_MEASUREMENT_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
 const LATENCY_MARGIN: Duration = Duration::from_millis(10);
 
+/// Returns the number of servers among which this host chooses.
+pub fn known_server_count(upstream: &Upstream) -> usize {
+    upstream.state().servers.all().len()
+}
+
 impl Upstream {
     /// Leaves a server whose link has fallen silent. For a while, this host returns only if the others fail.
     pub(super) fn avoid_server(&self, server: &str) {

@@ -176,10 +176,47 @@ macro_rules! impl_tuple_codecs {
 impl_tuple_codecs!(A B);
 impl_tuple_codecs!(A B C);
 
+impl Writer {
+    /// Writes a field that has a mark in [`fields!`].
+    pub fn added_field<T: Encode + Default + PartialEq>(&mut self, mark: u8, value: &T) {
+        if *value != T::default() {
+            self.u8(mark);
+            value.put(self);
+        }
+    }
+}
+
+impl<'a> Reader<'a> {
+    /// Reads a field that has a mark in [`fields!`].
+    pub fn added_field<T: Decode<'a> + Default>(&mut self, mark: u8, name: &'static str) -> Result<T, DecodeError> {
+        if self.rest().first() != Some(&mark) {
+            return Ok(T::default());
+        }
+        self.u8(name)?;
+        T::get(self, name)
+    }
+}
+
 /// Encodes a struct as its fields, one after the other: `fields!(Lock<'a> { key, flags })`. A field after a semicolon is not encoded, and
 /// gets its default value. A type around a single value is encoded as that value: `fields!(StoredRow(..))`.
+///
+/// A field that was added to a released format has a mark: `fields!(Node<'a> { name, locality = 0x80, meta })`. Its default value takes no
+/// bytes, so older binaries read it. Any other value follows the mark. The next field without a mark must begin with a byte that is no
+/// mark: it is a `bool`, an `Option` or an enum.
 #[macro_export]
 macro_rules! fields {
+    (@put $to:ident, $value:expr) => {
+        $crate::Encode::put($value, $to)
+    };
+    (@put $to:ident, $value:expr, $mark:literal) => {
+        $to.added_field($mark, $value)
+    };
+    (@get $from:ident, $field:ident) => {
+        $crate::Decode::get($from, stringify!($field))
+    };
+    (@get $from:ident, $field:ident, $mark:literal) => {
+        $from.added_field($mark, stringify!($field))
+    };
     ($type:ident(..)) => {
         impl $crate::Encode for $type {
             fn put(&self, to: &mut $crate::Writer) {
@@ -193,17 +230,17 @@ macro_rules! fields {
             }
         }
     };
-    ($type:ty { $($field:ident),* $(; $other:ident)? }) => {
+    ($type:ty { $($field:ident $(= $mark:literal)?),* $(; $other:ident)? }) => {
         impl<'a> $crate::Encode for $type {
             fn put(&self, _to: &mut $crate::Writer) {
-                $($crate::Encode::put(&self.$field, _to);)*
+                $($crate::fields!(@put _to, &self.$field $(, $mark)?);)*
             }
         }
 
         impl<'a> $crate::Decode<'a> for $type {
             fn get(_from: &mut $crate::Reader<'a>, _: &'static str) -> Result<Self, $crate::DecodeError> {
                 Ok(Self {
-                    $($field: $crate::Decode::get(_from, stringify!($field))?,)*
+                    $($field: $crate::fields!(@get _from, $field $(, $mark)?)?,)*
                     $($other: Default::default(),)?
                 })
             }

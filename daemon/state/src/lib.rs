@@ -56,7 +56,8 @@ mod writes;
 pub use acl::{
     ANONYMOUS_ACCESSOR, AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken,
     AclWrite, EnableAcl, Identities, Level, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES,
-    NodeIdentity, PermissionBasis, Permissions, ResolvedToken, Resource, Rule, ServiceIdentity,
+    NodeIdentity, PermissionBasis, Permissions, READ_ONLY_POLICY_ID, READ_ONLY_POLICY_NAME, ResolvedToken, Resource,
+    Rule, ServiceIdentity, TokenLocality,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
 pub use audit::{
@@ -66,7 +67,7 @@ pub use author::{Attribution, Author, KeepHistory};
 pub use batch::Batch;
 pub use catalog::{
     CatalogOp, CatalogRow, CatalogSummary, CatalogTable, CatalogVerb, CatalogWrite, CheckReport, Deregistration,
-    HostRows, Instance, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
+    HostRows, Instance, Locality, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
 };
 pub use changes::{Changes, SessionChange, SessionEndReason, WatchKind};
 pub use check::{Check, CheckStatus, RegistrationOrigin};

@@ -24,6 +24,13 @@ pub struct Row<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredRow(pub(crate) Vec<u8>);
 
+impl StoredRow {
+    /// Returns a row with the same indexes and another value.
+    pub(crate) fn with_value(&self, value: &impl Encode) -> StoredRow {
+        StoredRow(self.0.iter().copied().take(HEAD_BYTES).chain(encoded(value)).collect())
+    }
+}
+
 const RECORD_VERSION: u8 = 1;
 /// The size of the version and two indexes.
 const HEAD_BYTES: usize = 17;

@@ -9,8 +9,9 @@ mod mangled;
 use common::TestStore;
 use konsul_state::{
     CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
-    JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Node, Outcome, Proposal, Registration,
-    RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
+    JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Locality, Node, Outcome, Proposal,
+    Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION,
+    WatchKind,
 };
 use std::cell::Cell;
 
@@ -215,6 +216,37 @@ fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
         assert_eq!(rows.subset(services, checks).unwrap(), expected, "{services:?} {checks:?}");
     }
     mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
+}
+
+#[test]
+fn added_fields_need_cluster_version_5_and_can_be_left_out_for_an_older_agent() {
+    let plain = Registration {
+        node: Node { name: "web7", ..Node::default() },
+        service: Some(Service { id: "web", name: "web", ..Service::default() }),
+        ..Registration::default()
+    };
+    let rows_and_version = |registration: Registration<'_>| {
+        let (log, write) = (Log::new(1), CatalogWrite::Register(registration));
+        let version = write.cluster_version_min();
+        log.apply(&Command::Catalog(write));
+        (log.host("web7"), version)
+    };
+    let (plain_rows, version) = rows_and_version(plain.clone());
+    assert!(version < VERSION_OF_CLIENT_ISOLATION);
+    let locality = Locality { region: "eu", zone: "" };
+    let with_service = |change: &dyn Fn(Service<'static>) -> Service<'static>| Registration {
+        service: plain.service.clone().map(change),
+        ..plain.clone()
+    };
+    for newer in [
+        Registration { node: Node { locality, ..plain.node.clone() }, ..plain.clone() },
+        with_service(&|service| Service { locality, ..service }),
+        with_service(&|service| Service { socket_path: "/run/web", ..service }),
+    ] {
+        let (rows, version) = rows_and_version(newer);
+        assert!(rows != plain_rows && version == VERSION_OF_CLIENT_ISOLATION);
+        assert_eq!(rows.without_added_fields().unwrap(), plain_rows);
+    }
 }
 
 #[test]

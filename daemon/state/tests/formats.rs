@@ -14,10 +14,11 @@ use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember,
     Attribution, AuditEvent, Author, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
     CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, Index,
-    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT_POLICY_ID, Node, NodeIdentity,
-    Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RegistrationOrigin, RemoveAgent,
-    Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionBehavior, SessionWrite,
-    StagedEntry, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken, WriteClusterRecord, Writer,
+    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, Locality, LockWrite, MANAGEMENT_POLICY_ID, Node,
+    NodeIdentity, Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RegistrationOrigin,
+    RemoveAgent, Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionBehavior,
+    SessionWrite, StagedEntry, TokenLocality, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken,
+    WriteClusterRecord, Writer,
 };
 use mangled::fuzz;
 use std::collections::BTreeMap;
@@ -138,6 +139,12 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("judged-by-node", acl_checked(Author::AnonymousViaNode("web7"), KeepHistory::BestEffort)),
         ("judged-by-user", acl_checked(Author::UnixUser(300), KeepHistory::Never)),
         ("judged-with-basis", acl_checked_with_basis()),
+        ("register-with-locality", register_with_locality()),
+        ("acl-token-with-offset", Command::Acl(AclWrite::Token(AclToken { expiry_offset: "+02:00", ..acl_token() }))),
+        (
+            "acl-method-local",
+            Command::Acl(AclWrite::AuthMethod(AclAuthMethod { locality: TokenLocality::Local, ..acl_method() })),
+        ),
         ("forget-history", FORGET_HISTORY),
         (
             "txn-of-all",
@@ -162,6 +169,15 @@ fn acl_checked(author: Author<'static>, keep_history: KeepHistory) -> Command<'s
         by: Some(Attribution { author, keep_history }),
         command: b"\x01\x10",
     }
+}
+
+fn register_with_locality() -> Command<'static> {
+    let locality = Locality { region: "eu", zone: "eu-1" };
+    Command::Catalog(CatalogWrite::Register(Registration {
+        node: Node { locality, ..node() },
+        service: Some(Service { locality, socket_path: "/run/web.sock", ..service() }),
+        ..Registration::default()
+    }))
 }
 
 fn acl_checked_with_basis() -> Command<'static> {
@@ -210,12 +226,20 @@ fn acl_token() -> AclToken<'static> {
         is_local: true,
         created_ms: 1_700_000_000_000,
         expires_ms: 300,
+        expiry_offset: "",
         auth_method: "nomad",
     }
 }
 
 fn acl_method() -> AclAuthMethod<'static> {
-    AclAuthMethod { name: "nomad", display_name: "Nomad", description: "d", ttl_ms: 300, is_global: true, config: "{}" }
+    AclAuthMethod {
+        name: "nomad",
+        display_name: "Nomad",
+        description: "d",
+        ttl_ms: 300,
+        locality: TokenLocality::Global,
+        config: "{}",
+    }
 }
 
 fn acl_binding() -> AclBindingRule<'static> {
@@ -244,6 +268,7 @@ fn node() -> Node<'static> {
         id: "40e4a748-2192-161a-0510-9bf59fe950b5",
         address: "10.0.0.1",
         tagged_addresses: Some(vec![("lan", "10.0.0.1")]),
+        locality: Locality::default(),
         meta: None,
     }
 }
@@ -260,6 +285,8 @@ fn service() -> Service<'static> {
         weight_passing: 10,
         weight_warning: 1,
         enable_tag_override: true,
+        locality: Locality::default(),
+        socket_path: "",
         origin: RegistrationOrigin::Agent,
     }
 }

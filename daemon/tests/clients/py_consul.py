@@ -20,12 +20,11 @@ LOWER_CASE = "ids of tokens are written in lower case"
 NOT_HERE = {
     "api/test_acl.py::TestConsulAcl::test_acl_auth_method_crud": NEWER,
     "api/test_acl.py::TestConsulAcl::test_acl_binding_rule_crud": NEWER,
-    "api/test_acl.py::TestConsulAcl::test_acl_policy_delete": NEWER,
     "api/test_acl.py::TestConsulAcl::test_acl_role_crud": NEWER,
     "api/test_acl.py::TestConsulAcl::test_acl_token_clone": LOWER_CASE,
     "api/test_acl.py::TestConsulAcl::test_acl_token_create": LOWER_CASE,
     "api/test_acl.py::TestConsulAcl::test_acl_token_create_templated": NEWER,
-    "api/test_acl.py::TestConsulAcl::test_acl_token_list": "lists have no secrets, as in Consul 1.8.7",
+    "api/test_acl.py::TestConsulAcl::test_acl_token_list": "the first token has no sealed copy, so lists hide its secret",
     "api/test_acl.py::TestConsulAcl::test_acl_token_list_filters": LOWER_CASE,
     "api/test_acl.py::TestConsulAcl::test_acl_token_update": LOWER_CASE,
     "api/test_acl_templated_policy.py": NEWER,

@@ -52,17 +52,21 @@ fn three_commands_enable_access_control() {
     assert!(rules.contains(r#"key_prefix "app/" { policy = "read" }"#), "{rules}");
 
     assert_eq!(with(&root, "acl policy write app -", &rules).1, "written: app");
+    assert!(with(&root, "acl policy write app -", "\n").2.contains("the file is empty"));
     let (_, token, err) = with(&root, "acl token create --policy app", "");
     assert_eq!(with(&root, "acl enable", "").0, 0);
     let (code, _, why) = with("", "kv get app/color", "");
-    assert!(code == 1 && why.contains("Permission denied: this needs key:read app/color"), "{why}");
+    assert!(code == 1 && why.contains(r#"anonymous token lacks permission 'key:read' on "app/color"; use"#), "{why}");
     assert!(why.contains("use sudo on a server, or set KONSUL_HTTP_TOKEN"), "{why}");
     assert_eq!(with(&token, "kv get app/color", "").1, "blue");
     assert_eq!(with(&token, "acl can key:read app/color", ""), (0, "yes".to_owned(), String::new()));
     assert_eq!(with(&token, "acl can key:write app/color", "").0, 1);
     let accessor = err.rsplit(' ').next().unwrap();
     assert!(with(&root, "acl token list", "").1.contains(accessor));
+    assert!(with(&root, &format!("acl token delete {token}"), "").2.contains("this id is the secret of a token"));
     assert_eq!(with(&root, &format!("acl token delete {accessor}"), "").0, 0);
+    let (code, _, why) = with(&root, &format!("acl token delete {accessor}"), "");
+    assert!(code != 0 && why.contains("the token does not exist") && !why.contains("KONSUL_HTTP_TOKEN"), "{why}");
     assert!(with(&token, "kv get app/color", "").2.contains("is unknown, or it has expired"));
     assert_eq!(with(&root, "acl disable", "").0, 0);
     assert_eq!(with("", "kv get app/color", "").1, "blue");

@@ -25,6 +25,19 @@ fn request_ok(node: &Node, token: &str, line: &str, body: &Value) -> Value {
 }
 
 #[test]
+fn a_reload_returns_when_the_services_of_its_files_are_listed() {
+    let cluster = start_node();
+    let done = |line: &str| request_ok(&cluster.nodes[0], "", line, &Value::Null);
+    for round in 0..20 {
+        let name = format!("web{round}");
+        std::fs::write(cluster.dir.join("services.d/web.json"), json!({ "service": { "name": name } }).to_string())
+            .unwrap();
+        done("PUT /v1/agent/reload");
+        assert_eq!(done("GET /v1/agent/services").as_object().unwrap().keys().collect::<Vec<_>>(), [&name]);
+    }
+}
+
+#[test]
 fn a_service_changed_through_the_catalog_stays_owned_by_its_host() {
     let cluster = start_node();
     let done = |line: &str, body: Value| request_ok(&cluster.nodes[0], "", line, &body);

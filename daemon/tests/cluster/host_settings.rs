@@ -2,7 +2,7 @@
 
 use crate::support::agents::{agents, join, register, servers, token_of, wait_ready};
 use crate::support::wait::ensure;
-use crate::support::{konsulctl, own_address, send_as, wait_until};
+use crate::support::{Cluster, Options, konsulctl, own_address, send_as, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs;
@@ -63,6 +63,20 @@ fn sigusr1_and_sigusr2_are_ignored_and_urls_may_contain_unescaped_quotes() {
         let found = connection.get("/v1/agent/services?filter=Service==\"web-shop\"").unwrap();
         assert!(found.status == 200 && found.text().contains("web-shop"), "{found}");
     }
+}
+
+#[test]
+fn a_single_node_serves_https_without_any_command() {
+    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let (node, https) = (&cluster.nodes[0], own_address());
+    node.replace_in_config("[http]\n", &format!("[https]\nlisten = [\"{https}\"]\n[http]\n"));
+    node.start();
+    wait_until("the node has a certificate, although this client does not trust it", || {
+        let mut command = Command::new(crate::support::ctl::konsulctl());
+        let output = command.args(["--server", &format!("https://{https}"), "cluster", "status"]).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure(error.contains("UnknownIssuer"), error)
+    });
 }
 
 #[test]

@@ -226,7 +226,10 @@ fn an_unknown_token_is_refused_and_the_first_token_of_a_request_takes_precedence
     let unknown = get("/v1/kv/a", "X-Consul-Token: wrong\r\n");
     assert_eq!((unknown.status, unknown.text().as_str()), (403, "ACL not found"));
     let denied = get("/v1/kv/a", "");
-    assert_eq!((denied.status, denied.text().as_str()), (403, "Permission denied"));
+    assert_eq!(
+        (denied.status, denied.text().as_str()),
+        (403, r#"Permission denied: anonymous token lacks permission 'key:read' on "a""#)
+    );
     assert_eq!(denied.header("x-konsul-missing"), Some("key:read a"));
 
     // The node records what it refused, and no file contains a secret.
@@ -258,7 +261,7 @@ fn a_deleted_token_is_refused_on_every_node_also_for_blocking_queries() {
     let guarded = AclCluster::of(cluster);
     guarded.cluster.nodes.iter().filter(|node| node.name == name).for_each(Node::resume);
     let reply = writing.join().unwrap();
-    assert_eq!((reply.status, reply.text().as_str()), (403, "Permission denied"));
+    assert!(reply.status == 403 && reply.text().starts_with("Permission denied"), "{reply}");
     assert_eq!(send_as(guarded.node(), &guarded.root, "GET /v1/kv/app/late", "").status, 404);
     let nodes = &guarded.cluster.nodes;
     for round in 0..5 {

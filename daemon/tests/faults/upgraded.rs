@@ -4,9 +4,10 @@ use crate::linearizability::{Recording, assert_linearizable_under_faults};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
-use crate::support::{Cluster, Node, Options, Writers, check_writes, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, Writers, agents, check_writes, konsulctl, send_as, wait_until};
 use konsul_api::upgrade::UpgradeStatus;
 use konsul_state::VERSION_MAX;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -161,6 +162,35 @@ fn a_history_of_servers_with_both_versions_is_linearizable() {
             swap_binary(node, &own_binary(), false);
             cluster.wait_healthy();
         }
+    });
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_the_previous_version() {
+    let cluster = agents::with_agent(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    server.terminate();
+    server.install(&own_binary());
+    server.start();
+    agents::wait_ready(server);
+    let root = &konsulctl::run_ok(server, "acl enable");
+    let put = |host: &Node, path: &str, body: Value| send_as(host, root, &format!("PUT /v1/{path}"), &body.to_string());
+    let service = json!({ "Service": "web", "SocketPath": "/run/web", "Locality": { "Zone": "a" } });
+    let register =
+        || put(server, "catalog/register", json!({ "Node": agent.name, "SkipNodeUpdate": true, "Service": service }));
+    let reader = || put(server, "acl/token", json!({ "Policies": [{ "Name": "builtin/global-read-only" }] })).status;
+    let expiry = || {
+        put(server, "acl/token", json!({ "ExpirationTime": "2099-01-01T02:00:00+02:00" })).json::<Value>()["ExpirationTime"].clone()
+    };
+    assert!(register().text().contains("upgrade finalize"), "{}", register());
+    assert_eq!((reader(), expiry()), (500, json!("2099-01-01T00:00:00Z")));
+    konsulctl::run_ok(server, "upgrade finalize");
+    assert_eq!((register().status, reader(), expiry()), (200, 200, json!("2099-01-01T02:00:00+02:00")));
+    wait_until("the agent reads its rows", || {
+        put(agent, "agent/service/register", json!({ "Name": "db" }));
+        let listed = send_as(agent, root, "GET /v1/agent/service/db", "");
+        ensure(listed.status == 200, listed.to_string())
     });
 }
 

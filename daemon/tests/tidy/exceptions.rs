@@ -6,6 +6,7 @@ pub(super) const LONG_FUNCTIONS: &[(&str, usize)] = &[("daemon/api/src/reason.rs
 /// Most of these are tables: of metrics, of settings, or of the fields of a JSON object.
 pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
     ("daemon/api/src/acl.rs Token", 14),
+    ("daemon/api/src/agent.rs AgentService", 13),
     ("daemon/api/src/archive.rs ArchiveInfo", 16),
     ("daemon/api/src/archive.rs RestoreResponse", 14),
     ("daemon/api/src/cluster.rs NodeStatus", 18),
@@ -17,8 +18,10 @@ pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
     ("daemon/src/backup/header.rs Header", 13),
     ("daemon/src/config/args.rs Args", 16),
     ("daemon/src/http/limits/mod.rs HttpLimits", 14),
+    ("daemon/src/http/routes/acl/body.rs AclObjectBody", 13),
     ("daemon/src/leader/autopilot/report.rs ServerReport", 13),
     ("daemon/src/metrics/mod.rs Metrics", 15),
+    ("daemon/state/src/catalog/service.rs Service", 13),
     ("daemon/state/src/check.rs Check", 13),
 ];
 

@@ -16,10 +16,12 @@ const LOCK_INDEX: Exception =
 const KEYRING: Exception = Skipped { why: "there is no gossip, and no keyring for it" };
 const STATE: Exception = Status { status: 200, why: "this endpoint came with Consul 1.9" };
 
+const INVALID_SESSION: &str = "in newer Consul, an invalid id is that of no session";
 const OWN_LIMIT: &str = "the text names the key that sets the limit here";
 
 /// Ranges of steps. Both the first and the last one are included.
-pub(crate) const ALL: [(&str, &str, Exception); 13] = [
+pub(crate) const ALL: [(&str, &str, Exception); 15] = [
+    ("agent-0270", "agent-0270", Status { status: 404, why: "newer Consul answers with text, as requested" }),
     ("agent-0320", "agent-0320", Status { status: 404, why: "newer Consul answers 404, and clients register again" }),
     ("kv-0840", "kv-0840", LOCK_INDEX),
     ("kv-0870", "kv-0870", LOCK_INDEX),
@@ -28,7 +30,8 @@ pub(crate) const ALL: [(&str, &str, Exception); 13] = [
     ("kv-0990", "kv-0990", LOCK_INDEX),
     ("kv-1020", "kv-1020", Status { status: 413, why: OWN_LIMIT }),
     ("kv-1030", "kv-1030", Status { status: 413, why: "an upload without a length is counted while it comes" }),
-    ("session-0160", "session-0160", Status { status: 500, why: "an error does not say that there is no leader" }),
+    ("session-0150", "session-0160", Status { status: 200, why: INVALID_SESSION }),
+    ("session-0170", "session-0170", Status { status: 404, why: INVALID_SESSION }),
     ("status-0180", "status-0180", STATE),
     ("status-0190", "status-0190", KEYRING),
     ("txn-0450", "txn-0450", Status { status: 200, why: "the limit is 128 operations, as in newer Consul" }),

@@ -8,7 +8,9 @@
 mod access;
 mod client;
 mod exceptions;
+mod ids;
 mod matching;
+mod newer;
 mod parameters;
 mod replay;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]

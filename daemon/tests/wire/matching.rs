@@ -2,9 +2,12 @@
 //!
 //! `<any> <uint> <uuid> <string> <object> <duration> <timestamp> <hex>` stand for values, also within a text. The elements of an array that
 //! begins with `<set>` may have any order, and an array that ends with `<more>` may be longer. An object with the field `...` may have
-//! additional fields.
+//! additional fields, and every object may have the `NEWER_FIELDS`.
 
 use serde_json::Value;
+
+/// Fields that newer versions of Consul have added to the recorded responses.
+const NEWER_FIELDS: [&str; 4] = ["Datacenter", "PrimaryDatacenter", "Interval", "Timeout"];
 
 /// Returns every difference with its place.
 pub(crate) fn differences(expected: &Value, found: &Value, path: &str) -> Vec<String> {
@@ -28,7 +31,8 @@ pub(crate) fn differences(expected: &Value, found: &Value, path: &str) -> Vec<St
                 }
             }
             if !expected.contains_key("...") {
-                let further = found.keys().filter(|name| !expected.contains_key(*name));
+                let further =
+                    found.keys().filter(|name| !expected.contains_key(*name) && !NEWER_FIELDS.contains(&name.as_str()));
                 all.extend(further.map(|name| format!("{path}.{name}: unexpected")));
             }
             all

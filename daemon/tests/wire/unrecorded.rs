@@ -96,10 +96,10 @@ impl Server {
             let instances = response["Nodes"].as_array().or(response.as_array()).expect("a list").clone();
             instances.iter().map(|it| it["Node"]["Node"].as_str().unwrap_or_default().to_owned()).collect()
         };
-        for path in ["/v1/health/service/web?near=_agent", "/v1/query/own/execute"] {
+        for (path, order_count) in [("/v1/health/service/web?near=_agent", 1), ("/v1/query/own/execute", 6)] {
             let orders: BTreeSet<_> = (0..100).map(|_| order(path)).collect();
             assert!(orders.iter().all(|order| order[0] == "wire" && order.len() == 4), "{path}: {orders:?}");
-            assert_eq!(orders.len(), 6, "{path}: the others come in every order");
+            assert_eq!(orders.len(), order_count, "{path}: only a query has every order");
         }
         assert_eq!(order("/v1/query/own/execute?limit=2&near=bb")[0], "bb");
         assert_eq!(order("/v1/query/own/execute?limit=2").len(), 2);

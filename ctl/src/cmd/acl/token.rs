@@ -57,7 +57,7 @@ pub(crate) struct CreateTokenArgs {
     /// Allow everything
     #[arg(long)]
     management: bool,
-    /// How long the token is valid, 1m to 24h [default: until it is deleted]
+    /// How long the token is valid, at least 1m [default: until it is deleted]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     ttl: Option<Duration>,
     /// File with the secret, a UUID that the client already has; `-` reads stdin [default: a new secret]
@@ -71,9 +71,7 @@ pub(crate) struct CreateTokenArgs {
 pub(super) async fn run(tokens: TokenCommand, context: &Context) -> anyhow::Result<Exit> {
     match tokens {
         TokenCommand::Create(args) => create(&args, context).await,
-        TokenCommand::List => {
-            context.send_and_print(&ApiRequest::get("/v1/acl/tokens"), |tokens: &Vec<Token>| tokens_table(tokens)).await
-        }
+        TokenCommand::List => list(context).await,
         TokenCommand::Delete { accessor } => delete(&accessor, context).await,
     }
 }
@@ -154,9 +152,21 @@ pub(super) fn tokens_table(tokens: &[Token]) -> String {
     output::table(&columns, tokens.iter().map(row))
 }
 
+async fn list(context: &Context) -> anyhow::Result<Exit> {
+    let mut tokens: Vec<Token> = context.client.get("/v1/acl/tokens").await?;
+    // Lists end up in logs and tickets.
+    tokens.iter_mut().for_each(|token| token.secret_id.clear());
+    context.output.print_result(&tokens, || tokens_table(&tokens))
+}
+
 async fn delete(accessor: &str, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new(&format!("/v1/acl/token/{accessor}"));
-    // In Consul's API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
-    let _token: Token = context.client.get(path.clone()).await?;
+    // In the API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
+    let read: Result<Token, _> = context.client.get(path.clone()).await;
+    if read.is_err() {
+        // Only the error of a deletion says that the id is a secret, whose token stays valid.
+        let _deleted: bool = context.client.send_for_json(&ApiRequest::delete(path.clone())).await?;
+    }
+    let _token = read?;
     context.send_and_print(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await
 }

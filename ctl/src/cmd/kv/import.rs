@@ -91,6 +91,9 @@ fn report_outcome(
     let error = match result {
         Ok(total) => {
             state.map_or(Ok(()), ProgressFile::remove)?;
+            if total == 0 {
+                context.output.note("the input has no keys; if it should have some, the export has failed");
+            }
             let response = serde_json::json!({"imported": total - skipped, "skipped": skipped});
             return context.output.print_result(&response, || format!("{} keys imported", total - skipped));
         }

@@ -118,7 +118,7 @@ impl WatchTarget {
         match self {
             WatchTarget::Key { key, handler } => (Path::kv(key), encode_single_entry, handler),
             WatchTarget::Prefix { prefix, handler } => {
-                (Path::kv(prefix).with_flag("recurse", true), encode_whole_body, handler)
+                (Path::kv(prefix).with_flag("recurse", true), encode_entries, handler)
             }
             WatchTarget::Service { name, passing, tag, handler } => {
                 (discovery::instances_path(name, *passing, tag.as_deref()), encode_whole_body, handler)
@@ -130,15 +130,25 @@ impl WatchTarget {
     }
 }
 
-/// Returns the response unchanged.
+/// Returns the response as a line.
 fn encode_whole_body(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
-    Ok(body.unwrap_or_else(|| b"[]".to_vec()))
+    Ok([body.as_deref().unwrap_or(b"[]").trim_ascii_end(), b"\n"].concat())
+}
+
+/// Returns the entries as the handlers of Consul get them: the session of a free key is an empty text.
+fn decode_entries(body: &OptionalBody) -> anyhow::Result<Vec<KvEntry>> {
+    let mut entries: Vec<KvEntry> = decode_or_default(body)?;
+    entries.iter_mut().for_each(|entry| _ = entry.session.get_or_insert_default());
+    Ok(entries)
+}
+
+fn encode_entries(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
+    encode_whole_body(Some(serde_json::to_vec(&decode_entries(&body)?).context("encode the entries")?))
 }
 
 /// Returns the only entry of a list.
 fn encode_single_entry(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
-    let entries: Vec<KvEntry> = decode_or_default(&body)?;
-    serde_json::to_vec(&entries.first()).context("encode the entry")
+    encode_whole_body(Some(serde_json::to_vec(&decode_entries(&body)?.first()).context("encode the entry")?))
 }
 
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -200,7 +210,9 @@ mod tests {
         let listed = br#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"Yg==","CreateIndex":1,"ModifyIndex":2}]"#;
         let entry = String::from_utf8(encode_single_entry(Some(listed.to_vec())).unwrap()).unwrap();
         assert!(entry.starts_with(r#"{"LockIndex":0,"Key":"a""#), "{entry}");
-        assert_eq!(encode_single_entry(None).unwrap(), b"null");
-        assert_eq!(encode_whole_body(None).unwrap(), b"[]");
+        assert!(entry.contains(r#""Session":"""#) && entry.ends_with("}\n"), "{entry}");
+        assert_eq!(encode_entries(Some(listed.to_vec())).unwrap(), format!("[{}]\n", entry.trim_end()).as_bytes());
+        assert_eq!(encode_single_entry(None).unwrap(), b"null\n");
+        assert_eq!(encode_entries(None).unwrap(), b"[]\n");
     }
 }

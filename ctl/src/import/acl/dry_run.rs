@@ -1,9 +1,8 @@
 //! Predicts the verdicts of an import into a cluster that does not exist yet.
 
 use super::{
-    inventory::{AclInventory, AclSettings, DestinationState},
+    inventory::{AclInventory, AclSettings, DestinationState, READ_ONLY_POLICY_ID},
     plan::{self, AclObject, NAMED_RULE_KINDS, ObjectType},
-    surplus::READ_ONLY_POLICY_ID,
 };
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,

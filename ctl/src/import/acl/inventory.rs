@@ -23,6 +23,8 @@ pub(super) const TOKEN_KIND: AclObjectKind = AclObjectKind {
     identifying_field: "AccessorID",
     columns: &[],
 };
+/// The id of `builtin/global-read-only`, which neither system deletes.
+pub(super) const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
 /// Stands for a secret that a cluster does not reveal.
 pub(super) const HIDDEN_SECRET: &str = "<hidden>";
 /// The fields by which a token has permissions.
@@ -147,7 +149,10 @@ impl AclInventory {
         require_secret_access(source).await?;
         let settings = AclSettings::read(source).await?;
         let tokens = read_tokens(source, cache).await?;
-        let policies = read_objects(&POLICY_KIND, source, cache).await?;
+        let mut policies = read_objects(&POLICY_KIND, source, cache).await?;
+        // Konsul's built-in policy is no data until someone writes it. Older versions of Consul would refuse it.
+        policies
+            .retain(|policy| settings.is_consul || policy["ID"] != READ_ONLY_POLICY_ID || policy["ModifyIndex"] != 1);
         let roles = read_objects(&ROLE_KIND, source, cache).await?;
         let binding_rules = BINDING_RULE_KIND.list_summaries(source).await?;
         let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&binding_rules).collect();

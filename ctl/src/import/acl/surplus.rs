@@ -1,7 +1,7 @@
 //! Finds the objects that a mirror deletes, because its source lacks them.
 
 use super::{
-    inventory::{AclInventory, TOKEN_KIND},
+    inventory::{AclInventory, READ_ONLY_POLICY_ID, TOKEN_KIND},
     plan::{ObjectType, binding_rule_key, item_name},
 };
 use crate::{
@@ -11,9 +11,6 @@ use crate::{
 };
 use serde_json::Value;
 use std::collections::BTreeSet;
-
-/// The id of `builtin/global-read-only`, which neither system deletes.
-pub(super) const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// An object that only the destination has.
 pub(super) struct ObjectToDelete<'s> {

@@ -235,7 +235,7 @@ fn is_same_object(object_type: ObjectType, one: &Value, other: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::acl::{inventory::AclSettings, surplus::READ_ONLY_POLICY_ID};
+    use crate::import::acl::inventory::{AclSettings, READ_ONLY_POLICY_ID};
     use serde_json::json;
 
     fn template_link() -> Value {

@@ -76,7 +76,7 @@ impl Object<'_> for CheckOfService {
         list.field("CheckID", &mut self.0.check_id, "Distinguishes the checks of one host.");
         list.file_only_alias("ID", &mut self.0.id);
         // As in Consul, neither has an effect: the check belongs to the service around it.
-        list.file_only_alias("ServiceID", &mut String::new());
+        list.ignored_fields::<String>(&["ServiceID"]);
         list.file_only_alias("Token", &mut String::new());
         self.0.common_fields(list);
     }
@@ -322,6 +322,17 @@ mod tests {
         let check = parse(r#"{"ID":"b","Name":"a","Interval":"10ms","TCP":"h:1","Status":"passing"}"#).unwrap();
         assert_eq!((check.id.as_str(), check.status), ("b", Some(CheckStatus::Passing)));
         assert_eq!((check.job.interval, check.job.timeout), (CHECK_INTERVAL_MIN, DEFAULT_TIMEOUT));
+    }
+
+    #[test]
+    fn the_times_of_a_stored_job_are_found_without_decoding_it() {
+        for (fields, times) in [
+            (r#""HTTP":"http://h/","Body":"\"interval\":\"1h\"","Interval":"90s""#, ["1m30s", "10s"]),
+            (r#""TTL":"5s""#, ["", ""]),
+        ] {
+            let job = parse(&format!(r#"{{"Name":"a",{fields}}}"#)).unwrap().job;
+            assert_eq!(Job::stored_times(&job.encode()), times);
+        }
     }
 
     #[test]

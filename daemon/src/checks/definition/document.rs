@@ -296,6 +296,8 @@ mod tests {
         ] {
             assert_eq!(service("hcl", same), plain, "{same}");
         }
+        let labels = r#"tagged_addresses "lan" { address = "h" } tagged_addresses "wan" { port = 1 }"#;
+        assert_eq!(service("hcl", &format!("service {{ name = \"a\" {labels} }}")).tagged_addresses.len(), 2);
         let weights = |text: &str| service("hcl", &format!("service {{ name = \"a\" weights {{ {text} }} }}")).weights;
         let pairs = ["", "passing = 7", "warning = 7", "passing = 7 warning = 0"].map(|text| {
             let Weights { passing, warning } = weights(text);

@@ -121,6 +121,16 @@ impl Job {
         serde_json::from_str(text).ok()
     }
 
+    /// Returns the interval and the timeout in a stored job, as Go durations. Both are empty if the check is not polled. Every list of
+    /// checks has them, so the job is not decoded: they follow the probe, and no later field has a text.
+    pub(crate) fn stored_times(text: &str) -> [&str; 2] {
+        let find = |name: &str| text.rsplit_once(name)?.1.split('"').next();
+        match (find("\"interval\":\""), find("\"timeout\":\"")) {
+            (Some(interval), Some(timeout)) if interval != "0s" => [interval, timeout],
+            _ => ["", ""],
+        }
+    }
+
     /// Returns the fields of a check that define this job, with Consul's names. Some of them may be empty.
     pub fn to_consul_json(&self) -> Value {
         let duration = |duration: Duration| (!duration.is_zero()).then(|| go::format_like_go(duration));

@@ -14,7 +14,7 @@ pub use job::{HttpProbe, Job, Probe, Thresholds, TlsVerification};
 pub use service::{ServiceDefinition, TaggedAddress, Weights};
 
 use crate::go_format::json::Value;
-use crate::go_format::object::{FieldContext, JsonType, NameMatching};
+use crate::go_format::object::{FieldContext, JsonType, NameMatching, is_zero_value};
 use serde_json::Value as Schema;
 use std::borrow::Cow;
 
@@ -26,8 +26,9 @@ struct FieldsWithSource<'j, T> {
 }
 
 impl<T> FieldsWithSource<'_, T> {
+    /// Returns whether all its values are those that a client sends for fields that it has not set.
     fn is_empty(&self) -> bool {
-        object_fields(self.source_object).all(|(_, value)| value.is_null())
+        serde_json::from_slice(self.source_object.text()).is_ok_and(|table| is_zero_value(&table))
     }
 }
 

@@ -3,7 +3,8 @@
 use super::check::CheckOfService;
 use super::{CheckDefinition, FieldsWithSource, JsonError, invalid_field_error, object_fields};
 use crate::go_format::json::Value;
-use crate::go_format::object::{self, FieldVisitor, JsonType as _, NameMatching, Object};
+use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Object};
+use konsul_api::catalog::Locality;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,6 +29,11 @@ pub struct ServiceDefinition {
     pub weights: Weights,
     /// Whether tags that were changed in the catalog are kept.
     pub enable_tag_override: bool,
+    #[serde(default)]
+    pub locality: Locality,
+    /// The path of its Unix socket; empty: none.
+    #[serde(default)]
+    pub socket_path: String,
     /// Its checks, each with an id.
     pub checks: Vec<CheckDefinition>,
 }
@@ -78,11 +84,18 @@ impl<'j> Object<'j> for ServiceFields<'j> {
         list.field("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
+        list.field("Locality", &mut service.locality, "Where the instance runs. It is only stored for clients.");
+        list.field(
+            "SocketPath",
+            &mut service.socket_path,
+            "The Unix socket of the service. It is only stored for clients.",
+        );
         list.field_with_reader::<CheckOfService, _>("Check", &mut self.check, Vec::read, "A check of the service.");
         list.field("Checks", &mut self.checks, "Several checks of the service.");
         list.field("Kind", &mut self.kind, "Only `typical`: there is no service mesh.");
-        list.ignored_fields::<String>(&["Token"]);
-        list.unsupported_fields(&["Proxy", "Connect", "SocketPath", "Locality", "Ports", "AI"]);
+        list.ignored_fields::<String>(&["Token", "Datacenter"]);
+        list.field_with_reader::<(), ()>("Connect", &mut (), refuse_mesh_settings, "Not supported; leave it out.");
+        list.unsupported_fields(&["Proxy", "Ports", "AI"]);
         list.enterprise_scope_fields();
         list.require(&["Name"]);
     }
@@ -92,6 +105,13 @@ impl Object<'_> for TaggedAddress {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Address", &mut self.address, "An address or a name.");
         list.field("Port", &mut self.port, "Its port.");
+    }
+}
+
+impl Object<'_> for Locality {
+    fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
+        list.field("Region", &mut self.region, "The region of a cloud.");
+        list.field("Zone", &mut self.zone, "The zone in this region.");
     }
 }
 
@@ -106,6 +126,17 @@ impl Object<'_> for WeightFields {
         list.field("Passing", &mut self.passing, "The weight while all checks pass, 1 to 65535.");
         list.field("Warning", &mut self.warning, "The weight while a check warns, 0 to 65535.");
     }
+}
+
+/// Refuses a `Connect` with settings. `consul services register` gives a sidecar without settings the default weights.
+fn refuse_mesh_settings(connect: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
+    let mut settings: serde_json::Value = serde_json::from_slice(connect.text()).unwrap_or_default();
+    if let Some(weights) = settings.pointer_mut("/SidecarService/Weights")
+        && *weights == serde_json::json!({ "Passing": 1, "Warning": 1 })
+    {
+        weights.take();
+    }
+    if object::is_zero_value(&settings) { Ok(()) } else { object::refuse_unless_zero_value(connect, context) }
 }
 
 /// Returns whether a service has `connect { sidecar_service {} }`. A sidecar with settings of its own is refused when it is read.
@@ -307,5 +338,19 @@ mod tests {
         }
         parse(r#"{"Name":"z","Connect":{"Native":false,"SidecarService":null},"Proxy":null,"Namespace":"default"}"#)
             .unwrap();
+    }
+
+    #[test]
+    fn the_empty_parts_that_clients_send_are_accepted() {
+        let plain = parse(r#"{"Name":"a"}"#);
+        for part in [
+            r#""Check":{"TLSSkipVerify":false,"GRPCUseTLS":false}"#,
+            r#""Connect":{"SidecarService":{"Weights":{"Passing":1,"Warning":1},"Check":{},"Checks":null}}"#,
+            r#""Datacenter":"dc1","Locality":null"#,
+        ] {
+            assert_eq!(parse(&format!(r#"{{"Name":"a",{part}}}"#)), plain, "{part}");
+        }
+        assert!(parse(r#"{"Name":"a","Connect":{"SidecarService":{"Weights":{"Passing":2,"Warning":1}}}}"#).is_err());
+        assert_eq!(parse(r#"{"Name":"a","Check":{"ServiceID":"b","TTL":"30s"}}"#).unwrap().checks[0].service_id, "a");
     }
 }

@@ -155,6 +155,10 @@ impl<'j, T: JsonType<'j>> JsonType<'j> for Option<T> {
 /// Sorted by name, so that the same data results in the same rows regardless of its order in the body.
 impl<'j, T: JsonType<'j>> JsonType<'j> for BTreeMap<String, T> {
     fn read(value: Value<'j>, field: FieldContext) -> Result<BTreeMap<String, T>, JsonError> {
+        // In files, several blocks of HCL with the same name are a list.
+        if field.name_matching == NameMatching::DefinitionInFile && value.kind() == Kind::Array {
+            return Ok(Vec::<BTreeMap<String, T>>::read(value, field)?.into_iter().flatten().collect());
+        }
         let mut members = value.fields().ok_or_else(|| field.type_mismatch::<BTreeMap<String, T>>(value))?;
         let named = std::iter::from_fn(|| members.next_field());
         named.map(|(name, value)| Ok((String::from_utf8_lossy(&name).into_owned(), T::read(value, field)?))).collect()

@@ -28,12 +28,15 @@ pub(crate) const NODE_FIELDS: &[Field] = &[
     ("Datacenter", Text),
     ("TaggedAddresses", Map(&Text)),
     ("Meta", Map(&Text)),
+    ("PeerName", Text),
+    ("Partition", Text),
 ];
 
 const ADDRESS_RECORD: FieldType = Record(&[("Address", Text), ("Port", Number)]);
 const WEIGHTS_RECORD: FieldType = Record(&[("Passing", Number), ("Warning", Number)]);
 const CONNECT_RECORD: FieldType = Record(&[("Native", Flag)]);
-const PROXY_RECORD: FieldType = Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text)]);
+const PROXY_RECORD: FieldType =
+    Record(&[("DestinationServiceName", Text), ("DestinationServiceID", Text), ("Mode", Text)]);
 
 /// A service, in responses of the agent and of the catalog.
 pub(crate) const SERVICE_FIELDS: &[Field] = &[
@@ -49,6 +52,8 @@ pub(crate) const SERVICE_FIELDS: &[Field] = &[
     ("EnableTagOverride", Flag),
     ("Proxy", PROXY_RECORD),
     ("Connect", CONNECT_RECORD),
+    ("SocketPath", Text),
+    ("PeerName", Text),
 ];
 
 /// An instance of a service with its host, in one record.
@@ -71,6 +76,8 @@ pub(crate) const CATALOG_SERVICE_FIELDS: &[Field] = &[
     ("ServiceEnableTagOverride", Flag),
     ("ServiceProxy", PROXY_RECORD),
     ("ServiceConnect", CONNECT_RECORD),
+    ("ServiceSocketPath", Text),
+    ("PeerName", Text),
 ];
 
 /// A check.
@@ -85,6 +92,10 @@ pub(crate) const CHECK_FIELDS: &[Field] = &[
     ("ServiceName", Text),
     ("ServiceTags", TextList),
     ("Type", Text),
+    ("Interval", Text),
+    ("Timeout", Text),
+    ("ExposedPort", Number),
+    ("PeerName", Text),
     ("Definition", Record(CHECK_DEFINITION_FIELDS)),
 ];
 

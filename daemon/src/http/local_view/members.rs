@@ -69,6 +69,7 @@ pub(crate) fn assemble_agent_self(
     AgentSelf {
         config: AgentConfig {
             datacenter: host.datacenter.name().to_string(),
+            primary_datacenter: host.datacenter.name().to_string(),
             node_name: host.node_name.clone(),
             node_id: member.tags.get("id").cloned().unwrap_or_default(),
             revision: String::new(),
@@ -166,7 +167,8 @@ fn member_status(view: &View, name: &str) -> Result<u8, ApiError> {
 /// Describes an agent, as Consul describes its clients.
 pub(crate) fn agent_member(name: &str, node: &Node<'_>, datacenter: &str) -> AgentMember {
     let build = format!("{CONSUL_VERSION}:");
-    let tags = [("role", "node"), ("dc", datacenter), ("id", node.id), ("build", &build), ("segment", "")];
+    let tags =
+        [("role", "node"), ("dc", datacenter), ("id", node.id), ("build", &build), ("segment", ""), ("vsn", "2")];
     AgentMember {
         name: name.to_owned(),
         addr: node.address.to_owned(),

@@ -17,12 +17,8 @@ pub(crate) struct PermissionChecker<'c, R> {
 }
 
 impl<R: RegisteredRows> PermissionChecker<'_, R> {
-    /// Returns an error that names the missing permission, as Consul's agents do.
     pub(crate) fn check(&self, changes: &[HostChange<'_>]) -> Result<(), ApiError> {
-        changes.iter().try_for_each(|change| self.authorize_change(*change)).map_err(|error| match error {
-            ApiError::Denied { denied, .. } => ApiError::Denied { denied, text_names_permission: true },
-            other => other,
-        })
+        changes.iter().try_for_each(|change| self.authorize_change(*change))
     }
 
     fn authorize_change(&self, change: HostChange<'_>) -> Result<(), ApiError> {
@@ -31,17 +27,36 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         };
         match change {
             RequestedChange::RegisterService { service, .. } => self.authorize_service(service),
-            RequestedChange::DeregisterService(id) => match self.host_registrations.service_name(self.host, id)? {
-                Some(name) => {
-                    permissions::authorize_service(&self.guard, &self.host_registrations, self.host, id, name)
-                }
-                None => Ok(()),
-            },
+            RequestedChange::DeregisterService(id) => self.authorize_existing_service(id),
             RequestedChange::RegisterCheck(check) => self.authorize_check(check),
             RequestedChange::DeregisterCheck(id) | RequestedChange::Report { check_id: id, .. } => {
+                self.refuse_guessed_check(id)?;
                 self.authorize_existing_check(id)
             }
         }
+    }
+
+    /// Checks the permission to change the service with this id. A client that may change no service does not learn whether a hidden one
+    /// exists.
+    fn authorize_existing_service(&self, id: &str) -> Result<(), ApiError> {
+        let (guard, name) = (&self.guard, self.host_registrations.service_name(self.host, id)?);
+        let is_guess = guard.hides_id(Resource::Service, name) && !guard.allows_writing_any(Resource::Service);
+        let name = if is_guess { Some(id) } else { name };
+        Ok(name.map_or(Ok(()), |name| guard.require(Resource::Service, name.as_bytes(), Level::Write))?)
+    }
+
+    /// Refuses a client that may change no check, unless it may see whether this one exists.
+    fn refuse_guessed_check(&self, id: &str) -> Result<(), ApiError> {
+        let PermissionChecker { guard, host_registrations: rows, host } = self;
+        let is_hidden = match rows.service_of_check(host, id)? {
+            Some("") => guard.hides(Resource::Node, host),
+            Some(service_id) => guard.hides_id(Resource::Service, rows.service_name(host, service_id)?),
+            None => guard.hides(Resource::Node, host) || guard.hides_id(Resource::Service, None),
+        };
+        if is_hidden && !guard.allows_writing_any(Resource::Service) {
+            guard.require(Resource::Node, host.as_bytes(), Level::Write)?;
+        }
+        Ok(())
     }
 
     /// Checks the permission to change the check with this id, if it exists.
@@ -68,6 +83,10 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         }
         // A service that is not registered yet will most likely have its id as its name.
         let name = self.host_registrations.service_name(node, service_id)?.unwrap_or(service_id);
+        if self.guard.hides(Resource::Service, name) {
+            // The refusal is the same as for an id that does not exist.
+            self.guard.require(Resource::Service, service_id.as_bytes(), Level::Read)?;
+        }
         Ok(self.guard.require(Resource::Service, name.as_bytes(), Level::Read)?)
     }
 

@@ -312,7 +312,7 @@ fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiReq
         ApiError::SlowBody { .. } => node.host().refusal_metrics().slow_body.inc(),
         ApiError::MemoryFull(_) => node.host().refusal_metrics().memory_limit.inc(),
         ApiError::UnknownToken => {
-            // A missing policy causes the same error.
+            // So does a login with an auth method that does not exist.
             if let NodeState::Member(context) = node
                 && context.acl_guard(request).is_err()
             {
@@ -320,7 +320,7 @@ fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiReq
             }
             node.host().refusal_metrics().unknown_token.inc()
         }
-        ApiError::Denied { denied, .. } => {
+        ApiError::Denied(denied) => {
             match node {
                 NodeState::Member(context) => context.cluster.acl.record_denial(denied, client.address()),
                 NodeState::Agent(agent) => {
@@ -471,7 +471,10 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    if let Some(named) = request.query.first(DC.name).filter(|_| route.has_param(DC)) {
+    // Newer versions of Consul know both names.
+    for named in
+        [DC.name, "datacenter"].iter().filter(|_| route.has_param(DC)).filter_map(|name| request.query.first(name))
+    {
         check_datacenter(named, request.datacenter)?;
     }
     Ok(())

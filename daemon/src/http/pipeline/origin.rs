@@ -66,11 +66,18 @@ fn is_known_host(node: &NodeState<'_>, name: &str) -> bool {
     let is_name = |other: &str| other.eq_ignore_ascii_case(name);
     let advertised = || node.host().config.advertise.parse::<Uri>().ok()?.host().map(is_name);
     is_safe_from_dns_rebinding(name)
+        || is_in_private_domain(name)
         || node.host().limits.current().allowed_hosts.iter().any(|allowed| allowed == "*" || is_name(allowed))
         || is_name(&node.host().node_name)
         || advertised() == Some(true)
         || is_issuer_host(node, name)
         || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| hosts_file_defines(&hosts, name))
+}
+
+/// Returns whether the name is under a domain that public name servers do not resolve. Such a name may belong to a tenant.
+fn is_in_private_domain(name: &str) -> bool {
+    name.rsplit_once('.')
+        .is_some_and(|(_, last)| ["internal", "consul"].iter().any(|known| last.eq_ignore_ascii_case(known)))
 }
 
 /// Returns the tenant to which the host of this request is reserved, if there is one.
@@ -164,6 +171,12 @@ mod tests {
         for name in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "1.example", "?.?"] {
             assert!(!is_safe_from_dns_rebinding(name), "{name}");
         }
+    }
+
+    #[test]
+    fn only_the_last_label_makes_a_domain_private() {
+        let names = ["host.docker.internal", "consul.service.CONSUL", "internal.example.net", "a.notconsul"];
+        assert_eq!(names.map(is_in_private_domain), [true, true, false, false]);
     }
 
     #[test]

@@ -10,11 +10,11 @@ use crate::http::local_view::permissions::PermissionChecker;
 use crate::http::permissions;
 use crate::http::protocol::client::{Client, ProcessCredentials};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::{self, name};
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Upload;
 use crate::http::proxy::pending::{EnqueueError, PendingChange, PendingChanges};
 use crate::http::proxy::relay::has_leader;
+use crate::http::refusal_log;
 use crate::http::routes::agent::change;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -109,7 +109,19 @@ impl HostChangeBackend for MemberContext {
 
 /// Makes the changes that a request describes. If no server can take them, they wait.
 pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let changes = change::parse_changes(request, body).await?;
+    let body = change::read_body(body).await?;
+    let result = apply_or_queue_body(node, request, &body).await;
+    if let Err(error) = &result
+        && request.path_suffix.is_empty()
+        && request.uri.path().ends_with("/register")
+    {
+        refusal_log::log_registration(node.context().host, request, &body, error);
+    }
+    result
+}
+
+async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest<'_>, body: &[u8]) -> ApiResult {
+    let changes = RequestedChange::from_request(request.uri, body)?;
     // Older changes of the same service come first.
     let others_wait = !node.pending_changes().is_empty();
     let now = || change::apply(node.context(), request, &changes);
@@ -142,9 +154,7 @@ pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiR
         }
         return Err(ApiError::NoServerReachable { why: error.to_string() });
     }
-    let mut response = headers::empty_ok();
-    response.headers_mut().insert(name::CHANGE_QUEUED, HeaderValue::from_static("1"));
-    Ok(response)
+    Ok(change::queued_response())
 }
 
 /// Returns whether it is worth waiting for a server that can make a change.
@@ -184,15 +194,30 @@ async fn try_replay(node: &impl HostChangeBackend, pending: &PendingChange) -> b
         Ok(_) => true,
         Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
         Err(error) => {
-            let subject = pending.change.to_string();
-            tracing::warn!(
-                change = subject,
-                error = chain(&error),
-                "a change that waited for a server was refused and dropped"
-            );
+            // An id that belongs to nothing may be a secret. The error repeats it.
+            let (change, error) = if has_unknown_id(node, &pending.change).await {
+                ("a change of an unknown service or check".to_owned(), error.status().to_string())
+            } else {
+                (pending.change.to_string(), chain(&error))
+            };
+            tracing::warn!(change, error, "a change that waited for a server was refused and dropped");
             true
         }
     }
+}
+
+/// Returns whether a change has an id from the path of its request, and nothing on this host is known to have it.
+async fn has_unknown_id(node: &impl HostChangeBackend, change: &RequestedChange) -> bool {
+    let id = match change {
+        RequestedChange::RegisterService { .. } | RequestedChange::RegisterCheck(_) => return false,
+        RequestedChange::DeregisterService(id)
+        | RequestedChange::DeregisterCheck(id)
+        | RequestedChange::Report { check_id: id, .. } => id,
+    };
+    let Ok(own) = node.context().host_checks.agent_managed_rows().await else { return true };
+    let services = own.services().into_iter().flatten().map(|row| row.value.id);
+    let checks = own.checks().into_iter().flatten().map(|row| row.value.id);
+    !services.chain(checks).any(|known| known.eq_ignore_ascii_case(id))
 }
 
 /// Returns whether a server that has a leader answers again. While this host is cut off, the last known permissions of clients count. They

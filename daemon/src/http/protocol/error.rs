@@ -3,7 +3,7 @@
 //! Consul returns 500 and plain text for nearly all errors, and clients match on the texts. So errors of Consul's endpoints have
 //! exactly Consul's texts (recorded pairs in `tests/wire`). Konsul's own endpoints return JSON and accurate status codes.
 
-use crate::acl::{AccessError, Denied, MissingPermission};
+use crate::acl::{AccessError, Denied};
 use crate::checks::CatalogError;
 use crate::go_format::object::JsonError;
 use crate::http::limits::MemoryFull;
@@ -53,7 +53,7 @@ pub(crate) enum ApiError {
     /// An error that has only a status and a text.
     #[error("{text}")]
     StatusAndText { status: StatusCode, text: Cow<'static, str> },
-    #[error("")]
+    #[error("Konsul has no such route; its page on compatibility lists the parts of Consul's API that it lacks")]
     UnknownPath,
     #[error("")]
     BadPath,
@@ -67,9 +67,9 @@ pub(crate) enum ApiError {
     /// The token was deleted, has expired, or never existed.
     #[error("ACL not found")]
     UnknownToken,
-    /// The client lacks a permission. A header names the permission, and so does the text in those cases where Consul's does.
-    #[error("{denied}{}", if *.text_names_permission { format!(": Missing {}", agent_denial_text(&.denied.missing)) } else { String::new() })]
-    Denied { denied: Denied, text_names_permission: bool },
+    /// The client lacks a permission. The text and a header name it.
+    #[error(transparent)]
+    Denied(#[from] Denied),
     /// A server refuses the request of an agent. If a permission is missing, a header names it.
     #[error("{text}")]
     DeniedByServer { text: String, missing_permission: Option<String> },
@@ -128,13 +128,6 @@ pub(crate) enum ApiError {
          `http.watches_max`"
     )]
     TooManyBlockingQueries { waiting: usize, max: usize },
-}
-
-/// Formats a missing permission as Consul's agents do: `service:write on web`.
-fn agent_denial_text(missing: &MissingPermission) -> String {
-    let MissingPermission { resource, name, level, .. } = missing;
-    let on = if name.is_empty() { "" } else { " on " };
-    format!("{}:{}{on}{name}", resource.keyword(), level.keyword())
 }
 
 /// Every Consul client knows this text. An error may give a reason behind it.
@@ -198,12 +191,6 @@ impl From<CatalogError> for ApiError {
 impl From<JsonError> for ApiError {
     fn from(wrong: JsonError) -> ApiError {
         ApiError::bad_request(format!("Request decode failed: {wrong}"))
-    }
-}
-
-impl From<Denied> for ApiError {
-    fn from(denied: Denied) -> ApiError {
-        ApiError::Denied { denied, text_names_permission: false }
     }
 }
 
@@ -306,7 +293,7 @@ impl ApiError {
             | ApiError::TempFileIo { .. }
             | ApiError::Unexpected { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             ApiError::AclsDisabled => StatusCode::UNAUTHORIZED,
-            ApiError::UnknownToken | ApiError::Denied { .. } | ApiError::DeniedByServer { .. } => StatusCode::FORBIDDEN,
+            ApiError::UnknownToken | ApiError::Denied(_) | ApiError::DeniedByServer { .. } => StatusCode::FORBIDDEN,
             ApiError::NotLeader { .. } => StatusCode::CONFLICT,
             ApiError::UnknownAgent => StatusCode::GONE,
             ApiError::Read(error) => match error {
@@ -392,10 +379,7 @@ impl ApiError {
     /// Returns the error response: JSON for Konsul's own endpoints, plain text as in Consul for the others.
     pub(crate) fn to_response(&self, json: bool) -> Response<Body> {
         self.log_if_actionable();
-        let mut text = self.to_string();
-        if json && let ApiError::Denied { denied, text_names_permission: false } = self {
-            text = format!("{text}: this needs {}", denied.missing);
-        }
+        let text = self.to_string();
         let (body, content_type) = if json {
             let body = serde_json::to_vec(&ErrorResponse { error: text }).expect("a string is JSON");
             (body, Some(value::MIME_JSON))
@@ -419,7 +403,7 @@ impl ApiError {
         if self.may_retry_on_other_node() {
             headers.insert(name::REQUEST_UNPROCESSED, value::TRUE);
         }
-        if let ApiError::Denied { denied, .. } = self {
+        if let ApiError::Denied(denied) = self {
             headers.insert(name::MISSING_PERMISSION, headers::text_value(&denied.missing.to_string()));
         }
         if let ApiError::DeniedByServer { missing_permission: Some(missing), .. } = self {

@@ -55,7 +55,7 @@ fn node_checks_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiErro
 }
 
 fn checks_in_state_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let state = request.name_in_path("Missing check state")?;
+    let state = request.name_in_path("Missing check state")?.to_ascii_lowercase();
     let status = CheckStatus::from_api_name(&state);
     catalog_query(request, LookupKind::ChecksInState { status, is_any_status: state == "any" }, CHECK_FIELDS)
 }

@@ -219,7 +219,7 @@ async fn list_definitions(context: AgentApiContext<'_>, request: &ApiRequest<'_>
         let services = own.services()?;
         let services = services.iter().map(|row| &row.value);
         let services =
-            services.map(|it| DefinedService { service: agent::to_api(it), is_in_file: is_in_file(it.origin) });
+            services.map(|it| DefinedService { service: agent::to_api(it, ""), is_in_file: is_in_file(it.origin) });
         let checks = own.checks()?;
         let checks = checks.iter().map(|row| &row.value).map(|it| DefinedCheck {
             check: CheckState {

@@ -44,7 +44,7 @@ impl Lookup for OverviewLookup {
         all_topics()
     }
 
-    fn index(&self, view: &View) -> Result<Index, StateError> {
+    fn index(&self, view: &View, _: &AclGuard) -> Result<Index, StateError> {
         newest_index(view)
     }
 

@@ -9,7 +9,7 @@ use crate::http::read::Query;
 use crate::http::route::{DC, Handler, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
-use crate::http::routes::catalog::query::{newest_index, service_topics};
+use crate::http::routes::catalog::query::{newest_index, service_index, service_topics};
 use crate::http::routes::catalog::selection::{CatalogSelector, NODE_META, TAG};
 use crate::http::routes::health::{PASSING, wants_only_passing};
 use crate::watch::Topic;
@@ -56,13 +56,13 @@ impl Lookup for TargetsLookup {
         self.services.iter().flat_map(|name| service_topics(name)).collect()
     }
 
-    fn index(&self, view: &View) -> Result<Index, StateError> {
+    fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
         if self.services.is_empty() {
             return newest_index(view);
         }
         let mut index = Index::new(1);
         for name in &self.services {
-            index = index.max(view.service_index(name)?);
+            index = index.max(service_index(view, guard, name)?);
         }
         Ok(index)
     }
@@ -98,8 +98,8 @@ impl TargetsLookup {
     ) -> Result<(), LookupError> {
         for_each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {
             let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-            if self.selection.matches(instance)
-                && guard.may_see_instance(instance)
+            if guard.may_see_instance(instance)
+                && self.selection.matches(instance)
                 && (!self.only_passing || is_passing())
             {
                 page.write_element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;

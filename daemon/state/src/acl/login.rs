@@ -23,10 +23,22 @@ pub struct AclAuthMethod<'a> {
     pub description: &'a str,
     /// The lifetime of a login in milliseconds; 0: it lasts until the logout.
     pub ttl_ms: u64,
-    /// Whether the client requested global tokens. It has no effect, because there is only one datacenter.
-    pub is_global: bool,
+    /// The kind of tokens that the client requested.
+    pub locality: TokenLocality,
     /// The issuer, its keys and the used claims, as JSON. The state machine does not parse it.
     pub config: &'a str,
+}
+
+/// Whether the tokens of an auth method are local. It has no effect, because there is only one datacenter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum TokenLocality {
+    /// The client did not say it. The tokens are local.
+    #[default]
+    Unset,
+    /// The client requested global tokens.
+    Global,
+    /// The client requested local tokens. It exists since cluster version 5.
+    Local,
 }
 
 /// The kind of identity or role that a binding rule grants.
@@ -58,7 +70,8 @@ pub struct AclBindingRule<'a> {
     pub name: &'a str,
 }
 
-fields!(AclAuthMethod<'a> { name, display_name, description, ttl_ms, is_global, config });
+fields!(AclAuthMethod<'a> { name, display_name, description, ttl_ms, locality, config });
+variants!(TokenLocality { 0 => Unset, 1 => Global, 2 => Local });
 variants!(AclBindType { 0 => Service, 1 => Role, 2 => Node });
 fields!(AclBindingRule<'a> { id, description, method, selector, bind_type, name });
 

@@ -16,13 +16,16 @@ mod view;
 mod write;
 
 pub use enable::EnableAcl;
-pub use login::{AclAuthMethod, AclBindType, AclBindingRule};
+pub use login::{AclAuthMethod, AclBindType, AclBindingRule, TokenLocality};
 pub use permission_check::{AclChecked, PermissionBasis};
 pub use permissions::Permissions;
 pub use row::{AclPolicy, AclRole, AclToken, Identities, NodeIdentity, ServiceIdentity};
 pub use rule::{Level, Resource, Rule};
 pub use settings::AclMode;
-pub use view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, ResolvedToken};
+pub use view::{
+    ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, READ_ONLY_POLICY_ID,
+    READ_ONLY_POLICY_NAME, ResolvedToken,
+};
 pub use write::AclWrite;
 
 pub(crate) use permission_check::{

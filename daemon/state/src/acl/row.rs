@@ -55,6 +55,8 @@ pub struct AclToken<'a> {
     pub created_ms: u64,
     /// The time from which the token is invalid; 0: it does not expire.
     pub expires_ms: u64,
+    /// The offset from UTC with which the client wrote that time, such as `+02:00`; empty: none. Clients compare the text.
+    pub expiry_offset: &'a str,
     /// The auth method by which the holder logged in; empty: the token was not created by a login.
     pub auth_method: &'a str,
 }
@@ -89,7 +91,8 @@ pub struct NodeIdentity<'a> {
 fields!(AclPolicy<'a> { id, name, description, rules, datacenters });
 fields!(AclRole<'a> { id, name, description, policies, identities });
 fields!(AclToken<'a> {
-    accessor, secret_hash, sealed_secret, description, policies, roles, identities, is_local, created_ms, expires_ms, auth_method
+    accessor, secret_hash, sealed_secret, description, policies, roles, identities, expiry_offset = 0x80, is_local, created_ms,
+    expires_ms, auth_method
 });
 fields!(Identities<'a> { services, nodes });
 fields!(ServiceIdentity<'a> { name, datacenters });

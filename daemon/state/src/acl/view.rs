@@ -13,12 +13,17 @@ use crate::schema::{
     ACL_TOKENS, SM, sm,
 };
 use crate::table::TableId;
+use crate::version::VERSION_OF_CLIENT_ISOLATION;
 use crate::{Index, StateError, View};
 
 /// The id of the policy `global-management`, which always exists and allows everything.
 pub const MANAGEMENT_POLICY_ID: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// The name of that policy.
 pub const MANAGEMENT_POLICY_NAME: &str = "global-management";
+/// The id of the built-in policy that allows reading everything: see [`View::built_in_read_only_policy`].
+pub const READ_ONLY_POLICY_ID: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
+/// The name of that policy.
+pub const READ_ONLY_POLICY_NAME: &str = "builtin/global-read-only";
 /// The accessor of the anonymous token, which applies to clients without a token.
 pub const ANONYMOUS_ACCESSOR: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 
@@ -44,6 +49,18 @@ operator = "write"
 query_prefix "" { policy = "write" }
 service_prefix "" { policy = "write" }
 session_prefix "" { policy = "write" }
+"#;
+
+const READ_ONLY_RULES: &str = r#"acl = "read"
+agent_prefix "" { policy = "read" }
+event_prefix "" { policy = "read" }
+key_prefix "" { policy = "read" }
+keyring = "read"
+node_prefix "" { policy = "read" }
+operator = "read"
+query_prefix "" { policy = "read" }
+service_prefix "" { policy = "read" }
+session_prefix "" { policy = "read" }
 "#;
 
 impl View {
@@ -89,6 +106,21 @@ impl View {
         self.row(ACL_POLICIES, id)
     }
 
+    /// Returns the policy `builtin/global-read-only`, which has no row. It exists since cluster version 5, unless a stored policy has its
+    /// id or its name: clients could create a policy with this name before.
+    pub fn built_in_read_only_policy(&self) -> Result<Option<AclPolicy<'static>>, StateError> {
+        let exists = self.cluster_version()? >= VERSION_OF_CLIENT_ISOLATION
+            && self.acl_policy(&READ_ONLY_POLICY_ID)?.is_none()
+            && self.acl_policy_id_by_name(READ_ONLY_POLICY_NAME)?.is_none();
+        Ok(exists.then(|| AclPolicy {
+            id: READ_ONLY_POLICY_ID,
+            name: READ_ONLY_POLICY_NAME,
+            description: "A built-in policy that allows reading everything",
+            rules: READ_ONLY_RULES,
+            datacenters: Vec::new(),
+        }))
+    }
+
     /// Returns the id of the policy with this name.
     pub fn acl_policy_id_by_name(&self, name: &str) -> Result<Option<[u8; 16]>, StateError> {
         self.acl_id_by_name(ACL_POLICIES_BY_NAME, name)
@@ -117,6 +149,13 @@ impl View {
     /// Returns the token with this accessor.
     pub fn acl_token(&self, accessor: &[u8; 16]) -> Result<Option<Row<AclToken<'_>>>, StateError> {
         self.row(ACL_TOKENS, accessor)
+    }
+
+    /// Returns the accessor of the token whose secret has this hash.
+    pub fn acl_accessor_of_secret(&self, secret_hash: &[u8; 32]) -> Result<Option<[u8; 16]>, StateError> {
+        let accessor = self.store.tables.at(ACL_SECRETS).get(&self.txn, secret_hash)?;
+        let invalid = |_| ACL_SECRETS.damaged(DecodeError::Invalid { what: "accessor" });
+        accessor.map(|accessor| accessor.try_into().map_err(invalid)).transpose()
     }
 
     /// Returns all tokens, ordered by accessor.
@@ -153,10 +192,8 @@ impl View {
     ) -> Result<Option<ResolvedToken>, StateError> {
         let accessor = match secret {
             None => ANONYMOUS_ACCESSOR,
-            Some(secret) => match self.store.tables.at(ACL_SECRETS).get(&self.txn, secret)? {
-                Some(accessor) => {
-                    accessor.try_into().map_err(|_| ACL_SECRETS.damaged(DecodeError::Invalid { what: "accessor" }))?
-                }
+            Some(secret) => match self.acl_accessor_of_secret(secret)? {
+                Some(accessor) => accessor,
                 None => return Ok(None),
             },
         };
@@ -200,6 +237,8 @@ impl View {
         for id in ids {
             if *id == MANAGEMENT_POLICY_ID {
                 rules.extend(parsed(MANAGEMENT_RULES)?);
+            } else if *id == READ_ONLY_POLICY_ID && self.built_in_read_only_policy()?.is_some() {
+                rules.extend(parsed(READ_ONLY_RULES)?);
             } else if let Some(policy) =
                 self.acl_policy(id)?.filter(|row| applies_in_datacenter(&row.value.datacenters, datacenter))
             {

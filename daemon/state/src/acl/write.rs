@@ -1,14 +1,14 @@
 //! Applies changes of access control.
 
-use super::login::{self, AclAuthMethod, AclBindingRule};
+use super::login::{self, AclAuthMethod, AclBindingRule, TokenLocality};
 use super::permission_check::{AclRowKey, PermissionBasis, record_acl_change};
 use super::row::{AclPolicy, AclRole, AclToken};
 use super::rule::Rule;
 use super::settings::AclMode;
-use super::view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME};
+use super::view::{ANONYMOUS_ACCESSOR, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, READ_ONLY_POLICY_ID};
 use crate::fields::{Encode, encoded, variants};
 use crate::limits::RowLimit;
-use crate::proposal::{LogCommand, expect_written, proposal};
+use crate::proposal::{LogCommand, expect_written};
 use crate::rows::{self, PutEffect, empty_or_invalid_name_reason, too_large_reason};
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS,
@@ -17,7 +17,7 @@ use crate::schema::{
 use crate::table::TableId;
 use crate::version::{self, VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
-use crate::{Index, Outcome, StateError, View};
+use crate::{Index, NotApplied, Outcome, Proposal, StateError, View};
 
 /// A change of access control.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,9 +72,25 @@ variants!(AclWrite<'a> {
     15 => RequireListLevel(is_so),
 });
 
-// The outcome is whether the change was made. It is not made if the object to delete does not exist, or if another client has already
-// created the first token.
-proposal!(AclWrite<'_>: 30, "acl", since VERSION_OF_SESSIONS, expect_written -> bool);
+/// The outcome is whether the change was made. It is not made if the object to delete does not exist, or if another client has already
+/// created the first token.
+impl Proposal for AclWrite<'_> {
+    type Outcome = bool;
+    const COMMAND_TAG: Option<u8> = Some(30);
+    const METRIC_LABELS: &'static [&'static str] = &["acl"];
+    const CLUSTER_VERSION_MIN: u32 = VERSION_OF_SESSIONS;
+
+    fn cluster_version_min(&self) -> u32 {
+        let has_offset =
+            matches!(self, AclWrite::Token(token) | AclWrite::Bootstrap(token) if !token.expiry_offset.is_empty());
+        let is_local = matches!(self, AclWrite::AuthMethod(method) if method.locality == TokenLocality::Local);
+        if has_offset || is_local { VERSION_OF_CLIENT_ISOLATION } else { Self::CLUSTER_VERSION_MIN }
+    }
+
+    fn convert_outcome(outcome: Outcome) -> Result<bool, NotApplied> {
+        expect_written(outcome)
+    }
+}
 
 impl AclWrite<'_> {
     /// Returns the row that this change creates or replaces. If that row is deleted after the check, the change must not bring it back.
@@ -184,7 +200,14 @@ fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Resul
     if let Err(why) = Rule::parse(policy.rules) {
         return Ok(Outcome::Refused(format!("Invalid Policy: {why}")));
     }
-    put_policy_or_role(w, index, (RowLimit::Policies, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
+    let replaces_built_in = policy.id == READ_ONLY_POLICY_ID && version::current(w)? >= VERSION_OF_CLIENT_ISOLATION;
+    let outcome =
+        put_policy_or_role(w, index, (RowLimit::Policies, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)?;
+    if replaces_built_in && outcome == Outcome::Written(true) {
+        // The row may be new, but tokens already have this policy.
+        record_acl_change(w, index, true);
+    }
+    Ok(outcome)
 }
 
 /// Stores a policy or a role.

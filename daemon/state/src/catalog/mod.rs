@@ -19,7 +19,7 @@ pub use node::{Node, SERF_HEALTH};
 pub use op::{CatalogOp, CatalogRow, CatalogVerb};
 pub use read::{CatalogTable, Instance};
 pub use register::Registration;
-pub use service::Service;
+pub use service::{Locality, Service};
 pub use summary::{CatalogSummary, NodeSummary, ServiceSummary};
 pub use write::{CatalogWrite, CheckReport, Deregistration};
 

@@ -1,13 +1,14 @@
 //! Hosts of the catalog.
 
 use super::remove::remove_node;
-use super::{node_id, record_service_change, service_names_of_node};
+use super::{Locality, node_id, record_service_change, service_names_of_node};
 use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::codec::DecodeError;
 use crate::fields::fields;
 use crate::rows::{self, PutEffect, Row, StringPairs};
 use crate::schema::{CHECKS, NODES, NODES_BY_ID};
+use crate::version::{VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, StateError};
 
@@ -22,11 +23,20 @@ pub struct Node<'a> {
     pub address: &'a str,
     /// Addresses for other networks, by name of the network; `None`: the client gave none.
     pub tagged_addresses: Option<StringPairs<'a>>,
+    /// Where the host runs.
+    pub locality: Locality<'a>,
     /// Metadata that clients store with the host; `None`: the client gave none.
     pub meta: Option<StringPairs<'a>>,
 }
 
-fields!(Node<'a> { name, id, address, tagged_addresses, meta });
+fields!(Node<'a> { name, id, address, tagged_addresses, locality = 0x80, meta });
+
+impl Node<'_> {
+    /// Returns the first cluster version that can store this host.
+    pub(crate) fn cluster_version_min(&self) -> u32 {
+        if self.locality.is_empty() { VERSION_OF_SESSIONS } else { VERSION_OF_CLIENT_ISOLATION }
+    }
+}
 
 /// Writes a host. The error text gives the reason for a refusal.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {

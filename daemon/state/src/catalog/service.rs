@@ -8,6 +8,7 @@ use crate::fields::fields;
 use crate::rows::{self, PutEffect, StringPairs};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES, SERVICES_BY_NAME};
 use crate::table::TableId;
+use crate::version::{VERSION_OF_CLIENT_ISOLATION, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, StateError};
 
@@ -34,8 +35,30 @@ pub struct Service<'a> {
     pub weight_warning: u32,
     /// Whether the agent keeps tags that clients changed in the catalog.
     pub enable_tag_override: bool,
+    /// Where the instance runs.
+    pub locality: Locality<'a>,
+    /// The path of the Unix socket on which the instance listens; empty: none.
+    pub socket_path: &'a str,
     /// The source of the registration.
     pub origin: RegistrationOrigin,
+}
+
+/// Where a host or an instance runs. It has no effect. The default value means that the client gave none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Locality<'a> {
+    /// The region of a cloud.
+    pub region: &'a str,
+    /// The zone in this region.
+    pub zone: &'a str,
+}
+
+fields!(Locality<'a> { region, zone });
+
+impl Locality<'_> {
+    /// Whether the client gave none.
+    pub fn is_empty(&self) -> bool {
+        *self == Locality::default()
+    }
 }
 
 impl Default for Service<'_> {
@@ -51,14 +74,28 @@ impl Default for Service<'_> {
             weight_passing: 1,
             weight_warning: 1,
             enable_tag_override: false,
+            locality: Locality::default(),
+            socket_path: "",
             origin: RegistrationOrigin::Catalog,
         }
     }
 }
 
 fields!(Service<'a> {
-    id, name, tags, address, port, tagged_addresses, meta, weight_passing, weight_warning, enable_tag_override, origin
+    id, name, tags, address, port, tagged_addresses, meta, weight_passing, weight_warning, enable_tag_override,
+    locality = 0x80, socket_path = 0x81, origin
 });
+
+impl Service<'_> {
+    /// Returns the first cluster version that can store this instance.
+    pub(crate) fn cluster_version_min(&self) -> u32 {
+        if self.locality.is_empty() && self.socket_path.is_empty() {
+            VERSION_OF_SESSIONS
+        } else {
+            VERSION_OF_CLIENT_ISOLATION
+        }
+    }
+}
 
 /// Writes an instance on an existing host.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {

@@ -1,7 +1,7 @@
 //! The commands of the catalog.
 
 use super::register::{Registration, register};
-use super::{put_check, remove_check, remove_node, remove_service};
+use super::{Service, put_check, remove_check, remove_node, remove_service};
 use crate::check::{Check, CheckStatus, RegistrationOrigin};
 use crate::fields::{fields, variants};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_none_or_written};
@@ -77,6 +77,15 @@ impl Proposal for CatalogWrite<'_> {
             CatalogWrite::Register(_) => 0,
             CatalogWrite::Deregister(_) => 1,
             CatalogWrite::ReportCheck(_) => 2,
+        }
+    }
+
+    fn cluster_version_min(&self) -> u32 {
+        match self {
+            CatalogWrite::Register(Registration { node, service, .. }) => {
+                service.iter().map(Service::cluster_version_min).fold(node.cluster_version_min(), u32::max)
+            }
+            CatalogWrite::Deregister(_) | CatalogWrite::ReportCheck(_) => Self::CLUSTER_VERSION_MIN,
         }
     }
 

@@ -18,7 +18,7 @@ use crate::lock::SessionId;
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand};
 use crate::rows::ROW_BYTES_MAX;
 use crate::schema::{KV, Tables};
-use crate::version::{VERSION_MIN, VERSION_OF_SESSIONS};
+use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, KvWrite, NotApplied, Outcome, Proposal, StateError, TxnFailure, TxnResult, View};
 use heed::RoTxn;
@@ -41,7 +41,7 @@ impl Proposal for Vec<TxnOp<'_>> {
     const GROUPABLE: bool = true;
 
     fn cluster_version_min(&self) -> u32 {
-        if self.iter().any(TxnOp::is_non_kv) { VERSION_OF_SESSIONS } else { VERSION_MIN }
+        self.iter().map(TxnOp::cluster_version_min).fold(VERSION_MIN, u32::max)
     }
 
     fn convert_outcome(reply: Outcome) -> Result<TxnOutcome, NotApplied> {

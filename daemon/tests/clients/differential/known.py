@@ -19,6 +19,7 @@ MATCHED_ERRORS = ("invalid session", "Invalid Session TTL", "Permission denied",
 STRICTER = ("Invalid port", "Invalid check status: 'odd'", "Bad limit", "Invalid warning -1", "TTL must be > 0", 'Selector "Odd"')
 LAXER = ("must be a valid ipv", "Invalid Service Meta", "cannot toggle local mode", "only be resolved up by name",
          "Invalid prepared query: Couldn't load metadata", "has an invalid name", "datacenters on a local token")
+READ_ONLY = "builtin/global-read-only"
 WRONG_FAMILY = '"lan_ipv4": {"Address": "fd|"lan_ipv6": {"Address": "10'
 
 Condition = Callable[[Difference], object]
@@ -85,6 +86,53 @@ def texts(d: Difference) -> tuple[str, str]:
     return json.dumps(d.consul.body), json.dumps(d.konsul.body)
 
 
+# As in newer versions
+
+
+@known("Responses lack newer fields")
+def newer_fields(d: Difference) -> object:
+    if asks(d, "acl/policies") and d.where == "body#elements":
+        return {policy["Name"] for policy in d.in_konsul} ^ {policy["Name"] for policy in d.in_consul} == {READ_ONLY}
+    is_of_check = d.where.endswith((".Interval", ".Timeout")) and "CheckID" in d.row
+    is_of_service = d.where.endswith(".Datacenter") and asks(d, "agent/(service|health)")
+    return d.in_consul == ABSENT and (is_of_check or is_of_service or d.where == "body[].SecretID" and asks(d, "acl/tokens"))
+
+
+@known("A missing policy")
+def missing_policy(d: Difference) -> object:
+    if d.where == "header.content-type":
+        return d.konsul.status == 404 and asks(d, "acl/role/") and d.in_consul == ABSENT
+    return statuses(d) == (403, 404) and asks(d, "acl/policy/") and d.in_konsul.endswith("ACL not found")
+
+
+@known("a session that is not a UUID")
+def invalid_session(d: Difference) -> object:
+    return statuses(d) in ((500, 200), (500, 403), (500, 404)) and asks(d, "session/(info|renew|destroy)/") and "UUID" in d.in_consul
+
+
+@known("has to be in lower case")
+def case_of_state(d: Difference) -> object:
+    is_text = d.where in ("body", "header.content-type") and d.konsul.status == 404 and asks(d, "agent/health/service/id/.*format=text")
+    return is_text or asks(d, "health/state/PASSING") and (d.in_consul == [] or statuses(d) == (200, 500))
+
+
+@known("at most 24 hours", changes_state=True)
+def long_lifetime(d: Difference) -> object:
+    return statuses(d) == (500, 200) and asks(d, "acl/token") and "cannot be more than" in d.in_consul
+
+
+@known("whether a hidden service")
+def hidden_object(d: Difference) -> object:
+    if d.request.token == "root":
+        return False
+    if asks(d, "catalog/services.*node-meta="):
+        has_fewer_tags = d.where.endswith("#elements") and set(d.in_konsul) < set(d.in_consul)
+        return d.where.startswith("body.") and (d.in_konsul == ABSENT or has_fewer_tags)
+    is_by_id = asks(d, r"agent/(service|check)/(deregister|pass|warn|fail|update)/|session/(renew|destroy)/")
+    is_host_alone = asks(d, "catalog/register") and not after(d, '"Service"|"Checks?"')
+    return (is_by_id or is_host_alone) and statuses(d) == (200, 403) and d.request.token != "web"
+
+
 # Errors
 
 
@@ -123,6 +171,11 @@ def unknown_check(d: Difference) -> object:
 def unknown_id(d: Difference) -> object:
     return (statuses(d) in ((500, 200), (500, 404)) and asks(d, r"agent/\w+/(deregister|maintenance)/")
             and re.search("Unknown (check|service)", d.in_consul))
+
+
+@known("the id is a name on this host", "checks.md")
+def name_as_id(d: Difference) -> object:
+    return statuses(d) == (200, 404) and asks(d, r"agent/\w+/deregister/") and "It is the name of" in d.in_konsul
 
 
 @known("Status 400 for a missing id")

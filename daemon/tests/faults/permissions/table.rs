@@ -14,7 +14,7 @@ const DB: &str = r#"{"Node":"h1","Address":"10.0.0.1","Service":{"Service":"db",
 const MOVED: &str = r#"{"Node":"h1","Address":"10.0.0.9","Service":{"Service":"web"}}"#;
 const NEW: &str = r#"{"Node":"new","Address":"10.0.0.3","Service":{"Service":"web"}}"#;
 const GET_AND_SET: &str = r#"[{"KV":{"Verb":"get","Key":"app/a"}},{"KV":{"Verb":"set","Key":"app/a","Value":"eA=="}}]"#;
-const DENIED_AT_1: &str = r#"={"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied"}]}"#;
+const DENIED_AT_1: &str = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied: token with"#;
 
 const KEY_CASES: &[Row] = &[
     (
@@ -22,7 +22,7 @@ const KEY_CASES: &[Row] = &[
         &["kp app/ read"],
         &[
             ("GET kv/app/a", "", 200, ""),
-            ("PUT kv/app/a", "x", 403, "=Permission denied"),
+            ("PUT kv/app/a", "x", 403, r#"lacks permission 'key:write' on "app/a""#),
             ("GET kv/other", "", 403, ""),
         ],
     ),
@@ -146,12 +146,12 @@ const OTHER_CASES: &[Row] = &[
         &["svc web write"],
         &[
             ("PUT agent/service/register", r#"{"Name":"web"}"#, 200, ""),
-            ("PUT agent/service/register", r#"{"Name":"db"}"#, 403, "=Permission denied: Missing service:write on db"),
+            ("PUT agent/service/register", r#"{"Name":"db"}"#, 403, r#"lacks permission 'service:write' on "db""#),
             (
                 "PUT agent/check/register",
                 r#"{"Name":"disk","TTL":"10s"}"#,
                 403,
-                "=Permission denied: Missing node:write on n1",
+                r#"lacks permission 'node:write' on "n1""#,
             ),
             ("PUT agent/service/deregister/web", "", 200, ""),
         ],
@@ -192,7 +192,7 @@ const OTHER_CASES: &[Row] = &[
         45,
         &["acl read"],
         &[
-            ("GET acl/tokens", "", 200, "!SecretID"),
+            ("GET acl/tokens", "", 200, "hidden"),
             ("GET acl/token/00000000-0000-0000-0000-000000000002", "", 200, "anonymous"),
             ("PUT acl/policy", r#"{"Name":"mine"}"#, 403, ""),
             ("GET snapshot", "", 403, ""),

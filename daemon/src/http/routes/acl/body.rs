@@ -6,7 +6,7 @@ use crate::go_format::object::{
 };
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{NodeIdentity, PolicyOrRoleLink, ServiceIdentity};
-use konsul_api::time::parse_rfc3339;
+use konsul_api::time::{parse_rfc3339, utc_offset};
 
 /// The fields of a token, a policy or a role.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub(super) struct AclObjectBody {
     pub(super) nodes: Vec<NodeIdentity>,
     pub(super) local: bool,
     pub(super) expiry: Option<Expiry>,
+    /// The offset from UTC in `ExpirationTime`.
+    pub(super) expiry_offset: String,
 }
 
 /// When a token expires.
@@ -39,7 +41,8 @@ pub(super) enum Expiry {
 pub(super) struct TokenBody {
     body: AclObjectBody,
     ttl: Nanos,
-    expires_ms: Option<u64>,
+    /// `ExpirationTime` in milliseconds since 1970, and its offset from UTC.
+    expires: Option<(u64, String)>,
 }
 
 /// The auth method of a token from another cluster.
@@ -64,7 +67,7 @@ impl Object<'_> for TokenBody {
     const GO_NAME: &'static str = "ACLToken";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        let TokenBody { body, ttl, expires_ms } = self;
+        let TokenBody { body, ttl, expires } = self;
         list.field("AccessorID", &mut body.id, "A UUID. Default: a random one.");
         list.field("SecretID", &mut body.secret, "A UUID. Default: a random one.");
         list.field("Name", &mut body.name, "Stored as the beginning of the description.");
@@ -73,13 +76,8 @@ impl Object<'_> for TokenBody {
         list.field("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
         body.visit_identity_fields(list);
         list.field("Local", &mut body.local, "Stored without effect; there is one datacenter.");
-        list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, parse_nanos_or_empty, "The lifetime, 1m to 24h.");
-        list.field_with_reader::<String, _>(
-            "ExpirationTime",
-            expires_ms,
-            parse_time_ms,
-            "Instead: its end, in RFC 3339.",
-        );
+        list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, parse_nanos_or_empty, "The lifetime, at least 1m.");
+        list.field_with_reader::<String, _>("ExpirationTime", expires, parse_time, "Instead: its end, in RFC 3339.");
         list.ignored_fields::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
         visit_response_only_fields(list);
     }
@@ -142,7 +140,8 @@ impl AclObjectBody {
     }
 
     pub(super) fn parse_token(text: &[u8]) -> Result<AclObjectBody, ApiError> {
-        let TokenBody { mut body, ttl, expires_ms } = object::parse_body(text)?;
+        let TokenBody { mut body, ttl, expires } = object::parse_body(text)?;
+        let (expires_ms, expiry_offset) = expires.unzip();
         let name = std::mem::take(&mut body.name);
         body.description = match body.description {
             description if description.starts_with(&name) => description,
@@ -155,7 +154,7 @@ impl AclObjectBody {
         }
         let expiry =
             expires_ms.map(Expiry::AtUnixMs).or_else(|| (ttl != Nanos(0)).then_some(Expiry::AfterNanos(ttl.0)));
-        Ok(AclObjectBody { expiry, ..body })
+        Ok(AclObjectBody { expiry, expiry_offset: expiry_offset.unwrap_or_default(), ..body })
     }
 }
 
@@ -194,15 +193,15 @@ impl Object<'_> for NodeIdentity {
     }
 }
 
-/// Reads a time in milliseconds since 1970.
-fn parse_time_ms(value: Value<'_>, place: FieldContext) -> Result<Option<u64>, JsonError> {
+/// Reads a time in milliseconds since 1970, and its offset from UTC.
+fn parse_time(value: Value<'_>, place: FieldContext) -> Result<Option<(u64, String)>, JsonError> {
     let text = String::read(value, place)?;
     // Go encodes an unset time as the beginning of year 1.
     if text.is_empty() || text.starts_with("0001-") {
         return Ok(None);
     }
     let unknown = || JsonError::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z"));
-    parse_rfc3339(&text).map(Some).ok_or_else(unknown)
+    parse_rfc3339(&text).map(|ms| Some((ms, utc_offset(&text).to_owned()))).ok_or_else(unknown)
 }
 
 #[cfg(test)]

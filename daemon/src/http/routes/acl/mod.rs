@@ -1,4 +1,4 @@
-//! `/v1/acl/*`: tokens, policies and roles, as in Consul 1.8, and the access control mode.
+//! `/v1/acl/*`: tokens, policies and roles, as in Consul, and the access control mode.
 
 mod body;
 mod bootstrap;
@@ -11,7 +11,7 @@ mod role;
 pub(super) mod token;
 mod validate;
 
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, accessor_of_secret};
 use crate::cluster::audit::event;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -26,7 +26,7 @@ use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use konsul_api::acl::{ModeRequest, PermissionCheck, Policy, Role};
-use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, View};
+use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, VERSION_OF_CLIENT_ISOLATION, View};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .permission(RequiredPermission::OwnToken)
         .params(&[TOKEN_ACCESSOR, EXPANDED, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::read(context, request)))),
-    blocking_route("/v1/acl/tokens", "List all tokens")
+    blocking_route("/v1/acl/tokens", "List all tokens; with `acl:write`, also their secrets")
         .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::list(context, request)))),
     write_route(Method::Put, "/v1/acl/token", "Create a token")
@@ -66,6 +66,7 @@ pub(crate) const ROUTES: &[Route] = &[
     blocking_route("/v1/acl/policies", "List all policies")
         .handler(Handler::OnMember(|context, request, _| Box::pin(named_object::list::<Policy>(context, request)))),
     write_route(Method::Put, "/v1/acl/policy", "Create a policy")
+        .params(&[IMPORTED_ID, DC, PRETTY])
         .body(RequestBody::json::<body::PolicyBody>())
         .handler(Handler::OnMember(|context, request, body| {
             Box::pin(named_object::create::<Policy>(context, request, body))
@@ -85,9 +86,12 @@ pub(crate) const ROUTES: &[Route] = &[
     blocking_route("/v1/acl/roles", "List all roles")
         .params(&[POLICY_FILTER, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(role::list(context, request)))),
-    write_route(Method::Put, "/v1/acl/role", "Create a role").body(RequestBody::json::<body::RoleBody>()).handler(
-        Handler::OnMember(|context, request, body| Box::pin(named_object::create::<Role>(context, request, body))),
-    ),
+    write_route(Method::Put, "/v1/acl/role", "Create a role")
+        .params(&[IMPORTED_ID, DC, PRETTY])
+        .body(RequestBody::json::<body::RoleBody>())
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(named_object::create::<Role>(context, request, body))
+        })),
     write_route(Method::Put, "/v1/acl/role/{role}", "Change a role")
         .params(&[ROLE_ID, DC, PRETTY])
         .body(RequestBody::json::<body::RoleBody>())
@@ -154,6 +158,9 @@ const IMPORTED_TOKEN: Param = Param::new(
     token::IMPORTED_PARAM,
     "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
 );
+const IMPORTED_ID: Param =
+    Param::new(IMPORTED_ID_PARAM, "The id that the object has in another cluster, a UUID. Default: a random one.");
+const IMPORTED_ID_PARAM: &str = "id";
 const PERMISSION: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
 const RESOURCE_NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
 const POLICY_ID: Param = Param::new("policy", "The id of the policy.");
@@ -223,10 +230,37 @@ impl ListFilter {
     }
 }
 
-/// The error for a role, auth method or binding rule that does not exist. Consul's clients expect 404 here, but 403 for tokens and
-/// policies.
-fn not_found_error() -> ApiError {
-    ApiError::not_found("")
+/// The error for an object that does not exist. Older clients look for its last words, and newer ones for its status.
+fn not_found_error(kind: &str) -> ApiError {
+    ApiError::not_found(format!("the {kind} does not exist: {}", ApiError::UnknownToken))
+}
+
+/// The error for a token that does not exist, other than the client's own. Consul's clients expect 403 here.
+fn token_not_found_error() -> ApiError {
+    ApiError::forbidden(format!("the token does not exist: {}", ApiError::UnknownToken))
+}
+
+/// Deletes the object in the path. `find` returns the command and its description for the audit, or `None` if there is no such object.
+/// That is a success, so that a client can repeat a deletion, unless the path has a secret: its token would stay valid.
+async fn delete_object<'w>(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    find: impl FnOnce(&View) -> Result<Option<(AclWrite<'w>, String)>, ApiError>,
+) -> ApiResult {
+    let view = current_view_if_enabled(context).await?;
+    let found = find(&view);
+    if !matches!(found, Ok(Some(_)))
+        && let Some(accessor) = accessor_of_secret(&view, request.path_suffix)?
+    {
+        let accessor = id_text(accessor);
+        let text = format!("this id is the secret of a token, and nothing was deleted; its AccessorID is {accessor}");
+        return Err(ApiError::not_found(text));
+    }
+    drop(view);
+    if let Some((deletion, what)) = found? {
+        propose_change(context, request, &deletion, what, |_| Ok(true)).await?;
+    }
+    Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
@@ -289,15 +323,41 @@ async fn propose_change(
     changed.map(|changed| changed.index)
 }
 
+/// Returns whether the cluster stores details that clients only compare with what they have written. An older one drops them.
+fn has_added_fields(context: &MemberContext) -> bool {
+    context.cluster.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
+}
+
 /// Formats an id as Consul does.
 fn id_text(id: [u8; 16]) -> String {
     Uuid::from_bytes(id).to_string()
 }
 
-/// Parses the id in a path. An invalid id is treated like that of an unknown object.
-fn id_in_path(text: &[u8]) -> Result<[u8; 16], ApiError> {
-    let id = std::str::from_utf8(text).ok().and_then(|text| Uuid::try_parse(text).ok());
-    id.map(Uuid::into_bytes).ok_or(ApiError::UnknownToken)
+fn parse_id(text: &[u8]) -> Option<[u8; 16]> {
+    Uuid::try_parse_ascii(text).ok().map(Uuid::into_bytes)
+}
+
+/// The error for an id that is not a UUID. It has no status 404, which some clients do not report as an error.
+fn invalid_id_error(kind: &str) -> ApiError {
+    ApiError::forbidden(format!("the id of a {kind} is a UUID: {}", ApiError::UnknownToken))
+}
+
+/// Parses the id of an object of this kind in a path.
+fn id_in_path(request: &ApiRequest<'_>, kind: &str) -> Result<[u8; 16], ApiError> {
+    parse_id(request.path_suffix).ok_or_else(|| invalid_id_error(kind))
+}
+
+/// Returns the id that the request names for a new object. Consul has no such parameter, and refuses an id in the body.
+fn imported_id(
+    request: &ApiRequest<'_>,
+    is_taken: impl FnOnce([u8; 16]) -> Result<bool, StateError>,
+) -> Result<Option<[u8; 16]>, ApiError> {
+    let Some(text) = request.query.first(IMPORTED_ID_PARAM) else { return Ok(None) };
+    let id = Uuid::try_parse_ascii(text).map_err(|_syntax| ApiError::bad_request("the parameter id is not a UUID"))?;
+    if is_taken(id.into_bytes())? {
+        return Err(ApiError::refused_with_500(format!("the id {id} is already in use")));
+    }
+    Ok(Some(id.into_bytes()))
 }
 
 /// Returns a hash of the content, so that clients can detect changes without comparing all of it.

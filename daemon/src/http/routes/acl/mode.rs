@@ -2,7 +2,7 @@
 
 use super::{BODY_LIMIT, current_view_if_enabled};
 use crate::acl::api_mode;
-use crate::acl::{Caller, Principal};
+use crate::acl::{Caller, Principal, without_secrets};
 use crate::cluster::audit::event;
 use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_on_other_members, collect_from_members};
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -141,7 +141,11 @@ pub(super) async fn list_refusals(context: &MemberContext, request: &ApiRequest<
     let own = context.cluster.acl.refusals();
     let own =
         RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted_count(), since_ms: own.cleared_at_ms() };
-    let ClusterRefusals { recorded, unreached_members } = collect_from_members(&context.cluster.consensus, own).await;
+    let ClusterRefusals { mut recorded, unreached_members } =
+        collect_from_members(&context.cluster.consensus, own).await;
+    for text in recorded.refusals.iter_mut().flat_map(|refusal| [&mut refusal.missing, &mut refusal.name]) {
+        *text = without_secrets(context.cluster.consensus.state().view(), text);
+    }
     let mut response = request.respond_json(&recorded.refusals);
     response.headers_mut().insert(name::DROPPED_REFUSAL_COUNT, HeaderValue::from(recorded.forgotten));
     response.headers_mut().insert(name::UNREACHED_MEMBERS, text_value(&unreached_members.join(", ")));
@@ -178,6 +182,10 @@ pub(super) async fn evaluate_token_permissions(
     let requests: Vec<PermissionCheck> = object::parse_body(&text)
         .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
     let answered = requests.into_iter().map(|question| {
+        // The service mesh does not exist here, so nothing about it is allowed.
+        if ["intention", "mesh", "peering"].contains(&question.resource.as_str()) {
+            return Ok(PermissionCheck { allow: false, ..question });
+        }
         let (resource, level) = parse_permission(&question.resource, &question.access)?;
         let allow = guard.allows(resource, question.segment.as_bytes(), level);
         Ok(PermissionCheck { allow, ..question })

@@ -2,20 +2,18 @@
 
 use super::body::AclObjectBody as Wanted;
 use super::{
-    check_name, current_view_if_enabled, id_in_path, id_text, list_response, propose_change, read_body, read_response,
-    view_after_blocking,
+    check_name, current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response,
+    not_found_error, parse_id, propose_change, read_body, read_response, view_after_blocking,
 };
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use konsul_state::{AclWrite, MANAGEMENT_POLICY_ID, ROW_BYTES_MAX, Rule, StateError, View};
+use konsul_state::{AclWrite, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, ROW_BYTES_MAX, Rule, StateError, View};
 use serde::Serialize;
 use uuid::Uuid;
 
 /// The prefix of a path that ends with a name instead of an id.
 const NAME_PATH_PREFIX: &[u8] = b"name/";
-/// The id of Consul's policy `builtin/global-read-only`, which a cluster has after an import.
-pub(super) const READ_ONLY_POLICY_ID: [u8; 16] = 2_u128.to_be_bytes();
 
 /// A policy or a role, as clients read it.
 pub(super) trait NamedObject: Serialize + Sized + 'static {
@@ -25,8 +23,8 @@ pub(super) trait NamedObject: Serialize + Sized + 'static {
     const KIND_TITLE: &'static str;
     /// The beginning of the error for an update of an object that does not exist.
     const UNKNOWN_ID_ERROR: &'static str;
-    /// Returns the error for a read of an object that does not exist.
-    const NOT_FOUND_ERROR: fn() -> ApiError;
+    /// Returns the error for a read with an id that is not a UUID.
+    const INVALID_ID_ERROR: fn(&str) -> ApiError;
     /// Parses the body of a request.
     const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError>;
     const DELETE_COMMAND: fn([u8; 16]) -> AclWrite<'static>;
@@ -57,10 +55,10 @@ pub(super) async fn read<N: NamedObject>(context: &MemberContext, request: &ApiR
     let view = view_after_blocking(context, request).await?;
     let id = match request.path_suffix.strip_prefix(NAME_PATH_PREFIX) {
         Some(name) => N::id_of(&view, &String::from_utf8_lossy(name))?,
-        None => id_in_path(request.path_suffix).ok(),
+        None => Some(parse_id(request.path_suffix).ok_or_else(|| N::INVALID_ID_ERROR(N::KIND))?),
     };
     let found = id.map(|id| N::find(&view, id)).transpose()?.flatten();
-    read_response(context, request, &view, &found.ok_or_else(N::NOT_FOUND_ERROR)?)
+    read_response(context, request, &view, &found.ok_or_else(|| not_found_error(N::KIND))?)
 }
 
 pub(super) async fn list<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -77,7 +75,11 @@ pub(super) async fn create<N: NamedObject>(
         let (title, word) = (N::KIND_TITLE, N::KIND);
         return Err(ApiError::refused_with_500(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
-    let id = N::new_id(&current_view_if_enabled(context).await?, &wanted.name)?;
+    let id = {
+        let view = current_view_if_enabled(context).await?;
+        let imported = imported_id(request, |id| Ok(N::name_of(&view, id)?.is_some()))?;
+        imported.map_or_else(|| N::new_id(&view, &wanted.name), Ok)?
+    };
     store_object::<N>(context, request, &wanted, id, true).await
 }
 
@@ -87,7 +89,7 @@ pub(super) async fn update<N: NamedObject>(
     body: Upload,
 ) -> ApiResult {
     let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
-    let id = id_in_path(request.path_suffix)?;
+    let id = id_in_path(request, N::KIND)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request(format!("{} ID in URL and payload do not match", N::KIND_TITLE)));
     }
@@ -121,7 +123,7 @@ async fn store_object<N: NamedObject>(
     let what = format!("{} {} {}", N::KIND, wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &write, what, is_there).await?;
     let found = N::find(&current_view_if_enabled(context).await?, id)?;
-    Ok(request.respond_json(&found.ok_or(ApiError::UnknownToken)?))
+    Ok(request.respond_json(&found.ok_or_else(|| not_found_error(N::KIND))?))
 }
 
 /// Refuses rules that cannot be stored. The state machine checks the size only after it has parsed them, and all writes wait for that.
@@ -135,19 +137,16 @@ fn check_rules(rules: &str) -> Result<(), ApiError> {
     Rule::parse(rules).map(drop).map_err(|why| ApiError::refused_with_500(format!("Failed to parse ACL rules: {why}")))
 }
 
-/// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let (view, id) = (current_view_if_enabled(context).await?, id_in_path(request.path_suffix)?);
-    let name = match N::name_of(&view, id)? {
-        Some(name) if id == READ_ONLY_POLICY_ID => {
+    let find = |view: &View| {
+        let id = id_in_path(request, N::KIND)?;
+        let Some(name) = N::name_of(view, id)? else { return Ok(None) };
+        if id == READ_ONLY_POLICY_ID {
             return Err(ApiError::refused_with_500(format!("the policy {name} cannot be deleted")));
         }
-        name => name.unwrap_or_else(|| id_text(id)),
+        Ok(Some((N::DELETE_COMMAND(id), format!("{} {name} deleted", N::KIND))))
     };
-    drop(view);
-    let what = format!("{} {name} deleted", N::KIND);
-    propose_change(context, request, &N::DELETE_COMMAND(id), what, |_| Ok(true)).await?;
-    Ok(request.respond_encoded_json(b"true".to_vec()))
+    delete_object(context, request, find).await
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Policies: named sets of rules.
 
 use super::body::{AclObjectBody as Wanted, PolicyBody};
-use super::named_object::{NamedObject, READ_ONLY_POLICY_ID};
-use super::{check_name, content_hash, id_text};
+use super::named_object::NamedObject;
+use super::{check_name, content_hash, id_text, invalid_id_error};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::Policy;
 use konsul_state::{
-    AclPolicy, AclWrite, Index, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, Row, StateError, View,
+    AclPolicy, AclWrite, Index, MANAGEMENT_POLICY_ID, MANAGEMENT_POLICY_NAME, MANAGEMENT_RULES, READ_ONLY_POLICY_ID,
+    READ_ONLY_POLICY_NAME, Row, StateError, View,
 };
 use uuid::Uuid;
 
@@ -25,23 +26,31 @@ fn to_api(row: &Row<AclPolicy<'_>>) -> Policy {
     Policy { hash, create_index: row.create_index.get(), modify_index: row.modify_index.get(), ..policy }
 }
 
-/// The built-in policy, which always exists.
-fn global_management_policy() -> Row<AclPolicy<'static>> {
-    let value = AclPolicy {
+/// Returns the policies that have no row.
+fn built_in_policies(view: &View) -> Result<impl Iterator<Item = Row<AclPolicy<'static>>>, StateError> {
+    let management = AclPolicy {
         id: MANAGEMENT_POLICY_ID,
         name: MANAGEMENT_POLICY_NAME,
         description: "Builtin Policy that grants unlimited access",
         rules: MANAGEMENT_RULES,
         datacenters: Vec::new(),
     };
-    Row { value, create_index: Index::new(1), modify_index: Index::new(1) }
+    let policies = std::iter::once(management).chain(view.built_in_read_only_policy()?);
+    Ok(policies.map(|value| Row { value, create_index: Index::new(1), modify_index: Index::new(1) }))
+}
+
+fn find_row(view: &View, id: [u8; 16]) -> Result<Option<Row<AclPolicy<'_>>>, StateError> {
+    match view.acl_policy(&id)? {
+        None => Ok(built_in_policies(view)?.find(|row| row.value.id == id)),
+        stored => Ok(stored),
+    }
 }
 
 impl NamedObject for Policy {
     const KIND: &'static str = "policy";
     const KIND_TITLE: &'static str = "Policy";
     const UNKNOWN_ID_ERROR: &'static str = "Invalid Policy: cannot find policy";
-    const NOT_FOUND_ERROR: fn() -> ApiError = || ApiError::UnknownToken;
+    const INVALID_ID_ERROR: fn(&str) -> ApiError = invalid_id_error;
     const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::parse_body::<PolicyBody>(text)?.0);
     const DELETE_COMMAND: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeletePolicy;
 
@@ -50,36 +59,32 @@ impl NamedObject for Policy {
         check_name(Self::KIND_TITLE, &name.replacen('/', "-", usize::from(!name.starts_with('/'))))
     }
 
-    /// Clients link to the read-only policy by its well-known id.
+    /// A client may create the read-only policy itself, as it had to before cluster version 5. That one replaces the built-in one.
     fn new_id(view: &View, name: &str) -> Result<[u8; 16], StateError> {
-        let is_read_only = name == "builtin/global-read-only" && view.acl_policy(&READ_ONLY_POLICY_ID)?.is_none();
+        let is_read_only = name == READ_ONLY_POLICY_NAME && view.acl_policy(&READ_ONLY_POLICY_ID)?.is_none();
         Ok(if is_read_only { READ_ONLY_POLICY_ID } else { Uuid::new_v4().into_bytes() })
     }
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError> {
-        let stored = || Ok(view.acl_policy(&id)?.map(|row| row.value.name.to_owned()));
-        if id == MANAGEMENT_POLICY_ID { Ok(Some(MANAGEMENT_POLICY_NAME.to_owned())) } else { stored() }
+        Ok(find_row(view, id)?.map(|row| row.value.name.to_owned()))
     }
 
     fn id_of(view: &View, name: &str) -> Result<Option<[u8; 16]>, StateError> {
-        if name == MANAGEMENT_POLICY_NAME { Ok(Some(MANAGEMENT_POLICY_ID)) } else { view.acl_policy_id_by_name(name) }
-    }
-
-    fn find(view: &View, id: [u8; 16]) -> Result<Option<Policy>, ApiError> {
-        if id == MANAGEMENT_POLICY_ID {
-            Ok(Some(to_api(&global_management_policy())))
-        } else {
-            Ok(view.acl_policy(&id)?.as_ref().map(to_api))
+        match view.acl_policy_id_by_name(name)? {
+            None => Ok(built_in_policies(view)?.find(|row| row.value.name == name).map(|row| row.value.id)),
+            stored => Ok(stored),
         }
     }
 
+    fn find(view: &View, id: [u8; 16]) -> Result<Option<Policy>, ApiError> {
+        Ok(find_row(view, id)?.as_ref().map(to_api))
+    }
+
     fn all(view: &View) -> Result<Vec<Policy>, ApiError> {
-        let rows = view.acl_policies()?;
-        let without_rules = |policy: Policy| Policy { rules: String::new(), ..policy };
-        Ok(std::iter::once(to_api(&global_management_policy()))
-            .chain(rows.iter().map(to_api))
-            .map(without_rules)
-            .collect())
+        let rows = built_in_policies(view)?
+            .map(|row| to_api(&row))
+            .chain(view.acl_policies()?.into_iter().map(|row| to_api(&row)));
+        Ok(rows.map(|policy| Policy { rules: String::new(), ..policy }).collect())
     }
 
     fn write_command<'w>(_: &View, id: [u8; 16], wanted: &'w Wanted) -> Result<AclWrite<'w>, ApiError> {

@@ -40,7 +40,7 @@ impl NamedObject for Role {
     const KIND: &'static str = "role";
     const KIND_TITLE: &'static str = "Role";
     const UNKNOWN_ID_ERROR: &'static str = "cannot find role";
-    const NOT_FOUND_ERROR: fn() -> ApiError = not_found_error;
+    const INVALID_ID_ERROR: fn(&str) -> ApiError = not_found_error;
     const PARSE_BODY: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::parse_body::<RoleBody>(text)?.0);
     const DELETE_COMMAND: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeleteRole;
 

@@ -1,12 +1,14 @@
-//! Access tokens. The state stores the hash of a secret, so the secret is normally returned once, when the token is created.
+//! Access tokens. The state stores the hash of a secret, and a sealed copy for clients that may manage tokens.
 
 use super::body::{AclObjectBody as Wanted, Expiry, ImportedAuthMethod};
 use super::links;
 use super::named_object::NamedObject as _;
 use super::{
-    ListFilter, content_hash, current_view_if_enabled, id_in_path, id_text, list_response, mode, propose_change,
-    read_body, read_response, view_after_blocking,
+    ListFilter, content_hash, current_view_if_enabled, delete_object, has_added_fields, id_in_path, id_text,
+    list_response, mode, parse_id, propose_change, read_body, read_response, token_not_found_error,
+    view_after_blocking,
 };
+use crate::acl::accessor_of_secret;
 use crate::cluster::identity::{ClusterCaError, SecretSealer};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -18,9 +20,8 @@ use crate::http::protocol::upload::Upload;
 use crate::telemetry::chain;
 use hyper::Response;
 use konsul_api::acl::{ExpandedToken, Policy, PolicyOrRoleLink, Role, Token};
-use konsul_api::time::rfc3339;
+use konsul_api::time::{rfc3339, rfc3339_with_offset};
 use konsul_state::{ANONYMOUS_ACCESSOR, AclToken, AclWrite, Identities, Level, Row, View};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -30,9 +31,8 @@ pub(super) const IMPORTED_PARAM: &str = "imported";
 const SECRET_PLACEHOLDER: &str = "<hidden>";
 /// The secret of the token that applies to clients without a token.
 const ANONYMOUS_SECRET: &str = "anonymous";
-/// How long a token may be valid that expires.
-pub(super) const TOKEN_TTL_RANGE: RangeInclusive<Duration> =
-    Duration::from_secs(60)..=Duration::from_secs(24 * 60 * 60);
+/// The shortest lifetime of a token that expires.
+pub(super) const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
 
 /// The parts of an existing token that an update keeps.
 #[derive(Debug, Clone)]
@@ -42,6 +42,7 @@ struct PreservedFields {
     is_local: bool,
     created_ms: u64,
     expires_ms: u64,
+    expiry_offset: String,
     auth_method: String,
     create_index: u64,
 }
@@ -58,7 +59,7 @@ pub(super) fn to_api(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError>
         node_identities,
         local: row.is_local,
         auth_method: row.auth_method.to_owned(),
-        expiration_time: (row.expires_ms != 0).then(|| rfc3339(row.expires_ms)),
+        expiration_time: (row.expires_ms != 0).then(|| rfc3339_with_offset(row.expires_ms, row.expiry_offset)),
         create_time: rfc3339(row.created_ms),
         ..Token::default()
     };
@@ -83,10 +84,20 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
         None => return Ok(None),
     };
     let token = Token { create_index, modify_index, ..to_api(view, &value)? };
-    let AclToken { secret_hash, sealed_secret, is_local, created_ms, expires_ms, auth_method, .. } = value;
-    let (sealed_secret, auth_method) = (sealed_secret.to_vec(), auth_method.to_owned());
-    let before =
-        PreservedFields { secret_hash, sealed_secret, is_local, created_ms, expires_ms, auth_method, create_index };
+    let AclToken { secret_hash, sealed_secret, is_local, created_ms, expires_ms, expiry_offset, auth_method, .. } =
+        value;
+    let (sealed_secret, expiry_offset, auth_method) =
+        (sealed_secret.to_vec(), expiry_offset.to_owned(), auth_method.to_owned());
+    let before = PreservedFields {
+        secret_hash,
+        sealed_secret,
+        is_local,
+        created_ms,
+        expires_ms,
+        expiry_offset,
+        auth_method,
+        create_index,
+    };
     Ok(Some((token, before)))
 }
 
@@ -108,9 +119,9 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
         return Ok(forbid_caching(token_response(context, request, &view, token)?));
     } else {
         guard.require_acl_permission(Level::Read)?;
-        id_in_path(request.path_suffix)?
+        parse_id(request.path_suffix).ok_or_else(token_not_found_error)?
     };
-    let (token, before) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
+    let (token, before) = find(&view, accessor)?.ok_or_else(token_not_found_error)?;
     if guard.require_acl_permission(Level::Write).is_err() {
         return token_response(context, request, &view, token);
     }
@@ -118,7 +129,7 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
         context,
         request,
         &view,
-        with_unsealed_secret(context, token, accessor, &before.sealed_secret),
+        with_unsealed_secret(sealer(context).as_ref(), token, accessor, &before.sealed_secret),
     )?))
 }
 
@@ -127,7 +138,7 @@ fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View
     if !request.query.has("expanded") {
         return read_response(context, request, view, &token);
     }
-    let id = |link: &PolicyOrRoleLink| id_in_path(link.id.as_bytes());
+    let id = |link: &PolicyOrRoleLink| parse_id(link.id.as_bytes()).ok_or_else(token_not_found_error);
     let mut roles = Vec::new();
     for link in &token.roles {
         roles.extend(Role::find(view, id(link)?)?);
@@ -144,11 +155,9 @@ fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View
 
 /// Adds the secret for clients that may manage tokens, because Terraform reads it this way. Works only where the sealed copy can be opened:
 /// on voters of a cluster that has its own certificate authority.
-fn with_unsealed_secret(context: &MemberContext, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
-    let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|_| !sealed.is_empty()) else {
-        return token;
-    };
-    match SecretSealer::of(ca).unseal(sealed, &sealing_context(accessor)) {
+fn with_unsealed_secret(sealer: Option<&SecretSealer>, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
+    let Some(sealer) = sealer.filter(|_| !sealed.is_empty()) else { return token };
+    match sealer.unseal(sealed, &sealing_context(accessor)) {
         Ok(secret) => Token { secret_id: String::from_utf8_lossy(&secret).into_owned(), ..token },
         Err(error) => {
             tracing::debug!(error = chain(&error), "a secret cannot be shown by this node");
@@ -157,12 +166,16 @@ fn with_unsealed_secret(context: &MemberContext, token: Token, accessor: [u8; 16
     }
 }
 
+fn sealer(context: &MemberContext) -> Option<SecretSealer> {
+    context.cluster.certificates.ca.as_ref().map(SecretSealer::of)
+}
+
 /// Returns the token with this description, and its secret. The caller checks the permission.
 pub(crate) async fn find_by_description(context: &MemberContext, description: &str) -> Result<Token, ApiError> {
     let view = current_view_if_enabled(context).await?;
     let rows = view.acl_tokens()?;
     let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
-    Ok(with_unsealed_secret(context, to_api(&view, row)?, row.accessor, row.sealed_secret))
+    Ok(with_unsealed_secret(sealer(context).as_ref(), to_api(&view, row)?, row.accessor, row.sealed_secret))
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
@@ -171,8 +184,11 @@ pub(super) async fn seal_secret(
     secret: &str,
     accessor: [u8; 16],
 ) -> Result<Vec<u8>, ApiError> {
-    let Some(ca) = &context.cluster.certificates.ca else { return Ok(Vec::new()) };
-    match SecretSealer::of(ca).seal(secret.as_bytes(), &sealing_context(accessor)).await {
+    let Some(sealer) = sealer(context) else { return Ok(Vec::new()) };
+    if let Err(error) = context.ensure_ca().await {
+        tracing::warn!(%error, "the secret of a new token cannot be read again, because this node has no CA");
+    }
+    match sealer.seal(secret.as_bytes(), &sealing_context(accessor)).await {
         Err(ClusterCaError::NoCa | ClusterCaError::NoSealingKey { .. }) => Ok(Vec::new()),
         sealed => sealed.map_err(|error| ApiError::refused_with_500(format!("seal the secret: {}", chain(&error)))),
     }
@@ -185,6 +201,9 @@ fn sealing_context(accessor: [u8; 16]) -> Vec<u8> {
 
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
+    let shows_secrets =
+        context.cluster.acl.guard_for(request.caller, &view)?.require_acl_permission(Level::Write).is_ok();
+    let sealer = sealer(context).filter(|_| shows_secrets);
     let [policy, role, method, service] =
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::from_param(request, name));
     let list = move |view: &View| {
@@ -194,18 +213,18 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
         }
         let mut tokens = Vec::new();
         for accessor in accessors {
-            let Some((token, _)) = find(view, accessor)? else { continue };
+            let Some((token, stored)) = find(view, accessor)? else { continue };
             if policy.accepts(token.policies.iter().map(|link| &link.id))
                 && role.accepts(token.roles.iter().map(|link| &link.id))
                 && method.accepts([&token.auth_method])
                 && service.accepts(token.service_identities.iter().map(|identity| &identity.service_name))
             {
-                tokens.push(Token { secret_id: String::new(), ..token });
+                tokens.push(with_unsealed_secret(sealer.as_ref(), token, accessor, &stored.sealed_secret));
             }
         }
         Ok(tokens)
     };
-    list_response(context, request, view, list).await
+    list_response(context, request, view, list).await.map(forbid_caching)
 }
 
 /// Returns a response that contains a secret.
@@ -259,10 +278,19 @@ async fn create_token(
         is_local: wanted.local,
         created_ms,
         expires_ms: expiration_ms(wanted.expiry, created_ms)?,
+        // An older cluster has no place for it.
+        expiry_offset: if has_added_fields(context) { wanted.expiry_offset.clone() } else { String::new() },
         auth_method,
         create_index: 0,
     };
-    if find(&current_view_if_enabled(context).await?, accessor.into_bytes())?.is_some() {
+    // An accessor is public, so it must not be the secret of another token either.
+    let is_used = |view: &View| {
+        Ok::<_, ApiError>(
+            find(view, accessor.into_bytes())?.is_some()
+                || accessor_of_secret(view, accessor.to_string().as_bytes())?.is_some(),
+        )
+    };
+    if is_used(&current_view_if_enabled(context).await?)? {
         return Err(ApiError::refused_with_500("Invalid Token: AccessorID is already in use"));
     }
     let token = store_token(context, request, wanted, accessor.into_bytes(), &before).await?;
@@ -277,9 +305,8 @@ fn expiration_ms(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
         Some(Expiry::AtUnixMs(_)) => Err(ApiError::refused_with_500("ExpirationTime cannot be before CreateTime")),
         Some(Expiry::AfterNanos(nanos)) => {
             let ttl = u64::try_from(nanos).map(Duration::from_nanos).ok();
-            let ttl = ttl.filter(|ttl| TOKEN_TTL_RANGE.contains(ttl));
-            let ttl =
-                ttl.ok_or_else(|| ApiError::refused_with_500("Expiration TTL must be between 1m0s and 24h0m0s"))?;
+            let ttl = ttl.filter(|ttl| *ttl >= TOKEN_TTL_MIN);
+            let ttl = ttl.ok_or_else(|| ApiError::refused_with_500("Expiration TTL must be at least 1m0s"))?;
             Ok(now_ms.saturating_add(konsul_api::time::millis(ttl)))
         }
     }
@@ -291,7 +318,7 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
         return clone_token(context, request, accessor, &wanted).await;
     }
     let wanted = Wanted::parse_token(&wanted)?;
-    let accessor = id_in_path(request.path_suffix)?;
+    let accessor = parse_id(request.path_suffix).ok_or_else(token_not_found_error)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(accessor)) {
         return Err(ApiError::bad_request("Token Accessor ID in URL and payload do not match"));
     }
@@ -306,13 +333,16 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
         return Err(ApiError::refused_with_500("Cannot change expiration time"));
     }
     let token = store_token(context, request, &wanted, accessor, &before).await?;
-    Ok(secret_response(request, &with_unsealed_secret(context, token, accessor, &before.sealed_secret)))
+    Ok(secret_response(
+        request,
+        &with_unsealed_secret(sealer(context).as_ref(), token, accessor, &before.sealed_secret),
+    ))
 }
 
 /// Creates another token with the same permissions and the same expiry.
 async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
-    let found = find(&current_view_if_enabled(context).await?, id_in_path(accessor)?)?;
-    let (token, before) = found.ok_or(ApiError::UnknownToken)?;
+    let found = find(&current_view_if_enabled(context).await?, parse_id(accessor).ok_or_else(token_not_found_error)?)?;
+    let (token, before) = found.ok_or_else(token_not_found_error)?;
     let given = if body.trim_ascii().is_empty() { Wanted::default() } else { Wanted::parse_token(body)? };
     let wanted = Wanted {
         description: if given.description.is_empty() { token.description } else { given.description },
@@ -322,6 +352,7 @@ async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor
         nodes: token.node_identities,
         local: token.local,
         expiry: (before.expires_ms != 0).then_some(Expiry::AtUnixMs(before.expires_ms)),
+        expiry_offset: before.expiry_offset,
         ..Wanted::default()
     };
     create_token(context, request, &wanted, String::new()).await
@@ -353,6 +384,7 @@ async fn store_token(
             is_local: before.is_local,
             created_ms: before.created_ms,
             expires_ms: before.expires_ms,
+            expiry_offset: &before.expiry_offset,
             auth_method: &before.auth_method,
         };
         let response = to_api(&view, &row)?;
@@ -370,13 +402,13 @@ async fn store_token(
     Ok(Token { create_index, modify_index: index.get(), ..response })
 }
 
-/// Deletes a token. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view_if_enabled(context).await?);
-    let accessor = id_in_path(request.path_suffix)?;
-    let what = format!("token {} deleted", id_text(accessor));
-    propose_change(context, request, &AclWrite::DeleteToken(accessor), what, |_| Ok(true)).await?;
-    Ok(request.respond_encoded_json(b"true".to_vec()))
+    let deletion = |view: &View| {
+        let accessor = id_in_path(request, "token")?;
+        let what = format!("token {} deleted", id_text(accessor));
+        Ok(find(view, accessor)?.map(|_| (AclWrite::DeleteToken(accessor), what)))
+    };
+    delete_object(context, request, deletion).await
 }
 
 /// Lists the tokens that grant a given permission, for questions such as "which tokens can read this key?".

@@ -4,17 +4,28 @@ use crate::checks::ChecksError;
 use crate::http::agent_api::{AgentApiContext, HostChange, ServiceOrCheck};
 use crate::http::change::RequestedChange;
 use crate::http::context::ApiRequest;
+use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::empty_ok;
+use crate::http::protocol::headers::{empty_ok, name};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
+use bytes::Bytes;
+use hyper::Response;
+use hyper::header::HeaderValue;
 
 /// A definition becomes at most one row of the catalog, and JSON takes more space than the row.
 const DEFINITION_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 512 << 10, error_advice: "Use shorter texts, or several registrations." };
 
-/// Reads the changes that a request describes.
-pub(crate) async fn parse_changes(request: &ApiRequest<'_>, body: Upload) -> Result<Vec<RequestedChange>, ApiError> {
-    RequestedChange::from_request(request.uri, &upload::read(body, DEFINITION_LIMIT).await?)
+/// Reads the body of a request for changes.
+pub(crate) async fn read_body(body: Upload) -> Result<Bytes, ApiError> {
+    upload::read(body, DEFINITION_LIMIT).await
+}
+
+/// Returns the response for a change that is made as soon as there is a leader.
+pub(crate) fn queued_response() -> Response<Body> {
+    let mut response = empty_ok();
+    response.headers_mut().insert(name::CHANGE_QUEUED, HeaderValue::from_static("1"));
+    response
 }
 
 /// Makes the changes if the client has the permission for all of them.
@@ -42,15 +53,14 @@ async fn apply_one(
             host_checks.register_service(service, *replaces_checks).await?;
         }
         RequestedChange::RegisterCheck(check) => host_checks.register_check(check).await?,
-        // Deregistering what exists on no host succeeds, as in Consul 1.8.
         RequestedChange::DeregisterService(id) => {
             if !host_checks.deregister_service(id).await? {
-                servers.refuse_if_on_other_host(request, ServiceOrCheck::Service(id)).await?;
+                refuse_mistaken_id(context, request, ServiceOrCheck::Service(id)).await?;
             }
         }
         RequestedChange::DeregisterCheck(id) => {
             if !host_checks.deregister_check(id).await? {
-                servers.refuse_if_on_other_host(request, ServiceOrCheck::Check(id)).await?;
+                refuse_mistaken_id(context, request, ServiceOrCheck::Check(id)).await?;
             }
         }
         RequestedChange::Report { check_id, status, output } => {
@@ -62,4 +72,34 @@ async fn apply_one(
         }
     }
     Ok(())
+}
+
+/// Fails if an id that this host does not have is the name of something on it, or an id on another host. The deregistration of any other
+/// id succeeds, so that a client can repeat it.
+async fn refuse_mistaken_id(
+    context: AgentApiContext<'_>,
+    request: &ApiRequest<'_>,
+    target: ServiceOrCheck<'_>,
+) -> Result<(), ApiError> {
+    let own = context.host_checks.agent_managed_rows().await?;
+    let guard = context.servers.cached_permissions(request).await?;
+    let (kind, name) = target.kind_and_id();
+    let ids: Vec<&str> = match target {
+        ServiceOrCheck::Service(_) => {
+            let named =
+                own.services()?.into_iter().map(|row| row.value).filter(|it| it.name.eq_ignore_ascii_case(name));
+            named.filter(|service| guard.may_see_service(service.name)).map(|service| service.id).collect()
+        }
+        ServiceOrCheck::Check(_) => {
+            let named = own.checks()?.into_iter().map(|row| row.value).filter(|it| it.name.eq_ignore_ascii_case(name));
+            named.filter(|check| guard.may_see_local_check(check)).map(|check| check.id).collect()
+        }
+    };
+    if ids.is_empty() {
+        return context.servers.refuse_if_on_other_host(request, target).await;
+    }
+    let ids = ids.join(", ");
+    Err(ApiError::not_found(format!(
+        "Unknown {kind} ID {name:?}. It is the name of a {kind}; deregister it by its ID: {ids}"
+    )))
 }

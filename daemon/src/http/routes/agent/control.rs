@@ -1,7 +1,7 @@
 //! Requests about this node and its cluster: the members, reload, leave, join, force-leave, and setting tokens, as far as they apply to this
 //! node.
 
-use super::{consul_files, encode_json, mark_if_filtered};
+use super::{change, consul_files, encode_json, mark_if_filtered};
 use crate::http::agent_api::{AgentApiContext, PEER_ADDRESS_TAG};
 use crate::http::context::ApiRequest;
 use crate::http::filter::{Filter, MATCH_TIME_MAX, MEMBER_FIELDS, RegexTimeBudget};
@@ -10,11 +10,16 @@ use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::query::parse_bool;
 use konsul_api::agent::AgentMember;
 
-/// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect.
+/// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect. Returns when the
+/// services in the files are listed. Without a leader they are registered later.
 pub(super) async fn reload(context: AgentApiContext<'_>) -> ApiResult {
     let mut mistakes = consul_files::request_conversion().await;
     mistakes.extend(context.host_checks.request_reload().await.err());
-    if mistakes.is_empty() { Ok(empty_ok()) } else { Err(ApiError::refused_with_500(mistakes.join("\n"))) }
+    let are_registered = context.host_checks.wait_until_definitions_registered().await;
+    if !mistakes.is_empty() {
+        return Err(ApiError::refused_with_500(mistakes.join("\n")));
+    }
+    Ok(if are_registered { empty_ok() } else { change::queued_response() })
 }
 
 /// Removes this node from its cluster and stops it. Fails if the other members need the node.
@@ -77,6 +82,7 @@ pub(super) async fn list_members(context: AgentApiContext<'_>, request: &ApiRequ
     let guard = context.servers.cached_permissions(request).await?;
     members.retain(|member| guard.may_see_node(&member.name));
     if !request.query.text("wan").is_empty() {
+        members.retain(|member| member.tags.get("role").is_some_and(|role| role == "consul"));
         members.iter_mut().for_each(|member| member.name = format!("{}.{}", member.name, request.datacenter));
     }
     members.sort_by(|a, b| a.name.cmp(&b.name));

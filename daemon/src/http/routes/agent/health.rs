@@ -1,6 +1,6 @@
 //! `/v1/agent/health/service/*`: the aggregated status of a service of this host, for load balancers that query the host.
 
-use super::service::to_api;
+use super::service::{may_read_by_id, to_api};
 use crate::http::agent_api::AgentApiContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
@@ -27,11 +27,11 @@ fn applies_to(check: &Check<'_>, service: &Service<'_>) -> bool {
 }
 
 /// Returns the service with its own checks and those of the host.
-fn health_of(checks: &[Row<Check<'_>>], service: &Service<'_>) -> AgentServiceHealth {
+fn health_of(checks: &[Row<Check<'_>>], service: &Service<'_>, datacenter: &str) -> AgentServiceHealth {
     let counted = checks.iter().map(|row| &row.value).filter(|check| applies_to(check, service));
     AgentServiceHealth {
         aggregated_status: aggregated_status(counted.clone()).to_owned(),
-        service: Some(to_api(service)),
+        service: Some(to_api(service, datacenter)),
         checks: Some(counted.map(check_to_api).collect()),
     }
 }
@@ -74,22 +74,16 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
     let id = request.name_in_path("Missing serviceID")?;
     let own = context.host_checks.agent_service_rows(&id).await?;
     let services = own.services()?;
-    if let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(&id)) {
-        context.servers.fresh_permissions(request).await?.require(
-            Resource::Service,
-            row.value.name.as_bytes(),
-            Level::Read,
-        )?;
-        let health = health_of(&own.checks()?, &row.value);
+    let found = services.iter().map(|row| &row.value).find(|service| service.id.eq_ignore_ascii_case(&id));
+    let guard = context.servers.fresh_permissions(request).await?;
+    if may_read_by_id(&guard, &id, found.map(|service| service.name))?
+        && let Some(service) = found
+    {
+        let health = health_of(&own.checks()?, service, request.datacenter);
         return Ok(respond(request, http_status_for(&health.aggregated_status), &health.aggregated_status, &health));
     }
     let nobody = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
-    let reason = format!("ServiceId {id} not found");
-    // Consul 1.8 returns JSON here, even if the client asked for text.
-    let mut response = if wants_text(request) { request.respond_json(&reason) } else { request.respond_json(&nobody) };
-    *response.status_mut() = status::STATUS_ABSENT;
-    response.headers_mut().insert(name::REASON, headers::text_value(&reason));
-    Ok(response)
+    Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceId {id} not found"), &nobody))
 }
 
 /// Returns the worst status of all instances with this name.
@@ -99,7 +93,8 @@ pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequ
     context.servers.fresh_permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
-    let healths: Vec<AgentServiceHealth> = named.clone().map(|service| health_of(&checks, service)).collect();
+    let healths: Vec<AgentServiceHealth> =
+        named.clone().map(|service| health_of(&checks, service, request.datacenter)).collect();
     if healths.is_empty() {
         return Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }

@@ -137,7 +137,7 @@ const FILTER: Param = Param::new("filter", "Return only elements that match this
 const HEALTH_FORMAT: Param = Param::new("format", "`text`: return only the status.");
 const METRICS_FORMAT: Param =
     Param::new("format", "`prometheus`: as text for Prometheus. Its header `Accept` has the same effect.");
-const MEMBERS_WAN: Param = Param::new("wan", "Return names with the datacenter.");
+const MEMBERS_WAN: Param = Param::new("wan", "Return only the servers, with the datacenter in their names.");
 const REPLACE_CHECKS: Param =
     Param::new("replace-existing-checks", "Remove the checks that the body does not contain.");
 const FILE_FORMAT: Param = Param::new("format", "The body is a file with definitions: `json`, `toml` or `hcl`.");

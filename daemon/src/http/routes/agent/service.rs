@@ -1,7 +1,7 @@
 //! Services and checks of this host: listing and maintenance.
 
 use super::{enable_param, encode_json, respond_keyed_by_id};
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, Visibility};
 use crate::checks::{AgentManagedRows, ChecksError};
 use crate::http::agent_api::{AgentApiContext, HostChange};
 use crate::http::change::RequestedChange;
@@ -12,14 +12,14 @@ use crate::http::protocol::headers::{self, empty_ok, name};
 use crate::http::read::blocking::with_jitter;
 use crate::http::routes::catalog::json::{self, UnsetTagsFormat};
 use konsul_api::agent::AgentService;
-use konsul_api::catalog::{ServiceAddress, Weights};
+use konsul_api::catalog::{Locality, ServiceAddress, Weights};
 use konsul_api::text::hex;
 use konsul_state::{Check, Level, Resource, Row, Service};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 /// Converts a service to the form in which Consul's agent returns it.
-pub(crate) fn to_api(service: &Service<'_>) -> AgentService {
+pub(crate) fn to_api(service: &Service<'_>, datacenter: &str) -> AgentService {
     let texts = |texts: &Vec<&str>| texts.iter().map(|text| (*text).to_owned()).collect();
     let pairs = service.meta.iter().flatten();
     let tagged = service.tagged_addresses.iter().flatten();
@@ -37,15 +37,30 @@ pub(crate) fn to_api(service: &Service<'_>) -> AgentService {
             .collect(),
         weights: Weights { passing: service.weight_passing, warning: service.weight_warning },
         enable_tag_override: service.enable_tag_override,
+        socket_path: service.socket_path.to_owned(),
         content_hash: None,
+        datacenter: datacenter.to_owned(),
+        locality: Some(service.locality)
+            .filter(|it| !it.is_empty())
+            .map(|it| Locality { region: it.region.to_owned(), zone: it.zone.to_owned() }),
     }
 }
 
+/// Returns whether the client may read a service that it has given by id. `name`: `None` if there is none. A hidden service looks like
+/// one that does not exist. A client that may read no service is refused in both cases.
+pub(super) fn may_read_by_id(guard: &AclGuard, id: &str, name: Option<&str>) -> Result<bool, ApiError> {
+    if guard.visibility(Resource::Service) == Visibility::Nothing {
+        guard.require(Resource::Service, id.as_bytes(), Level::Read)?;
+    }
+    Ok(name.is_some_and(|name| guard.require(Resource::Service, name.as_bytes(), Level::Read).is_ok()))
+}
+
 pub(super) async fn list(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let elements = |own: &AgentManagedRows, guard: &AclGuard| {
+    let datacenter = request.datacenter.to_owned();
+    let elements = move |own: &AgentManagedRows, guard: &AclGuard| {
         let services = own.services()?;
         let shown = services.iter().filter(|row| guard.may_see_service(row.value.name));
-        Ok(shown.map(|row| (row.value.id.to_owned(), encode_json(&to_api(&row.value)))).collect())
+        Ok(shown.map(|row| (row.value.id.to_owned(), encode_json(&to_api(&row.value, &datacenter)))).collect())
     };
     respond_keyed_by_id(context, request, SERVICE_FIELDS, elements).await
 }
@@ -67,7 +82,8 @@ pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiReque
 fn service_with_hash(own: &AgentManagedRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
     let services = own.services()?;
     let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
-    let service = to_api(&row.value);
+    // Without the datacenter, the hash is the same in all versions.
+    let service = to_api(&row.value, "");
     let hash = hex(&Sha256::digest(encode_json(&service))[..8]);
     Ok(Some((hash.clone(), AgentService { content_hash: Some(hash), ..service })))
 }
@@ -79,14 +95,15 @@ pub(super) async fn read_service(context: AgentApiContext<'_>, request: &ApiRequ
     let until = Instant::now() + with_jitter(request.options.wait);
     loop {
         let found = service_with_hash(&context.host_checks.agent_service_rows(&id).await?, &id)?;
-        let Some((hash, service)) = found else {
+        let permissions = context.servers.cached_permissions(request).await?;
+        let is_shown = may_read_by_id(&permissions, &id, found.as_ref().map(|(_, service)| service.service.as_str()))?;
+        let Some((hash, service)) = found.filter(|_| is_shown) else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
-        let permissions = context.servers.cached_permissions(request).await?;
-        permissions.require(Resource::Service, service.service.as_bytes(), Level::Read)?;
         let is_over = seen.is_empty() || hash != seen || Instant::now() >= until || context.stop.is_cancelled();
         if is_over {
-            let mut response = request.respond_json(&service);
+            let mut response =
+                request.respond_json(&AgentService { datacenter: request.datacenter.to_owned(), ..service });
             response.headers_mut().insert(name::CONTENT_HASH, headers::text_value(&hash));
             return Ok(response);
         }

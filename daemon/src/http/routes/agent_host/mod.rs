@@ -16,14 +16,14 @@ use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
-        .params(&[ROWS_HASH, CHANGED_SINCE, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
+        .params(&[ROWS_HASH, ROWS_VERSION, CHANGED_SINCE, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
         .params(&[PROCESS_NONCE, PROCESS_AGE_MS, ENDED_PROCESSES])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_host_not_cloned(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
+        .params(&[ROWS_VERSION, CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
@@ -57,6 +57,8 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const ROWS_HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
+const ROWS_VERSION: Param =
+    Param::new("version", "The newest cluster version whose rows the host can read. Default: 4.");
 const HAS_CHOSEN_ADDRESS: Param =
     Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
 const CHANGED_SINCE: Param =

@@ -19,7 +19,7 @@ use konsul_api::text::hex;
 use konsul_api::time::millis;
 use konsul_state::{
     AclMode, CatalogWrite, Command, HostRows, Index, Level, Node, Registration, RegistrationOrigin, Resource,
-    SERF_HEALTH, View,
+    SERF_HEALTH, VERSION_OF_CLIENT_ISOLATION, View,
 };
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -108,7 +108,7 @@ async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>
     loop {
         // Only the hash is kept while the host waits, because it may have many rows.
         let same = {
-            let rows = read(context, host).await?;
+            let rows = read(context, request).await?;
             if rows.hash.as_bytes() != hash {
                 return rows_response(context, request, rows);
             }
@@ -186,7 +186,7 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
         let index = written.index.get();
         tracing::warn!(index, host, "a change of a host is committed and not yet seen here");
     }
-    let mut response = rows_response(context, request, read(context, host).await?)?;
+    let mut response = rows_response(context, request, read(context, request).await?)?;
     let existed = if written.outcome { value::TRUE } else { value::FALSE };
     response.headers_mut().insert(name::ROW_EXISTED, existed);
     headers::index(response.headers_mut(), written.index);
@@ -247,8 +247,12 @@ fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> 
     }
 }
 
-async fn read(context: &MemberContext, host: &str) -> Result<HashedRows, ApiError> {
-    let rows = context.view(Consistency::Stale).await?.host_rows(host)?;
+/// Returns the rows of the host, in a format that it can read.
+async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> Result<HashedRows, ApiError> {
+    let mut rows = context.view(Consistency::Stale).await?.host_rows(request.node_name)?;
+    if request.query.uint("version")?.unwrap_or_default() < u64::from(VERSION_OF_CLIENT_ISOLATION) {
+        rows = rows.without_added_fields()?;
+    }
     let encoded = rows.encode();
     let hash = hex(&rows_hash(&encoded));
     Ok(HashedRows { rows, encoded, hash })

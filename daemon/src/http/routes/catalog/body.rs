@@ -1,9 +1,10 @@
 //! Hosts, services and checks in the bodies of requests.
 
-use crate::checks::TaggedAddress;
+use crate::checks::{TaggedAddress, locality_row};
 use crate::go_format::duration;
 use crate::go_format::json::Value;
 use crate::go_format::object::{FieldContext, FieldVisitor, JsonError, JsonType, Nanos, Object, parse_nanos_or_empty};
+use konsul_api::catalog::Locality;
 use konsul_state::{Check, CheckStatus, Node, Service, StringPairs};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -36,6 +37,7 @@ pub(crate) struct NodeBody {
     pub(crate) datacenter: String,
     tagged_addresses: Option<NameMap<String>>,
     meta: Option<NameMap<String>>,
+    locality: Locality,
     pub(crate) modify_index: u64,
 }
 
@@ -51,6 +53,8 @@ pub(crate) struct ServiceBody {
     port: u16,
     weights: WeightsBody,
     enable_tag_override: bool,
+    locality: Locality,
+    socket_path: String,
     pub(crate) modify_index: u64,
 }
 
@@ -95,7 +99,8 @@ impl NodeBody {
         list.field("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
         list.field("NodeMeta", &mut self.meta, "Free key/value pairs.");
         list.field("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
-        list.unsupported_fields(&["Partition", "PeerName", "Locality"]);
+        list.field("Locality", &mut self.locality, "Where the host runs. It is only stored for clients.");
+        list.unsupported_fields(&["Partition", "PeerName"]);
         list.require(&["Node"]);
     }
 
@@ -105,6 +110,7 @@ impl NodeBody {
             id: &self.id,
             address: &self.address,
             tagged_addresses: self.tagged_addresses.as_ref().map(borrow_pairs),
+            locality: locality_row(&self.locality),
             meta: self.meta.as_ref().map(borrow_pairs),
         }
     }
@@ -145,21 +151,18 @@ impl Object<'_> for ServiceBody {
         list.field("Port", &mut self.port, "The port of the service.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
+        list.field("Locality", &mut self.locality, "Where the instance runs. It is only stored for clients.");
+        list.field(
+            "SocketPath",
+            &mut self.socket_path,
+            "The Unix socket of the service. It is only stored for clients.",
+        );
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored_fields::<u64>(&["CreateIndex"]);
-        list.ignored_fields::<String>(&["ContentHash"]);
+        list.ignored_fields::<String>(&["ContentHash", "Datacenter"]);
         // There is no service mesh. Every client sends these fields, mostly empty.
         list.ignored_fields::<()>(&["Proxy", "Connect"]);
-        list.unsupported_fields(&[
-            "Kind",
-            "Namespace",
-            "Partition",
-            "PeerName",
-            "Datacenter",
-            "Locality",
-            "SocketPath",
-            "Ports",
-        ]);
+        list.unsupported_fields(&["Kind", "Namespace", "Partition", "PeerName", "Ports"]);
         list.require(&["Service"]);
     }
 }
@@ -195,6 +198,8 @@ impl ServiceBody {
             weight_passing: weights.passing,
             weight_warning: weights.warning,
             enable_tag_override: self.enable_tag_override,
+            locality: locality_row(&self.locality),
+            socket_path: &self.socket_path,
             ..Service::default()
         }
     }
@@ -304,7 +309,7 @@ impl Object<'_> for DefinitionJson {
 type FieldParser = fn(&mut FieldVisitor<'_>, &'static str, &mut String);
 
 /// The fields of a check definition, in Consul's order.
-const DEFINITION_FIELDS: [(&str, FieldParser); 22] = [
+const DEFINITION_FIELDS: [(&str, FieldParser); 25] = [
     ("Interval", visit_duration_field),
     ("OutputMaxSize", visit_plain_field::<u64>),
     ("Timeout", visit_duration_field),
@@ -315,9 +320,12 @@ const DEFINITION_FIELDS: [(&str, FieldParser); 22] = [
     ("Header", visit_plain_field::<NameMap<Vec<String>>>),
     ("Method", visit_plain_field::<String>),
     ("Body", visit_plain_field::<String>),
+    ("DisableRedirects", visit_plain_field::<bool>),
     ("TCP", visit_plain_field::<String>),
     ("TCPUseTLS", visit_plain_field::<bool>),
     ("UDP", visit_plain_field::<String>),
+    ("H2PING", visit_plain_field::<String>),
+    ("H2PingUseTLS", visit_plain_field::<bool>),
     ("ScriptArgs", visit_plain_field::<Vec<String>>),
     ("DockerContainerID", visit_plain_field::<String>),
     ("Shell", visit_plain_field::<String>),

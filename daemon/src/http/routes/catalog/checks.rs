@@ -4,19 +4,19 @@ use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
 use crate::checks::is_maintenance;
 use crate::http::protocol::json::write_comma_separated;
-use crate::prepared_query::near::Near;
+use crate::prepared_query::near::Order;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
 use std::ops::ControlFlow;
 
 /// Returns the instances of a service. `near` defines the order; `None` sorts by host name.
 pub(super) fn sorted_instances<'v>(
     view: &'v View,
-    (name, near): (&str, Option<&Near>),
+    (name, near): (&str, Option<&Order>),
     instances_max: usize,
 ) -> Result<Vec<Instance<'v>>, LookupError> {
     let mut instances = view.instances_up_to(name, instances_max)?.ok_or(LookupError::LimitExceeded)?;
     if let Some(near) = near {
-        near.shuffle_near_first(&mut instances, |it| (it.node.value.name, it.node.value.address));
+        near.arrange(&mut instances, |it| (it.node.value.name, it.node.value.address));
     }
     Ok(instances)
 }
@@ -25,7 +25,7 @@ pub(super) fn sorted_instances<'v>(
 /// defines the order; `None` sorts by host name.
 pub(crate) fn for_each_with_checks(
     view: &View,
-    (name, near): (&str, Option<&Near>),
+    (name, near): (&str, Option<&Order>),
     instances_max: usize,
     mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, LookupError>,
 ) -> Result<(), LookupError> {

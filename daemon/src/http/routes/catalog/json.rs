@@ -1,7 +1,8 @@
 //! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
+use crate::checks::Job;
 use crate::http::protocol::json::{write_comma_separated, write_number, write_string};
-use konsul_state::{Check, Instance, Node, Row, Service, StringPairs};
+use konsul_state::{Check, Instance, Locality, Node, Row, Service, StringPairs};
 
 /// The JSON value for tags that were never set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,6 +18,7 @@ pub(crate) fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &st
     out.push(b'{');
     write_node_fields(out, &row.value, datacenter);
     write_optional_pairs(out, ",\"Meta\":", row.value.meta.as_ref());
+    write_locality(out, ",\"Locality\":", row.value.locality);
     write_indexes(out, row);
     out.push(b'}');
 }
@@ -40,8 +42,10 @@ pub(crate) fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>, no_tags: 
     write_service_addresses(out, ",\"TaggedAddresses\":", service);
     write_optional_pairs(out, ",\"Meta\":", service.meta.as_ref());
     write_number_field(out, ",\"Port\":", service.port.into());
+    write_text_unless_empty(out, ",\"SocketPath\":", service.socket_path);
     write_weights(out, ",\"Weights\":", service);
     write_bool(out, ",\"EnableTagOverride\":", service.enable_tag_override);
+    write_locality(out, ",\"Locality\":", service.locality);
     out.extend_from_slice(b",\"Proxy\":{\"MeshGateway\":{},\"Expose\":{}},\"Connect\":{}");
     write_indexes(out, row);
     out.push(b'}');
@@ -63,7 +67,9 @@ pub(crate) fn write_instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacen
     // Unlike `Meta` of a service, this field is never `null` in Consul.
     write_optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&StringPairs::new())));
     write_number_field(out, ",\"ServicePort\":", service.port.into());
+    write_text_unless_empty(out, ",\"ServiceSocketPath\":", service.socket_path);
     write_bool(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
+    write_locality(out, ",\"ServiceLocality\":", service.locality);
     out.extend_from_slice(b",\"ServiceProxy\":{\"MeshGateway\":{},\"Expose\":{}},\"ServiceConnect\":{}");
     write_indexes(out, &instance.service);
     out.push(b'}');
@@ -82,6 +88,9 @@ pub(crate) fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: Unse
     write_text(out, ",\"ServiceName\":", check.service_name);
     write_tags(out, ",\"ServiceTags\":", check.service_tags.as_ref(), no_tags);
     write_text(out, ",\"Type\":", check.kind);
+    let [interval, timeout] = Job::stored_times(check.agent_run_spec);
+    write_text(out, ",\"Interval\":", interval);
+    write_text(out, ",\"Timeout\":", timeout);
     out.extend_from_slice(b",\"Definition\":");
     out.extend_from_slice(if check.definition.is_empty() { b"{}" } else { check.definition.as_bytes() });
     write_indexes(out, row);
@@ -92,6 +101,19 @@ pub(crate) fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: Unse
 fn write_text(out: &mut Vec<u8>, name: &str, value: &str) {
     out.extend_from_slice(name.as_bytes());
     write_string(out, value.as_bytes());
+}
+
+fn write_text_unless_empty(out: &mut Vec<u8>, name: &str, value: &str) {
+    if !value.is_empty() {
+        write_text(out, name, value);
+    }
+}
+
+/// Writes a locality, or nothing if the client gave none.
+fn write_locality(out: &mut Vec<u8>, name: &str, locality: Locality<'_>) {
+    if !locality.is_empty() {
+        write_optional_pairs(out, name, Some(&vec![("Region", locality.region), ("Zone", locality.zone)]));
+    }
 }
 
 fn write_number_field(out: &mut Vec<u8>, name: &str, value: u64) {
@@ -215,7 +237,7 @@ mod tests {
         let check = row(Check { node: "n1", id: "c", name: "C", status: CheckStatus::Warning, ..Check::default() });
         let expected = concat!(
             r#"{"Node":"n1","CheckID":"c","Name":"C","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","#,
-            r#""ServiceTags":[],"Type":"","Definition":{},"CreateIndex":3,"ModifyIndex":9}"#
+            r#""ServiceTags":[],"Type":"","Interval":"","Timeout":"","Definition":{},"CreateIndex":3,"ModifyIndex":9}"#
         );
         assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Empty)), expected);
         let in_transactions = expected.replace("\"ServiceTags\":[]", "\"ServiceTags\":null");

@@ -52,11 +52,11 @@ impl From<StateError> for LookupError {
 pub(crate) trait Lookup: Debug + Eq + Hash + Send + Sync + 'static {
     fn watch_topics(&self) -> Vec<Topic>;
 
-    /// Returns the index of the response without building the response.
-    fn index(&self, view: &View) -> Result<Index, StateError>;
+    /// Returns the index of the response without building the response. It does not depend on a name that the guard hides.
+    fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError>;
 
     /// Returns whether the response is cached for other requests. A query with a filter is not, because most are sent once, and a compiled
-    /// filter takes much memory. Neither is one in random order, because each response must have a new order.
+    /// filter takes much memory. Neither is one with `near`, because each client has its own order.
     fn is_cacheable(&self) -> bool {
         true
     }
@@ -78,7 +78,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
     }
 
     fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
-        Ok(self.lookup.is_cacheable().then(|| self.lookup.index(view)).transpose()?)
+        Ok(self.lookup.is_cacheable().then(|| self.lookup.index(view, &AclGuard::ALLOW_ALL)).transpose()?)
     }
 
     fn read_inline(
@@ -88,7 +88,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
-        let index = self.lookup.index(view)?;
+        let index = self.lookup.index(view, guard)?;
         // If the index has not changed, a waiting client gets its result without any row being read.
         if index.get() <= seen {
             return ReadResult::encode_if_newer(index, seen, || Ok(QueryResponse::Absent)).map(Some);
@@ -103,7 +103,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
         let response = self.response(view, guard, UNLIMITED, limits)?;
         let what = || ApiError::Unexpected { what: format!("{self:?} found more than everything") };
         let response = response.ok_or_else(what)?;
-        ReadResult::encode_if_newer(self.lookup.index(view)?, 0, || Ok(response)).map(LargeRead::Complete)
+        ReadResult::encode_if_newer(self.lookup.index(view, guard)?, 0, || Ok(response)).map(LargeRead::Complete)
     }
 }
 
@@ -252,7 +252,7 @@ mod tests {
             Vec::new()
         }
 
-        fn index(&self, _: &View) -> Result<Index, StateError> {
+        fn index(&self, _: &View, _: &AclGuard) -> Result<Index, StateError> {
             Ok(Index::new(9))
         }
 

@@ -114,7 +114,13 @@ fn authorize_service_or_host(
         return authorize_node(guard, node);
     }
     match rows.service_name(node, service_id)? {
-        Some(service) => Ok(guard.require(Resource::Service, service.as_bytes(), Level::Write)?),
+        Some(service) => {
+            // The refusal is the same as for an id that does not exist.
+            if guard.hides(Resource::Service, service) && !guard.allows_writing_any(Resource::Service) {
+                authorize_node(guard, node)?;
+            }
+            Ok(guard.require(Resource::Service, service.as_bytes(), Level::Write)?)
+        }
         // The service is already removed, or an earlier operation creates it, so its name is unknown.
         None if guard.allows_writing_any(Resource::Service) => Ok(()),
         // Otherwise, a client without any permission could add entries to the log.
@@ -150,19 +156,30 @@ fn registers_only_host(wanted: &Registration<'_>) -> bool {
     wanted.service.is_none() && wanted.checks.is_empty()
 }
 
-/// Returns whether a registration only repeats a stored host. It needs no permission then, as in Consul, and must not enter the log.
+/// Returns whether a registration only repeats a stored host. It needs no permission to write then, and must not enter the log.
 pub(super) fn only_repeats_stored_host(view: &View, wanted: &Registration<'_>) -> Result<bool, StateError> {
     Ok(registers_only_host(wanted)
         && view.node(wanted.node.name)?.is_some_and(|known| wanted.skip_node_update || known.value == wanted.node))
 }
 
+/// Refuses a client that may not see this host, before it gets a response that depends on the host.
+pub(super) async fn refuse_if_node_hidden(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    name: &str,
+) -> Result<(), ApiError> {
+    let guard = context.fresh_acl_guard(request).await?;
+    if guard.hides(Resource::Node, name) { authorize_node(&guard, name) } else { Ok(()) }
+}
+
 /// Checks the permissions for a registration. A service or a check on a host that stays unchanged needs no permission for the host.
 pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
     let node = &wanted.node;
-    let is_same = |known: &Node<'_>| {
-        let Node { name: _, id, address, tagged_addresses, meta } = known;
-        (*id, *address, tagged_addresses, meta) == (node.id, node.address, &node.tagged_addresses, &node.meta)
-    };
+    let is_same = |known: &Node<'_>| *known == Node { name: known.name, ..node.clone() };
+    // The service comes first, because the refusal for the host depends on its stored data.
+    if let Some(service) = &wanted.service {
+        authorize_service(guard, view, node.name, service.id, service.name)?;
+    }
     let known = view.node(node.name)?;
     let is_there = known.is_some();
     if registers_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
@@ -170,9 +187,6 @@ pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registr
     }
     if !(wanted.skip_node_update && is_there) {
         authorize_node_id_takeover(guard, view, node)?;
-    }
-    if let Some(service) = &wanted.service {
-        authorize_service(guard, view, node.name, service.id, service.name)?;
     }
     // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
     let beside = wanted.service.as_ref().map(|service| service.id);
@@ -194,7 +208,7 @@ pub(super) fn authorize_deregister(guard: &AclGuard, view: &View, gone: &Deregis
     }
     let of_check = view.check(node, check_id)?.map(|check| check.value.service_id).filter(|_| service_id.is_empty());
     let service = view.service(node, of_check.unwrap_or(service_id))?;
-    match service {
+    match service.filter(|service| !guard.hides(Resource::Service, service.value.name)) {
         Some(service) => Ok(guard.require(Resource::Service, service.value.name.as_bytes(), Level::Write)?),
         None => authorize_node(guard, node),
     }

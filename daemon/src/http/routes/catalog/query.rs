@@ -9,7 +9,7 @@ use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
 use crate::watch::Topic;
 use konsul_state::{
-    CatalogTable, Check, CheckStatus, Index, Instance, Node, Row, Service, StateError, View, WatchKind,
+    CatalogTable, Check, CheckStatus, Index, Instance, Node, Resource, Row, Service, StateError, View, WatchKind,
 };
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -74,6 +74,19 @@ pub(crate) fn service_topics(name: &str) -> Vec<Topic> {
     [WatchKind::Services, WatchKind::Checks].map(|table| Topic::key(table, name.as_bytes())).into()
 }
 
+/// Returns the index of a query about one service.
+pub(crate) fn service_index(view: &View, guard: &AclGuard, name: &str) -> Result<Index, StateError> {
+    if guard.hides(Resource::Service, name) { Ok(guard.index_of_hidden()) } else { view.service_index(name) }
+}
+
+/// Returns whether the guard hides the host with this name or id, which need not exist.
+fn hides_node(view: &View, guard: &AclGuard, name: &str) -> Result<bool, StateError> {
+    if may_be_node_id(name) && !guard.allows_all() && view.node(name)?.is_none() {
+        return Ok(guard.hides_id(Resource::Node, view.node_with_id(name)?.map(|row| row.value.name)));
+    }
+    Ok(guard.hides(Resource::Node, name))
+}
+
 impl Lookup for CatalogLookup {
     fn watch_topics(&self) -> Vec<Topic> {
         match &self.kind {
@@ -99,7 +112,7 @@ impl Lookup for CatalogLookup {
         }
     }
 
-    fn index(&self, view: &View) -> Result<Index, StateError> {
+    fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
         let nodes = || view.catalog_index(CatalogTable::Nodes);
         let services = || view.catalog_index(CatalogTable::Services);
         let checks = || view.catalog_index(CatalogTable::Checks);
@@ -108,7 +121,11 @@ impl Lookup for CatalogLookup {
             LookupKind::Services if !self.depends_on_hosts() => services(),
             LookupKind::Service { name }
             | LookupKind::ServiceHealth { name, .. }
-            | LookupKind::ChecksOfService { name } => view.service_index(name),
+            | LookupKind::ChecksOfService { name } => service_index(view, guard, name),
+            LookupKind::Node { name } | LookupKind::NodeServices { name } if hides_node(view, guard, name)? => {
+                Ok(guard.index_of_hidden())
+            }
+            LookupKind::ChecksOfNode { name } if guard.hides(Resource::Node, name) => Ok(guard.index_of_hidden()),
             LookupKind::Services | LookupKind::Node { .. } | LookupKind::NodeServices { .. } => {
                 Ok(nodes()?.max(services()?))
             }
@@ -143,6 +160,8 @@ impl Lookup for CatalogLookup {
     }
 }
 
+/// The guard sees each row before the selection and the filter do. Otherwise the mark of a filtered response would show whether a hidden
+/// row matches.
 impl CatalogLookup {
     /// Returns whether the list of service names depends on the hosts of their instances.
     fn depends_on_hosts(&self) -> bool {
@@ -152,10 +171,10 @@ impl CatalogLookup {
     fn write_nodes(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.node_count()?)?;
         page.write_literal("[");
-        let is_shown = |node: &Node<'_>| self.selection.matches_node(node) && guard.may_see_node(node.name);
+        let is_shown = |node: &Node<'_>| guard.may_see_node(node.name) && self.selection.matches_node(node);
         let mut nodes = view.nodes()?;
         if let Some(near) = &self.selection.near {
-            near.shuffle_near_first(&mut nodes, |row| (row.value.name, row.value.address));
+            near.arrange(&mut nodes, |row| (row.value.name, row.value.address));
         }
         for row in nodes.iter().filter(|row| is_shown(&row.value)) {
             page.write_element(None, self.filter.as_ref(), |out| json::write_node(out, row, &self.datacenter))?;
@@ -169,15 +188,15 @@ impl CatalogLookup {
         let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
         let mut host: Option<(&str, bool)> = None;
         view.each_service(|node, row| {
-            let is_chosen = match host {
-                Some((name, is_chosen)) if name == node => is_chosen,
-                _ => self.selects_host(view, node)?,
-            };
-            host = Some((node, is_chosen));
-            if !is_chosen || !self.passes_filter(node, &row, view, page)? {
+            if !services.contains_key(row.value.name) && !guard.may_see_service(row.value.name) {
                 return Ok(());
             }
-            if services.contains_key(row.value.name) || guard.may_see_service(row.value.name) {
+            let is_chosen = match host {
+                Some((name, is_chosen)) if name == node => is_chosen,
+                _ => self.selects_host(view, guard, node)?,
+            };
+            host = Some((node, is_chosen));
+            if is_chosen && self.passes_filter(node, &row, (view, guard), page)? {
                 services.entry(row.value.name).or_default().add(row.value.tags.unwrap_or_default());
             }
             Ok::<(), LookupError>(())
@@ -198,11 +217,15 @@ impl CatalogLookup {
         &self,
         node: &str,
         service: &Row<Service<'_>>,
-        view: &View,
+        (view, guard): (&View, &AclGuard),
         page: &mut ResponseWriter,
     ) -> Result<bool, LookupError> {
         let Some(filter) = &self.filter else { return Ok(true) };
-        let Some(node) = view.node(node)? else { return Ok(false) };
+        let Some(mut node) = view.node(node)? else { return Ok(false) };
+        // The names of services need no permission for their hosts.
+        if guard.hides(Resource::Node, node.value.name) {
+            node.value = Node::default();
+        }
         let instance = Instance { node, service: service.clone() };
         page.passes_filter(filter, |out| json::write_instance(out, &instance, &self.datacenter))
     }
@@ -216,7 +239,7 @@ impl CatalogLookup {
     ) -> Result<(), LookupError> {
         let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
         page.write_literal("[");
-        for instance in instances.iter().filter(|one| self.selection.matches(one) && guard.may_see_instance(one)) {
+        for instance in instances.iter().filter(|one| guard.may_see_instance(one) && self.selection.matches(one)) {
             page.write_element(None, self.filter.as_ref(), |out| {
                 json::write_instance(out, instance, &self.datacenter)
             })?;
@@ -234,7 +257,7 @@ impl CatalogLookup {
                     (name, self.selection.near.as_ref()),
                     page.rows_max(),
                     |instance, checks| {
-                        let is_shown = self.selection.matches(instance) && guard.may_see_instance(instance);
+                        let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
                         let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
                         if is_shown && (!*only_passing || is_passing()) {
                             let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
@@ -248,7 +271,9 @@ impl CatalogLookup {
                 let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
                 for of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
                     let mut checks = Vec::new();
-                    for instance in of_host.iter().filter(|instance| self.selection.matches_node(&instance.node.value))
+                    for instance in of_host
+                        .iter()
+                        .filter(|one| guard.may_see_instance(one) && self.selection.matches_node(&one.node.value))
                     {
                         checks.extend(view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
                     }
@@ -267,10 +292,12 @@ impl CatalogLookup {
                 page.check_row_count(view.check_count()?)?;
                 let mut checks = view.checks()?;
                 if let Some(near) = &self.selection.near {
-                    near.shuffle_near_first(&mut checks, |row| (row.value.node, ""));
+                    near.arrange(&mut checks, |row| (row.value.node, ""));
                 }
-                for check in checks.iter().filter(|check| *is_any_status || Some(check.value.status) == *status) {
-                    if self.selects_host(view, check.value.node)? {
+                for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
+                    if (*is_any_status || Some(check.value.status) == *status)
+                        && self.selects_host(view, guard, check.value.node)?
+                    {
                         self.write_checks(std::slice::from_ref(check), guard, page)?;
                     }
                 }
@@ -299,9 +326,10 @@ impl CatalogLookup {
     }
 
     /// Returns whether the selection contains the host with this name.
-    fn selects_host(&self, view: &View, name: &str) -> Result<bool, StateError> {
+    fn selects_host(&self, view: &View, guard: &AclGuard, name: &str) -> Result<bool, StateError> {
         Ok(!self.selection.depends_on_hosts()
-            || view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value)))
+            || (guard.may_see_node(name)
+                && view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value))))
     }
 
     /// Writes the host with this name or id and its services, or `unknown` if the host does not exist. `around` has the brackets of an

@@ -9,6 +9,7 @@ use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{check_datacenter, quoted};
 use crate::http::protocol::upload::{self, Upload};
+use crate::http::refusal_log;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Registration, TxnFailure, TxnOp, View,
 };
@@ -18,10 +19,18 @@ const CONFLICT_TRIES_MAX: u32 = 20;
 
 pub(super) async fn register(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
-    let mut request: RegisterBody = object::parse_body(&text)?;
+    let registered = apply_registration(context, api_request, &text).await;
+    registered.inspect_err(|error| refusal_log::log_registration(&context.host, api_request, &text, error))
+}
+
+async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_>, text: &[u8]) -> ApiResult {
+    let mut request: RegisterBody = object::parse_body(text)?;
     check_datacenter(request.node.datacenter.as_bytes(), api_request.datacenter)?;
     if let Some(why) = request.validation_error() {
         return Err(ApiError::refused_with_500(why));
+    }
+    if request.service.is_none() && request.checks().all(|check| check.to_row().service_id.is_empty()) {
+        permissions::refuse_if_node_hidden(context, api_request, &request.node.name).await?;
     }
     host_protection::keep_cluster_host_address(context, &mut request.node)?;
     request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
@@ -97,10 +106,14 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
         return Err(ApiError::refused_with_500("Must provide node"));
     }
     let DeregisterBody { node, service_id, check_id, .. } = &request;
-    if service_id.is_empty() && check_id.is_empty() {
-        host_protection::refuse_host_removal(context, node).await?;
-    } else if service_id.is_empty() {
-        host_protection::refuse_serf_check_change(context, node, check_id).await?;
+    let protection = match (service_id.as_str(), check_id.as_str()) {
+        ("", "") => host_protection::refuse_host_removal(context, node).await,
+        ("", _) => host_protection::refuse_serf_check_change(context, node, check_id).await,
+        _ => Ok(()),
+    };
+    if let Err(error) = protection {
+        permissions::refuse_if_node_hidden(context, api_request, node).await?;
+        return Err(error);
     }
     let gone = Deregistration { node, service_id, check_id };
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);

@@ -2,7 +2,7 @@
 
 use crate::http::context::ApiRequest;
 use crate::http::route::Param;
-use crate::prepared_query::near::{ClientLocation, Near};
+use crate::prepared_query::near::{ClientLocation, Order};
 use konsul_state::{Instance, Node, Service};
 
 pub(crate) const TAG: Param = Param::new("tag", "Only instances with this tag; if repeated, with all of them.");
@@ -10,8 +10,8 @@ pub(crate) const NODE_META: Param =
     Param::new("node-meta", "Only hosts with this metadata, as `key:value`; if repeated, with all of it.");
 pub(crate) const NEAR: Param = Param::new(
     "near",
-    "Sort instances on this host first, and the others in random order. `_agent` is the answering host, `_ip` the one \
-     with the address of the client.",
+    "Sort instances on this host first, and the others in an order that differs between clients. `_agent` is the \
+     answering host, `_ip` the one with the address of the client.",
 );
 pub(crate) const FILTER: Param = Param::new("filter", "Return only elements that match this expression.");
 pub(crate) const CACHED: Param =
@@ -23,7 +23,7 @@ pub(crate) struct CatalogSelector {
     tags: Vec<String>,
     node_meta: Vec<(String, String)>,
     /// The order that the client requests; `None`: by host name.
-    pub(crate) near: Option<Near>,
+    pub(crate) near: Option<Order>,
 }
 
 /// Returns the location of the client, from which distances are measured.
@@ -41,7 +41,7 @@ impl CatalogSelector {
         CatalogSelector {
             tags: request.query.all_texts("tag").collect(),
             node_meta: request.query.all_texts("node-meta").map(meta).collect(),
-            near: near.map(|near| Near::parse(&near, &client_location(request))),
+            near: near.map(|near| Order::stable(&near, client_location(request))),
         }
     }
 

@@ -1,7 +1,7 @@
 //! `/v1/cluster/ca`: shows and replaces the cluster's own certificate authority. Errors are JSON with accurate status codes.
 
 use crate::cluster::ca::{CaGeneration, RotationStage};
-use crate::cluster::identity::{ClusterCa, ClusterCaError, TrustState, encode_pem};
+use crate::cluster::identity::{ClusterCa, ClusterCaError, JoinPrerequisitesError, TrustState, encode_pem};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -23,7 +23,19 @@ pub(crate) const ROUTES: &[Route] = &[
     .handler(Handler::OnMember(|context, request, _| Box::pin(rotate(context, request)))),
 ];
 
-fn cluster_ca(context: &MemberContext) -> Result<&ClusterCa, ApiError> {
+impl MemberContext {
+    /// Creates the CA of a single node that has not needed one yet.
+    pub(crate) async fn ensure_ca(&self) -> Result<(), ApiError> {
+        let Some(setup) = &self.cluster.certificates.join_prerequisites else { return Ok(()) };
+        setup.ensure_ca().await.map_err(|error| match error {
+            JoinPrerequisitesError::Stopping => ApiError::stopping(),
+            error => ApiError::conflict(chain(&error)),
+        })
+    }
+}
+
+async fn cluster_ca(context: &MemberContext) -> Result<&ClusterCa, ApiError> {
+    context.ensure_ca().await?;
     context.cluster.certificates.ca.as_ref().ok_or_else(|| to_api_error(&ClusterCaError::NoCa))
 }
 
@@ -33,7 +45,7 @@ fn to_api_error(error: &ClusterCaError) -> ApiError {
 }
 
 async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let ca = cluster_ca(context)?;
+    let ca = cluster_ca(context).await?;
     let stored = ca.read_record().map_err(|error| to_api_error(&error))?;
     let record = stored.ok_or_else(|| to_api_error(&ClusterCaError::NoCa))?.record;
     let shown = ca.trust_state();
@@ -67,7 +79,7 @@ fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {
 }
 
 async fn rotate(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let ca = cluster_ca(context)?;
+    let ca = cluster_ca(context).await?;
     let mut attempt = AuditedOperation::begin(context, request, "ca.rotate", "authority".to_owned());
     let rotated = ca.request_rotation().await.map_err(|error| to_api_error(&error));
     if let Ok(number) = &rotated {

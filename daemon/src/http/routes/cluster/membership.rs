@@ -1,6 +1,7 @@
 //! `POST /v1/cluster/{leave,remove,promote,demote}`: changes the members and the voters of the cluster, and removes agents.
 //! Every node accepts these requests.
 
+use crate::acl::without_secrets;
 use crate::cluster::audit::{self, event};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::{self, AuditedOperation};
@@ -101,6 +102,9 @@ pub(crate) async fn apply_change(
     request: MembershipRequest,
 ) -> Result<MembershipOutcome, MembershipError> {
     let consensus = &context.cluster.consensus;
+    // The leader logs a name that it does not know.
+    let node_id_or_name = without_secrets(consensus.state().view(), &request.node_id_or_name);
+    let request = MembershipRequest { node_id_or_name, ..request };
     let attempt = |what: String| AuditedOperation::begin(context, api_request, audit_event_name(request.op), what);
     let forced = if request.force { " by force" } else { "" };
     let myself = consensus.identity().node_id.to_string();

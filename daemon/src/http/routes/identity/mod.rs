@@ -143,7 +143,14 @@ async fn apply_and_audit<T>(
     change: impl Future<Output = Result<T, IssuerError>>,
 ) -> Result<T, ApiError> {
     let attempt = AuditedOperation::begin(context, request, event::IDENTITY_CHANGE, what);
-    let changed = change.await.map_err(api_error);
-    attempt.record_result(&changed);
+    let changed = change.await;
+    // A name that belongs to nothing may be a secret.
+    let is_unknown = matches!(changed, Err(IssuerError::NotFound(_)));
+    let changed = changed.map_err(api_error);
+    if is_unknown {
+        attempt.discard();
+    } else {
+        attempt.record_result(&changed);
+    }
     changed
 }

@@ -1,13 +1,11 @@
 //! Creates, changes and deletes tenants.
 
 use super::{api_error, apply_and_audit, name, parse_body};
-use crate::cluster::identity::JoinPrerequisitesError;
 use crate::go_format::duration;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::issuer::{KeySet, NewTenant, RotationReason, SigningKeyStage, StoredSigningKey, Tenant};
-use crate::telemetry::chain;
 use hyper::Uri;
 use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant as Shown, TenantKey, TenantRequest};
 use konsul_api::time::rfc3339;
@@ -68,13 +66,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, up
         ))
     })?;
     let token_lifetime = parse_lifetime(token_ttl.as_deref())?;
-    // A single node that was started for a trial gets its certificate authority now.
-    if let Some(setup) = &context.cluster.certificates.join_prerequisites {
-        setup.ensure_ca().await.map_err(|error| match error {
-            JoinPrerequisitesError::Stopping => ApiError::stopping(),
-            error => ApiError::conflict(chain(&error)),
-        })?;
-    }
+    context.ensure_ca().await?;
     let new = NewTenant { name, issuer_url: &issuer, token_lifetime, api_host_names: &api_host_names(context) };
     let created = context.cluster.issuer.create_tenant(&new);
     apply_and_audit(context, request, format!("tenant {name} created with issuer {issuer}"), created).await?;

@@ -10,8 +10,9 @@ use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::routes::catalog::checks::{for_each_with_checks, write_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
+use crate::http::routes::catalog::query::service_index;
 use crate::http::routes::catalog::selection::client_location;
-use crate::prepared_query::near::{ClientLocation, Near};
+use crate::prepared_query::near::{ClientLocation, Order};
 use crate::prepared_query::{caller_of_stored_token, find_and_render, selects_instance};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
@@ -59,7 +60,7 @@ impl ExecuteQuery {
     fn resolve(&self, view: &View) -> Result<LookupQuery<ResolvedQuery>, ApiError> {
         let query = find_and_render(&self.name, view)?;
         let near = if self.near.is_empty() { &query.service.near } else { &self.near };
-        let near = Near::parse(near, &self.client_location);
+        let near = Order::random(near, &self.client_location);
         let lookup = ResolvedQuery { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
         Ok(LookupQuery { lookup, pretty: self.pretty })
     }
@@ -95,7 +96,7 @@ impl Query for ExecuteQuery {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ResolvedQuery {
     query: PreparedQuery,
-    near: Near,
+    near: Order,
     limit: usize,
     datacenter: Box<str>,
 }
@@ -105,8 +106,8 @@ impl Lookup for ResolvedQuery {
         Vec::new()
     }
 
-    fn index(&self, view: &View) -> Result<Index, StateError> {
-        Ok(view.service_index(&self.query.service.service)?.max(view.prepared_query_index()?))
+    fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
+        Ok(service_index(view, guard, &self.query.service.service)?.max(view.prepared_query_index()?))
     }
 
     fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
@@ -116,7 +117,7 @@ impl Lookup for ResolvedQuery {
         page.write_literal(",\"Nodes\":[");
         let mut left = if self.limit == 0 { usize::MAX } else { self.limit };
         for_each_with_checks(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
-            if selects_instance(service, instance, checks) && guard.may_see_instance(instance) {
+            if guard.may_see_instance(instance) && selects_instance(service, instance, checks) {
                 page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
                 left -= 1;
             }

@@ -18,6 +18,11 @@ pub(crate) fn parse(text: &[u8]) -> Result<[u8; 16], String> {
     Ok(Uuid::try_parse(&digits).map_or(NO_SESSION, Uuid::into_bytes))
 }
 
+/// Parses the id in a path. An invalid id is that of no session.
+pub(super) fn parse_in_path(text: &[u8]) -> [u8; 16] {
+    parse(text).unwrap_or(NO_SESSION)
+}
+
 /// Returns the session that acquires or releases a lock.
 pub(crate) fn parse_for_lock(text: &[u8], acquire: bool) -> Result<[u8; 16], String> {
     if text.is_empty() {

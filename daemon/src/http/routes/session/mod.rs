@@ -66,8 +66,7 @@ const fn read_route(template: &'static str, summary: &'static str) -> RouteBuild
 }
 
 fn info_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
-    let which = id::parse(request.path_param("Missing session")?);
-    Ok(session_query(request, which.map_or_else(|why| SessionLookup::InvalidId(why.into()), SessionLookup::One)))
+    Ok(session_query(request, SessionLookup::One(id::parse_in_path(request.path_param("Missing session")?))))
 }
 
 fn node_sessions_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
@@ -82,6 +81,15 @@ fn session_query(request: &ApiRequest<'_>, lookup: SessionLookup) -> Arc<dyn Que
 /// Checks the permission to change sessions of this host.
 fn authorize_write(guard: &AclGuard, node: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Session, node.as_bytes(), Level::Write)?)
+}
+
+/// Checks the permission to change a session by its id. `node`: its host; `None`: it does not exist. A client that may change no session
+/// does not learn whether a hidden one exists.
+fn authorize_write_by_id(guard: &AclGuard, node: Option<&str>) -> Result<(), ApiError> {
+    if guard.hides_id(Resource::Session, node) && !guard.allows_writing_any(Resource::Session) {
+        authorize_write(guard, "")?;
+    }
+    node.map_or(Ok(()), |node| authorize_write(guard, node))
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
@@ -99,20 +107,20 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
 
 /// Destroys a session. Also returns true if it does not exist, as Consul does.
 async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let id = id::parse(request.path_param("Missing session")?).map_err(ApiError::refused_with_500)?;
-    let may_end = |guard: &AclGuard, view: &View| match view.session(id)? {
-        Some(session) => authorize_write(guard, session.value.node),
-        None => Ok(()),
-    };
+    let id = id::parse_in_path(request.path_param("Missing session")?);
+    let may_end =
+        |guard: &AclGuard, view: &View| authorize_write_by_id(guard, view.session(id)?.map(|row| row.value.node));
     if context.target_exists(request, |view| Ok(view.session(id)?.is_some())).await? {
         context.client_proposer(request).propose(&SessionWrite::End { id, is_expired: false }, may_end).await?;
+    } else {
+        authorize_write_by_id(&context.acl_guard(request)?, None)?;
     }
     Ok(request.respond_encoded_json(b"true".to_vec()))
 }
 
 async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.path_param("Missing session")?;
-    let id = id::parse(given).map_err(ApiError::refused_with_500)?;
+    let id = id::parse_in_path(given);
     let consensus = &context.cluster.consensus;
     let current = async { authorize_renewal(context, request, &context.view(Consistency::Leader).await?, id) };
     let session = tokio::select! {
@@ -145,9 +153,12 @@ fn authorize_renewal(
     view: &View,
     id: [u8; 16],
 ) -> Result<Option<RenewableSession>, ApiError> {
-    let Some(row) = view.session(id)? else { return Ok(None) };
-    authorize_write(&context.cluster.acl.guard_for(request.caller, view)?, row.value.node)?;
-    Ok(Some(RenewableSession { session: query::to_api(&row), has_ttl: row.value.ttl_ms != 0 }))
+    let row = view.session(id)?;
+    authorize_write_by_id(
+        &context.cluster.acl.guard_for(request.caller, view)?,
+        row.as_ref().map(|row| row.value.node),
+    )?;
+    Ok(row.map(|row| RenewableSession { session: query::to_api(&row), has_ttl: row.value.ttl_ms != 0 }))
 }
 
 /// Checks a renewal against the old state of a node that is behind, so that its clients keep their locks. The leader confirms the

@@ -5,7 +5,7 @@ use crate::acl::AclGuard;
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, ResponseWriter};
 use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
-use konsul_state::{Index, Row, StateError, View, WatchKind};
+use konsul_state::{Index, Resource, Row, StateError, View, WatchKind};
 
 /// A read of sessions.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -13,8 +13,6 @@ pub(super) enum SessionLookup {
     One([u8; 16]),
     OfNode(Box<str>),
     All,
-    /// The id in the request is invalid. Contains Consul's error text.
-    InvalidId(Box<str>),
 }
 
 impl Lookup for SessionLookup {
@@ -22,24 +20,29 @@ impl Lookup for SessionLookup {
         match self {
             SessionLookup::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
             SessionLookup::OfNode(_) | SessionLookup::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
-            SessionLookup::InvalidId(_) => Vec::new(),
         }
     }
 
     /// A session never changes, so a client that waits for one is only woken when it ends.
-    fn index(&self, view: &View) -> Result<Index, StateError> {
-        if let SessionLookup::One(id) = self
-            && let Some(session) = view.session(*id)?
-        {
-            return Ok(session.modify_index);
+    fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
+        match self {
+            SessionLookup::One(id) => match view.session(*id)? {
+                found if guard.hides_id(Resource::Session, found.as_ref().map(|row| row.value.node)) => {
+                    // The client may have seen the session before it ended, so the index has to rise.
+                    guard.mark_filtered();
+                    view.session_index()
+                }
+                Some(session) => Ok(session.modify_index),
+                None => view.session_index(),
+            },
+            SessionLookup::OfNode(node) if guard.hides(Resource::Session, node) => Ok(guard.index_of_hidden()),
+            SessionLookup::OfNode(_) | SessionLookup::All => view.session_index(),
         }
-        view.session_index()
     }
 
     fn write(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         let sessions = match self {
             SessionLookup::One(id) => view.session(*id)?.into_iter().collect(),
-            SessionLookup::InvalidId(why) => return Err(LookupError::InvalidQuery(why.clone())),
             SessionLookup::OfNode(_) | SessionLookup::All => {
                 page.check_row_count(view.session_count()?)?;
                 if let SessionLookup::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }

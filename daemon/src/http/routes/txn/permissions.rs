@@ -4,7 +4,7 @@
 //! results.
 
 use super::operation::PlannedOp;
-use crate::acl::AclGuard;
+use crate::acl::{AclGuard, Visibility};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::http::routes::catalog::permissions;
@@ -37,12 +37,15 @@ pub(super) fn denied_op_failures(
 /// Removes reads of objects that the client may not see, and returns the position of each remaining operation in the request. Such a read
 /// has no result. It must not fail either, because that would reveal whether the object exists.
 pub(super) fn remove_hidden_reads<'o>(guard: &AclGuard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
+    let sees_services = guard.visibility(Resource::Service) != Visibility::Nothing;
     let is_visible = |planned: &PlannedOp<'_>| match planned {
         PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => guard.may_see_key(key),
         PlannedOp::Executable(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
             CatalogRow::Node(node) => guard.may_see_node(node.name),
             CatalogRow::Service { node, service } => {
-                guard.may_see_node(node) && (service.name.is_empty() || guard.may_see_service(service.name))
+                guard.may_see_node(node)
+                    && sees_services
+                    && (service.name.is_empty() || guard.may_see_service(service.name))
             }
             CatalogRow::Check(check) => guard.may_see_node(check.node),
         },

@@ -7,14 +7,16 @@ use crate::http::filter::{Filter, LOGIN_CLAIM_FIELDS, MATCH_TIME_MAX, RegexTimeB
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::{
-    current_view_if_enabled, id_in_path, id_text, list_response, not_found_error, propose_change, read_body,
-    read_response, view_after_blocking,
+    current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response, not_found_error, parse_id,
+    propose_change, read_body, read_response, view_after_blocking,
 };
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindType, AclBindingRule, AclWrite, Row, View};
 use serde_json::Value;
 use uuid::Uuid;
 
+/// The kind in error messages.
+const KIND: &str = "binding rule";
 const BIND_TYPES_BY_NAME: [(&str, BindType); 4] =
     [("service", BindType::Service), ("role", BindType::Role), ("node", BindType::Node), ("policy", BindType::Policy)];
 /// A rule for a policy is stored as one for a role whose name has this prefix, so that it needs no new cluster version. No role has such a
@@ -166,8 +168,8 @@ fn parse_bind_name(name: &str) -> Result<Vec<BindNamePart<'_>>, String> {
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
-    let id = id_in_path(request.path_suffix).map_err(|_unknown| not_found_error())?;
-    let found = view.acl_binding_rule(&id)?.ok_or_else(not_found_error)?;
+    let id = parse_id(request.path_suffix).ok_or_else(|| not_found_error(KIND))?;
+    let found = view.acl_binding_rule(&id)?.ok_or_else(|| not_found_error(KIND))?;
     read_response(context, request, &view, &to_api(&found))
 }
 
@@ -188,12 +190,16 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !wanted.id.is_empty() {
         return Err(ApiError::refused_with_500("Cannot specify the ID when creating a new Binding Rule"));
     }
-    store_rule(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
+    let imported = {
+        let view = current_view_if_enabled(context).await?;
+        imported_id(request, |id| Ok(view.acl_binding_rule(&id)?.is_some()))?
+    };
+    store_rule(context, request, &wanted, imported.unwrap_or_else(|| Uuid::new_v4().into_bytes()), true).await
 }
 
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted: BindingRule = object::parse_body(&read_body(context, body).await?)?;
-    let id = id_in_path(request.path_suffix)?;
+    let id = id_in_path(request, KIND)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
         return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
     }
@@ -251,17 +257,17 @@ async fn store_rule(
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::BindingRule(row), what, is_there).await?;
     let view = current_view_if_enabled(context).await?;
-    let found = view.acl_binding_rule(&id)?.ok_or(ApiError::UnknownToken)?;
+    let found = view.acl_binding_rule(&id)?.ok_or_else(|| not_found_error(KIND))?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
-/// Deletes a rule. Also returns true if the rule does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view_if_enabled(context).await?);
-    let id = id_in_path(request.path_suffix)?;
-    let what = format!("binding rule {} deleted", id_text(id));
-    propose_change(context, request, &AclWrite::DeleteBindingRule(id), what, |_| Ok(true)).await?;
-    Ok(request.respond_encoded_json(b"true".to_vec()))
+    let find = |view: &View| {
+        let id = id_in_path(request, KIND)?;
+        let what = format!("binding rule {} deleted", id_text(id));
+        Ok(view.acl_binding_rule(&id)?.map(|_| (AclWrite::DeleteBindingRule(id), what)))
+    };
+    delete_object(context, request, find).await
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::binding::{self, BindType, Grant};
 use super::method;
-use crate::acl::{JwtLoginMethod, LoginError};
+use crate::acl::{JwtLoginMethod, LoginError, without_secrets};
 use crate::cluster::audit::event;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
@@ -36,12 +36,9 @@ pub(super) async fn login(context: &MemberContext, request: &ApiRequest<'_>, bod
     let wanted: Login = object::parse_body(&read_body(context, body).await?)?;
     let made = exchange_token(context, request, &wanted).await;
     if let Err(error) = &made {
-        context.cluster.audit.login_failed(
-            event::ACL_LOGIN,
-            &request.client.to_string(),
-            &wanted.auth_method,
-            &error.to_string(),
-        );
+        let [method, why] = [&wanted.auth_method, &error.to_string()]
+            .map(|text| without_secrets(context.cluster.consensus.state().view(), text));
+        context.cluster.audit.login_failed(event::ACL_LOGIN, &request.client.to_string(), &method, &why);
     }
     Ok(secret_response(request, &made?))
 }

@@ -7,18 +7,22 @@ use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, Json
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::routes::acl::token::TOKEN_TTL_RANGE;
+use crate::http::routes::acl::token::TOKEN_TTL_MIN;
 use crate::http::routes::acl::{
-    check_name, current_view_if_enabled, not_found_error, propose_change, read_body, read_response, view_after_blocking,
+    check_name, current_view_if_enabled, delete_object, has_added_fields, not_found_error, propose_change, read_body,
+    read_response, view_after_blocking,
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
-use konsul_state::{AclAuthMethod, AclWrite, Row, View};
+use konsul_state::{AclAuthMethod, AclWrite, Row, TokenLocality, View};
 use serde_json::Value;
 use std::time::Duration;
 
 const TYPE_JWT: &str = "jwt";
-const LOCALITY_GLOBAL: &str = "global";
+/// The kind in error messages.
+const KIND: &str = "auth method";
+const LOCALITIES_BY_NAME: [(&str, TokenLocality); 3] =
+    [("", TokenLocality::Unset), ("local", TokenLocality::Local), ("global", TokenLocality::Global)];
 
 impl Object<'_> for AuthMethod {
     const GO_NAME: &'static str = "ACLAuthMethod";
@@ -32,12 +36,12 @@ impl Object<'_> for AuthMethod {
             "MaxTokenTTL",
             &mut self.max_token_ttl,
             parse_ttl_as_text,
-            "A login's lifetime, to 24h.",
+            "A login's lifetime, at least 1m.",
         );
         list.schema_only_enum_field(
             "TokenLocality",
             &mut self.token_locality,
-            &["local", LOCALITY_GLOBAL],
+            &["local", "global"],
             "Stored without effect.",
         );
         list.field_with_reader::<MethodConfig, _>(
@@ -67,7 +71,8 @@ fn parse_ttl_as_text(value: go::Value<'_>, place: FieldContext) -> Result<String
 }
 
 fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
-    let AclAuthMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
+    let AclAuthMethod { name, display_name, description, ttl_ms, locality, config } = row.value;
+    let locality = LOCALITIES_BY_NAME.iter().find(|(_, known)| *known == locality).map(|(word, _)| (*word).to_owned());
     AuthMethod {
         name: name.to_owned(),
         kind: TYPE_JWT.to_owned(),
@@ -78,7 +83,7 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
         } else {
             duration::format_like_go(Duration::from_millis(ttl_ms))
         },
-        token_locality: if is_global { LOCALITY_GLOBAL.to_owned() } else { String::new() },
+        token_locality: locality.unwrap_or_default(),
         config: serde_json::from_str(config).unwrap_or_default(),
         create_index: row.create_index.get(),
         modify_index: row.modify_index.get(),
@@ -91,16 +96,16 @@ pub(super) fn load(view: &View, name: &str) -> Result<Option<(JwtLoginMethod, Du
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
     let method = JwtLoginMethod::parse(&config)
         .map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
-    Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.is_global)))
+    Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.locality == TokenLocality::Global)))
 }
 
 fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
-    std::str::from_utf8(request.path_param("Missing auth method name")?).map_err(|_| not_found_error())
+    std::str::from_utf8(request.path_param("Missing auth method name")?).map_err(|_| not_found_error(KIND))
 }
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
-    let found = view.acl_auth_method(name_in_path(request)?)?.ok_or_else(not_found_error)?;
+    let found = view.acl_auth_method(name_in_path(request)?)?.ok_or_else(|| not_found_error(KIND))?;
     read_response(context, request, &view, &to_api(&found))
 }
 
@@ -139,10 +144,10 @@ fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     let nanos =
         duration::parse(text).map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
-    if ttl.is_zero() || TOKEN_TTL_RANGE.contains(&ttl) {
+    if ttl.is_zero() || ttl >= TOKEN_TTL_MIN {
         return Ok(ttl);
     }
-    Err(ApiError::refused_with_500(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
+    Err(ApiError::refused_with_500(format!("Invalid Auth Method: MaxTokenTTL {text} is less than 1m0s")))
 }
 
 async fn store_method(
@@ -156,9 +161,11 @@ async fn store_method(
     if wanted.kind != TYPE_JWT && (is_new || !wanted.kind.is_empty()) {
         return Err(invalid(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
     }
-    if !["", "local", LOCALITY_GLOBAL].contains(&wanted.token_locality.as_str()) {
-        return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned()));
-    }
+    let locality = match LOCALITIES_BY_NAME.iter().find(|(word, _)| *word == wanted.token_locality) {
+        Some((_, TokenLocality::Local)) if !has_added_fields(context) => TokenLocality::Unset,
+        Some((_, locality)) => *locality,
+        None => return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned())),
+    };
     let ttl = parse_ttl(&wanted.max_token_ttl)?;
     let method = JwtLoginMethod::parse(&wanted.config).map_err(invalid)?;
     // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
@@ -177,22 +184,22 @@ async fn store_method(
         display_name: &wanted.display_name,
         description: &wanted.description,
         ttl_ms: konsul_api::time::millis(ttl),
-        is_global: wanted.token_locality == LOCALITY_GLOBAL,
+        locality,
         config: &config,
     };
     let is_there = |view: &View| Ok(is_new || view.acl_auth_method(&wanted.name)?.is_some());
     let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
     propose_change(context, request, &AclWrite::AuthMethod(row), what, is_there).await?;
     let view = current_view_if_enabled(context).await?;
-    let found = view.acl_auth_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
+    let found = view.acl_auth_method(&wanted.name)?.ok_or_else(|| not_found_error(KIND))?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
-/// Deletes an auth method. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    drop(current_view_if_enabled(context).await?);
-    let name = name_in_path(request)?;
-    let what = format!("auth method {name} deleted, with the tokens of all who used it");
-    propose_change(context, request, &AclWrite::DeleteAuthMethod(name), what, |_| Ok(true)).await?;
-    Ok(request.respond_encoded_json(b"true".to_vec()))
+    let find = |view: &View| {
+        let name = name_in_path(request)?;
+        let what = format!("auth method {name} deleted, with the tokens of all who used it");
+        Ok(view.acl_auth_method(name)?.map(|_| (AclWrite::DeleteAuthMethod(name), what)))
+    };
+    delete_object(context, request, find).await
 }

@@ -1,11 +1,11 @@
 //! `/v1/acl/login`: exchanges a signed token of a known issuer for an access token. Also serves the issuers (`auth-method`) and the rules
-//! for what their clients may do (`binding-rule`), as in Consul 1.8.
+//! for what their clients may do (`binding-rule`), as in Consul.
 
 mod binding;
 mod log_in;
 mod method;
 
-use super::{AUTH_METHOD, BINDING_RULE_ID, RULE_METHOD_FILTER, blocking_route, write_route};
+use super::{AUTH_METHOD, BINDING_RULE_ID, IMPORTED_ID, RULE_METHOD_FILTER, blocking_route, write_route};
 use crate::http::route::{DC, Handler, Method, PRETTY, RequestBody, RequiredPermission, Route};
 use konsul_api::acl::{AuthMethod, BindingRule, Login};
 
@@ -41,6 +41,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[RULE_METHOD_FILTER, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(binding::list(context, request)))),
     write_route(Method::Put, "/v1/acl/binding-rule", "Create a binding rule")
+        .params(&[IMPORTED_ID, DC, PRETTY])
         .body(RequestBody::json::<BindingRule>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(binding::create(context, request, body)))),
     blocking_route("/v1/acl/binding-rule/{rule}", "Read a binding rule")

@@ -1,0 +1,43 @@
+//! Logs refused registrations. Some libraries ignore the status of the response, so their service would be missing without a trace.
+
+use crate::acl::without_uuids;
+use crate::http::config::HostContext;
+use crate::http::context::ApiRequest;
+use crate::http::protocol::error::ApiError;
+use konsul_api::sync::lock;
+use serde_json::Value;
+
+/// The most characters of a text from the client in one line of the log.
+const TEXT_CHARS_MAX: usize = 400;
+
+/// Logs that the registration in `body` has failed, unless the cause is an outage. After a few lines, it logs one every few seconds.
+pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, body: &[u8], error: &ApiError) {
+    if error.may_succeed_later() || error.is_unavailable() || matches!(error, ApiError::NoServerReachable { .. }) {
+        return;
+    }
+    let (mut logged, now) = (lock(&host.refused_registrations), host.clock.now());
+    if !logged.may_try(&(), now) {
+        return;
+    }
+    logged.record_failure((), now);
+    drop(logged);
+    // The address of a check may contain a token or a password.
+    let [name, why] = [registered_name(body), error.to_string()].map(|text| {
+        let start: String = text.chars().take(2 * TEXT_CHARS_MAX).collect();
+        let words: Vec<&str> =
+            start.split(' ').map(|word| if word.contains(['@', '?']) { "<hidden>" } else { word }).collect();
+        without_uuids(&words.join(" ")).chars().take(TEXT_CHARS_MAX).collect::<String>()
+    });
+    tracing::warn!(name, why, from = request.client.to_string(), "a registration was refused");
+}
+
+/// Returns the name of the service, check or host in the body of a registration, which need not be valid.
+fn registered_name(body: &[u8]) -> String {
+    fn field<'v>(object: &'v Value, name: &str) -> Option<&'v Value> {
+        object.as_object()?.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    }
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let in_catalog = || field(field(&body, "Service")?, "Service");
+    let name = field(&body, "Name").or_else(in_catalog).or_else(|| field(&body, "Node"));
+    name.and_then(Value::as_str).unwrap_or_default().to_owned()
+}
