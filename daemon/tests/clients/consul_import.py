@@ -149,6 +149,23 @@ class Tokens(WithBoth):
         # DNS has the permissions of a client without a token.
         self.assertTrue(new.ask("GET", "catalog/service/consul", token=""))
 
+    def test_policies_and_roles_keep_their_ids_unless_the_destination_has_given_them_away(self):
+        old, new = self.old, self.new
+        role = old.ask("PUT", "acl/role", {"Name": "team", "Policies": [old.policy("first", READ_ALL)]})
+        self.copy("acl", old, new)
+        self.assertEqual(new.ask("GET", f"acl/role/{role['ID']}")["Policies"], role["Policies"])
+
+        taken = role["Policies"][0]["ID"]
+        old.ask("PUT", f"acl/policy/{taken}", {"Name": "second", "Rules": READ_ALL})
+        self.copy("acl", old, new)
+        self.assertNotEqual(new.ask("GET", "acl/policy/name/second")["ID"], taken)
+        for given, status in ((taken, 500), ("first", 400)):
+            with self.assertRaises(urllib.error.HTTPError) as refusal:
+                new.ask("PUT", f"acl/policy?id={given}", {"Name": "third"})
+            with refusal.exception as error:
+                self.assertEqual(error.code, status)
+        self.assertEqual(new.ask("GET", f"acl/policy/{taken}")["Name"], "first")
+
     def test_an_export_from_consul_warns_unless_the_token_sees_all_keys(self):
         for key in ("app/a", "secret/a"):
             self.old.ask("PUT", f"kv/{key}", 1)

@@ -5,7 +5,7 @@ use super::{
     inventory::{AclInventory, DestinationState, ObjectCache, TOKEN_KIND},
     plan::{self, AclObject},
     request::create_or_replace_request,
-    surplus::objects_to_delete,
+    surplus::{objects_to_delete, objects_with_other_ids},
     write_back,
 };
 use crate::{
@@ -29,6 +29,12 @@ pub(crate) struct AclMirror {
     konsul_cache: ObjectCache,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deletions {
+    Apply,
+    Postpone,
+}
+
 impl AclMirror {
     /// Switches access control on in Konsul, and copies Consul's. Returns what stays behind.
     pub(crate) async fn copy_to_konsul(
@@ -47,7 +53,13 @@ impl AclMirror {
         }
         enable_acl(source.settings.has_key_list_policy, &konsul.client).await?;
         let of_dns = dns::add_role(&mut source, dns_tokens);
-        for it in objects_to_delete(&source, &AclInventory::read_lists(&konsul.client).await?) {
+        let present = AclInventory::read_lists(&konsul.client).await?;
+        let replaced = objects_with_other_ids(&source, &present);
+        if !replaced.is_empty() {
+            // Tokens and roles lose their links to these objects.
+            self.written_fingerprints.clear();
+        }
+        for it in objects_to_delete(&source, &present).into_iter().chain(replaced) {
             delete(it.kind, it.object, &konsul.client).await?;
         }
         let destination = DestinationState::read(&konsul.client).await?;
@@ -65,10 +77,24 @@ impl AclMirror {
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.
     pub(crate) async fn copy_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<Vec<String>> {
+        self.write_back(konsul, consul, Deletions::Apply).await
+    }
+
+    /// Copies only what is new or has changed. Agents can still register their services with the tokens that were deleted.
+    pub(crate) async fn write_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<()> {
+        self.write_back(konsul, consul, Deletions::Postpone).await.map(drop)
+    }
+
+    async fn write_back(
+        &mut self,
+        konsul: &Client,
+        consul: &Context,
+        deletions: Deletions,
+    ) -> anyhow::Result<Vec<String>> {
         let source = Box::pin(AclInventory::read_cached(konsul, &mut self.konsul_cache)).await?;
         let originals = Box::pin(AclInventory::read_cached(&consul.client, &mut self.consul_cache)).await?;
         let changes = write_back::plan_write_back(&originals, source, now_ms()).await?;
-        for it in changes.deletions {
+        for it in changes.deletions.iter().filter(|_| deletions == Deletions::Apply) {
             delete(it.kind, it.object, &consul.client).await?;
         }
         // The comparison with Consul's objects also finds those that an earlier pass has written.
@@ -95,7 +121,8 @@ impl AclMirror {
 /// Describes an object in the same way, whether it is created or replaced.
 fn fingerprint(object: &AclObject) -> String {
     let accessor = object.replaced_accessor.as_deref().unwrap_or_else(|| str_field(&object.body, "AccessorID"));
-    format!("{:?} {accessor} {}", object.object_type, select_fields(&object.body, object.object_type.copied_fields()))
+    let id = object.source_id.as_deref().unwrap_or(accessor);
+    format!("{:?} {id} {}", object.object_type, select_fields(&object.body, object.object_type.copied_fields()))
 }
 
 async fn enable_acl(key_list: bool, konsul: &Client) -> anyhow::Result<()> {

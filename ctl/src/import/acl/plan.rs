@@ -4,7 +4,7 @@
 
 use super::{
     inventory::{AclInventory, AclSettings, DestinationState, HIDDEN_SECRET},
-    templates::{TEMPLATE_LINK_FIELDS, TEMPLATES_FIELD},
+    templates::{TEMPLATE_LINK_FIELDS, TEMPLATE_POLICY_PREFIX, TEMPLATES_FIELD},
 };
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
@@ -72,7 +72,12 @@ pub(super) fn item_name(object_type: ObjectType, object: &Value) -> String {
     }
 }
 
-/// Identifies a binding rule in both clusters, each of which assigns its own ids.
+/// Returns the id that the object keeps in Konsul. The policies that stand for something else in Consul have none.
+pub(super) fn kept_id(object: &Value) -> Option<&str> {
+    Some(str_field(object, "ID")).filter(|id| !id.is_empty() && !id.starts_with(TEMPLATE_POLICY_PREFIX))
+}
+
+/// Identifies a binding rule in both clusters. Consul assigns its own ids.
 pub(super) fn binding_rule_key(rule: &Value) -> String {
     json!(without_empty_fields(&select_fields(rule, ObjectType::BindingRule.copied_fields()))).to_string()
 }
@@ -84,6 +89,8 @@ pub(super) struct AclObject {
     pub(super) body: Value,
     /// The accessor of a token that the destination already has.
     pub(super) replaced_accessor: Option<String>,
+    /// The id of a policy, a role or a binding rule in the source. Tools such as Terraform find the object by it.
+    pub(super) source_id: Option<String>,
     /// The items that have to come along, too. Otherwise this one would grant other permissions than before.
     pub(super) dependencies: Vec<String>,
 }
@@ -179,7 +186,7 @@ impl Planner<'_> {
         for (field_name, word) in [("Policies", "policy"), ("Roles", "role")] {
             for link in body.get_mut(field_name).and_then(Value::as_array_mut).into_iter().flatten() {
                 dependencies.push(format!("{word} {}", str_field(link, "Name")));
-                // Each cluster assigns its own ids, except to this policy, whose name an operator can change.
+                // The destination may have other ids, except for this policy, whose name an operator can change.
                 let key = if str_field(link, "ID") == MANAGEMENT_POLICY_ID { "ID" } else { "Name" };
                 *link = select_fields(link, &[key]);
             }
@@ -196,7 +203,8 @@ impl Planner<'_> {
             };
             *identities = identities.iter().flat_map(in_each).collect();
         }
-        AclObject { object_type, body, replaced_accessor: None, dependencies }
+        let source_id = kept_id(original).map(str::to_owned);
+        AclObject { object_type, body, replaced_accessor: None, source_id, dependencies }
     }
 
     fn map_datacenters(&self, limited: &mut Value) {
@@ -313,7 +321,10 @@ impl Planner<'_> {
         let method = str_field(rule, "AuthMethod");
         let what = item_name(ObjectType::BindingRule, rule);
         let mut object = self.convert(ObjectType::BindingRule, rule);
-        let is_same = |own: &Value| binding_rule_key(own) == binding_rule_key(rule);
+        // Several rules may differ only in their ids.
+        let is_of_other_rule =
+            |own: &Value| own["ID"] != rule["ID"] && self.source.binding_rules.iter().any(|it| it["ID"] == own["ID"]);
+        let is_same = |own: &Value| binding_rule_key(own) == binding_rule_key(rule) && !is_of_other_rule(own);
         if self.destination.binding_rules.iter().any(is_same) {
             return self.add(what, ImportDecision::NotNeeded("this cluster already has it".to_owned()));
         }
@@ -407,6 +418,7 @@ fn policy_for_legacy_token(
         object_type: ObjectType::Policy,
         body,
         replaced_accessor: None,
+        source_id: None,
         dependencies: Vec::new(),
     })
 }

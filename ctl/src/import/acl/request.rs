@@ -8,19 +8,27 @@ use crate::{
     acl::{AUTH_METHOD_KIND, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
     client::ApiRequest,
     context::Context,
+    path::Path,
 };
 
 /// Returns the request that creates the object, or replaces the one of the same name.
 pub(super) async fn create_or_replace_request(object: &AclObject, context: &Context) -> anyhow::Result<ApiRequest> {
-    let AclObject { object_type, body, replaced_accessor, .. } = object;
-    match (object_type, replaced_accessor) {
-        (ObjectType::Policy, _) => POLICY_KIND.upsert_request(body, context).await,
-        (ObjectType::Role, _) => ROLE_KIND.upsert_request(body, context).await,
-        (ObjectType::AuthMethod, _) => AUTH_METHOD_KIND.upsert_request(body, context).await,
-        (ObjectType::BindingRule, _) => ApiRequest::put(BINDING_RULE_KIND.object_path).json(body),
+    let AclObject { object_type, body, replaced_accessor, source_id, .. } = object;
+    let kind = match (object_type, replaced_accessor) {
+        (ObjectType::Policy, _) => &POLICY_KIND,
+        (ObjectType::Role, _) => &ROLE_KIND,
+        (ObjectType::AuthMethod, _) => &AUTH_METHOD_KIND,
+        (ObjectType::BindingRule, _) => &BINDING_RULE_KIND,
         (ObjectType::Token, Some(accessor)) => {
-            ApiRequest::put(format!("{}/{accessor}", TOKEN_KIND.object_path)).json(body)
+            return ApiRequest::put(format!("{}/{accessor}", TOKEN_KIND.object_path)).json(body);
         }
-        (ObjectType::Token, None) => ApiRequest::put(format!("{}?imported", TOKEN_KIND.object_path)).json(body),
+        (ObjectType::Token, None) => return ApiRequest::put(format!("{}?imported", TOKEN_KIND.object_path)).json(body),
+    };
+    let present = kind.list_summaries(&context.client).await?;
+    if let Some(namesake) = present.iter().find(|it| it["Name"].is_string() && it["Name"] == body["Name"]) {
+        return ApiRequest::put(kind.path(namesake)).json(body);
     }
+    // An earlier import may have given the id to the same object under its former name. Consul ignores the parameter.
+    let free_id = source_id.as_deref().filter(|id| present.iter().all(|it| it["ID"] != *id));
+    ApiRequest::put(Path::new(kind.object_path).with_optional_param("id", free_id)).json(body)
 }

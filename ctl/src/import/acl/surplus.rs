@@ -2,7 +2,7 @@
 
 use super::{
     inventory::{AclInventory, READ_ONLY_POLICY_ID, TOKEN_KIND},
-    plan::{ObjectType, binding_rule_key, item_name},
+    plan::{ObjectType, binding_rule_key, item_name, kept_id},
 };
 use crate::{
     acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
@@ -10,7 +10,7 @@ use crate::{
     json::str_field,
 };
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// An object that only the destination has.
 pub(super) struct ObjectToDelete<'s> {
@@ -28,23 +28,83 @@ pub(super) fn objects_to_delete<'s>(source: &AclInventory, destination: &'s AclI
         (ObjectType::Role, &ROLE_KIND, &source.roles, &destination.roles),
         (ObjectType::Policy, &POLICY_KIND, &source.policies, &destination.policies),
     ];
-    let is_built_in = |object: &Value| {
-        object["AccessorID"] == ANONYMOUS_TOKEN_ID
-            || [MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID].contains(&str_field(object, "ID"))
-    };
     let mut found = Vec::new();
     for (object_type, kind, wanted, present) in kinds {
-        let key = |object: &Value| {
-            if object_type == ObjectType::BindingRule {
-                binding_rule_key(object)
-            } else {
-                item_name(object_type, object)
-            }
-        };
+        let key = |object: &Value| matching_key(object_type, object);
         let legacy = source.legacy_rules_by_accessor.keys().map(|accessor| format!("policy legacy-{accessor}"));
         let wanted: BTreeSet<String> = wanted.iter().map(key).chain(legacy).collect();
         let others = present.iter().filter(|object| !is_built_in(object) && !wanted.contains(&key(object)));
         found.extend(others.map(|object| ObjectToDelete { object_type, kind, object }));
     }
     found
+}
+
+/// Returns the objects that the source has under another id: 0.5.0 has copied them, or the source has created them anew.
+pub(super) fn objects_with_other_ids<'s>(
+    source: &AclInventory,
+    destination: &'s AclInventory,
+) -> Vec<ObjectToDelete<'s>> {
+    let kinds = [
+        (ObjectType::BindingRule, &BINDING_RULE_KIND, &source.binding_rules, &destination.binding_rules),
+        (ObjectType::Role, &ROLE_KIND, &source.roles, &destination.roles),
+        (ObjectType::Policy, &POLICY_KIND, &source.policies, &destination.policies),
+    ];
+    let mut found = Vec::new();
+    for (object_type, kind, wanted, present) in kinds {
+        let mut wanted_ids: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for (object, id) in wanted.iter().filter(|it| !is_built_in(it)).filter_map(|it| Some((it, kept_id(it)?))) {
+            wanted_ids.entry(matching_key(object_type, object)).or_default().push(id);
+        }
+        let has_other_id = |object: &Value| {
+            wanted_ids
+                .get(&matching_key(object_type, object))
+                .is_some_and(|ids| !ids.contains(&str_field(object, "ID")))
+        };
+        let others = present.iter().filter(|object| !is_built_in(object) && has_other_id(object));
+        found.extend(others.map(|object| ObjectToDelete { object_type, kind, object }));
+    }
+    found
+}
+
+fn is_built_in(object: &Value) -> bool {
+    object["AccessorID"] == ANONYMOUS_TOKEN_ID
+        || [MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID].contains(&str_field(object, "ID"))
+}
+
+/// Identifies an object in both clusters, whatever ids they have given it.
+fn matching_key(object_type: ObjectType, object: &Value) -> String {
+    if object_type == ObjectType::BindingRule { binding_rule_key(object) } else { item_name(object_type, object) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::import::acl::templates::RenderedTemplate;
+    use serde_json::json;
+
+    #[test]
+    fn only_an_object_whose_original_has_another_id_is_replaced() {
+        let named = |name: &str, id: &str| json!({ "Name": name, "ID": id });
+        let rule = |id: &str| json!({ "BindName": "web", "ID": id });
+        let template = RenderedTemplate::new(&json!({}), "").policy;
+        let of_template = named(str_field(&template, "Name"), "9");
+        let source = AclInventory {
+            policies: vec![named("same", "1"), named("anew", "2"), json!({ "Name": "derived" }), template],
+            binding_rules: vec![rule("3"), rule("4")],
+            ..AclInventory::default()
+        };
+        let destination = AclInventory {
+            policies: vec![
+                named("same", "1"),
+                named("anew", "5"),
+                named("derived", "6"),
+                named("gone", "7"),
+                of_template,
+            ],
+            binding_rules: vec![rule("4"), rule("8")],
+            ..AclInventory::default()
+        };
+        let found = objects_with_other_ids(&source, &destination);
+        assert_eq!(found.iter().map(|it| str_field(it.object, "ID")).collect::<Vec<_>>(), ["8", "5"]);
+    }
 }

@@ -13,6 +13,9 @@ pub(super) const TEMPLATES_FIELD: &str = "TemplatedPolicies";
 pub(super) const TEMPLATE_LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
 const TEMPLATE_BIND_TYPE: &str = "templated-policy";
 
+/// The beginning of the name of a policy that stands for a template.
+pub(super) const TEMPLATE_POLICY_PREFIX: &str = "templated-";
+
 /// One use of a template, with its variables and datacenters.
 #[derive(Debug, Clone)]
 pub(super) struct RenderedTemplate {
@@ -26,7 +29,7 @@ pub(super) type TemplatesByPolicy = BTreeMap<String, RenderedTemplate>;
 
 pub(super) fn policy_name(link: &Value) -> String {
     let parts = ["TemplateName", "TemplateVariables", "Datacenters"].map(|field| without_empty_fields(&link[field]));
-    format!("templated-{}", short_hash(&json!(parts).to_string(), 16))
+    format!("{TEMPLATE_POLICY_PREFIX}{}", short_hash(&json!(parts).to_string(), 16))
 }
 
 impl RenderedTemplate {
