@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 /// The fields that come along.
 const NODE_FIELDS: &str = "Node Address TaggedAddresses Meta";
-const SERVICE_FIELDS: &str = "ID Service Tags Address Port Meta TaggedAddresses Weights EnableTagOverride";
+const SERVICE_FIELDS: &str =
+    "ID Service Tags Address Port SocketPath Locality Meta TaggedAddresses Weights EnableTagOverride";
 const CHECK_FIELDS: &str = "CheckID Name Status Notes Output ServiceID Type Definition";
 const CHECK_DEFINITION_FIELDS: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
                              TLSSkipVerify Header Method Body TCP TCPUseTLS UDP ScriptArgs DockerContainerID Shell \

@@ -16,10 +16,20 @@ use std::{collections::BTreeMap, ffi::OsString, fs, io, path::Path, time::Durati
 /// The directory in `checks` in which the move keeps their files during a start. Consul ignores it.
 pub(crate) const SAVED_CHECKS_DIR: &str = "konsul-migrate";
 /// The fields of a service that come along, beside its name.
-pub(crate) const SERVICE_FIELDS: [&str; 8] =
-    ["ID", "Tags", "Address", "Port", "Meta", "TaggedAddresses", "Weights", "EnableTagOverride"];
+pub(crate) const SERVICE_FIELDS: [&str; 10] = [
+    "ID",
+    "Tags",
+    "Address",
+    "Port",
+    "SocketPath",
+    "Locality",
+    "Meta",
+    "TaggedAddresses",
+    "Weights",
+    "EnableTagOverride",
+];
 /// Konsul refuses a service with one of these, which names the loss.
-pub(crate) const UNSUPPORTED_FIELDS: [&str; 3] = ["Kind", "Ports", "SocketPath"];
+pub(crate) const UNSUPPORTED_FIELDS: [&str; 2] = ["Kind", "Ports"];
 /// Fields of a job that the check itself has, too, or that concern only the service mesh and containers.
 const IGNORED_DEFINITION_FIELDS: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
 /// The other fields of a job, as Consul's configuration names them. The stored names differ only in case and underscores.
