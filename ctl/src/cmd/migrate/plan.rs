@@ -35,7 +35,7 @@ const HOST_FINDING_SUBJECT: &str = "the unit, ports and certificates of Consul";
 #[command(
     after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
                   agent on this host. Each object and each setting comes along, is not needed, or stays behind. The \
-                  plan also names what works differently in Konsul. With sudo on a host of Consul, it is a dry run of \
+                  plan names what stays behind or works differently in Konsul, and counts the rest; --json lists all. With sudo on a host of Consul, it is a dry run of \
                   `prepare`; otherwise it says what it could not examine. The \
                   command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
                   configuration differs.\n\n\
@@ -177,7 +177,7 @@ impl<'f> GroupedFindings<'f> {
     }
 }
 
-/// Lists the worst last, where it remains on the screen.
+/// Lists what needs a decision, and counts the rest. The worst comes last, where it remains on the screen.
 fn describe(findings: &[Finding]) -> String {
     let lines = |verdict| {
         let own = findings.iter().filter(|it| it.impact == verdict);
@@ -185,8 +185,6 @@ fn describe(findings: &[Finding]) -> String {
     };
     let losses = finding::collect_losses(findings);
     let groups = [
-        ("Comes along", lines(MigrationImpact::Copied)),
-        ("Not needed", lines(MigrationImpact::NotNeeded)),
         ("Works differently", lines(MigrationImpact::BehaviorDiffers)),
         ("Needs Consul's files until `migrate finish` takes it over", lines(MigrationImpact::NeedsConsulUntilFinish)),
         ("Not examined", lines(MigrationImpact::NotExamined)),
@@ -207,7 +205,10 @@ fn describe(findings: &[Finding]) -> String {
         format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_losses_argument())
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
-    groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).chain([summary]).collect()
+    let groups: String = groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).collect();
+    let [copied, not_needed] = [MigrationImpact::Copied, MigrationImpact::NotNeeded]
+        .map(|verdict| count_with_noun(to_u64(findings.iter().filter(|it| it.impact == verdict).count()), "item"));
+    format!("Comes along: {copied}. Not needed: {not_needed}. --json lists them.\n\n{groups}{summary}")
 }
 
 #[cfg(test)]
@@ -233,7 +234,7 @@ mod tests {
             MigrationImpact::LostIfFeatureUsed(LossKind::Datacenters).into_finding("retry_join_wan", "b"),
             MigrationImpact::Lost(LossKind::Datacenters).into_finding("dc2", "c"),
         ]);
-        let expected = "Not needed:\n  connect: a, and this cluster has none\n\n\
+        let expected = "Comes along: 0 items. Not needed: 1 item. --json lists them.\n\n\
                         Stays behind:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\
                         The move would leave 2 items behind. `migrate switch` then needs --accept-losses=datacenters.";
         assert_eq!(describe(&findings), expected);
