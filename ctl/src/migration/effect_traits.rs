@@ -103,6 +103,8 @@ pub(crate) enum HostTask {
     CheckSetupUnchanged,
     /// Fails if this system could not start on its side ports.
     CheckSidePortStart(PortTarget),
+    /// Fails if Consul would start with a token that Konsul does not have.
+    CheckConfiguredTokens,
     CopyServiceFiles,
     CopyRegistrationsToKonsul,
     /// Finds what `back` would lose on this host, and changes nothing.
@@ -177,6 +179,10 @@ pub(crate) trait ClusterEffects {
 
 /// The copy of one attempt: everything but the registrations of the hosts. The methods are called in this order.
 pub(crate) trait ClusterCopier {
+    /// Gives the servers of the destination what its clients need to start.
+    async fn admit_agents(&mut self) -> anyhow::Result<()> {
+        Ok(())
+    }
     /// Checks the preconditions, and finds the losses that copying does not.
     async fn check_preconditions(&mut self, reports: &ReportsByHost) -> anyhow::Result<Losses>;
     /// Copies while clients use the source, which finds every obstacle.

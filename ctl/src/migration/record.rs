@@ -24,7 +24,8 @@ pub(super) const TOKEN_DESCRIPTION: &str = "For `konsulctl migrate`";
 /// Commands that also work without the cluster wait this long for it.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The version of the protocol that this binary speaks. 0.4.0 has version 0, which neither compares the systems nor finishes a move.
-pub(crate) const PROTOCOL_VERSION: u32 = 1;
+/// 0.5.0 has version 1, in which a single server restarts before its clients.
+pub(crate) const PROTOCOL_VERSION: u32 = 2;
 
 /// The step of the move. `Prepared` and `Switched` last; all others belong to an attempt to get from one of them to the other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +70,8 @@ impl Step {
             Self::Prepared => "Consul serves the clients",
             Self::Copying => "checking the hosts and copying, while Consul serves the clients",
             Self::Comparing => "sending the same requests to both systems, on each host",
-            Self::EndingServers => "ending Consul on its followers; writes wait",
-            Self::EndingClients => "ending Consul on its clients, and copying the last changes",
+            Self::EndingServers => "stopping the servers of Consul from accepting writes",
+            Self::EndingClients => "pausing the clients of Consul; requests wait",
             Self::EndingLeader => "ending Consul on its leader",
             Self::Switched => "Konsul serves the clients",
             Self::StartingConsul => "starting Consul on other ports and copying, while Konsul serves the clients",

@@ -28,7 +28,7 @@ use std::time::Duration;
                   it lists that and stops. Otherwise it ends Consul, copies the last changes, and gives Konsul the ports. \
                   Writes pause for a few seconds, and open connections are closed. Tokens, sessions and locks stay.\n\n\
                   The hosts carry out the steps, also if this command is interrupted. If a step fails, or a host is \
-                  lost, all of them start Consul again, and the command can be repeated. The services of a host in \
+                  lost, all of them start Consul again, which can end sessions. The command can be repeated. The services of a host in \
                   --without stay in the catalog, but their checks no longer run.\n\n\
                   Exit code 3 if Consul was not interrupted, 1 if it was started again, and 7 if Konsul serves the \
                   clients but a host has not finished.\n\n\
@@ -46,8 +46,10 @@ pub(crate) struct SwitchArgs {
                   and queries to it, and gives it its ports. Konsul keeps running beside it, ready for another switch.\n\n\
                   It writes only what has changed since the switch. Checks keep their status, and services their \
                   tokens. What Consul cannot keep is listed before clients have to wait.\n\n\
-                  Consul cannot receive sessions. Those that were created after the switch end, and their locks are free \
-                  after twice their TTL and their lock delay. All hosts of Konsul have to take part; first remove those \
+                  Consul cannot receive sessions. Those that were created after the switch end, and older ones may, as \
+                  on clients with auto_encrypt. The command lists their locks as losses of the kind `sessions`. It also \
+                  stops if a token in Consul's files no longer exists.\n\n\
+                  All hosts of Konsul have to take part; first remove those \
                   that are off or have no Consul. On a host that the switch left out, stop Consul until this command has \
                   ended, and name the host in --without. The exit codes are those of `migrate switch`.\n\n\
                   Examples:\n  sudo konsulctl migrate back"
@@ -153,7 +155,12 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
     if state.step != goal {
         let why = state.failure.as_deref().unwrap_or("the attempt has failed");
         let exit = if has_paused { Exit::Failed } else { Exit::UnmetPrecondition };
-        return Err(ExitError::with_code(exit, format!("{why}\n{}, as before.", state.step.describe())));
+        let outcome = if has_paused && goal == Step::Switched {
+            "Consul restarts, and serves the clients again. Their sessions may have ended.".to_owned()
+        } else {
+            format!("{}, as before.", state.step.describe())
+        };
+        return Err(ExitError::with_code(exit, format!("{why}\n{outcome}")));
     }
     output.print_step_result("decided", &json!({}), || goal.describe().to_owned())?;
     let outcome = AttemptOutcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };

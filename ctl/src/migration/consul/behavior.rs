@@ -14,6 +14,8 @@ use std::net::{IpAddr, SocketAddr};
 /// The names of one setting in the versions of Consul, the one that takes precedence first.
 const VERIFY_INCOMING_SETTINGS: [&str; 4] =
     ["tls.https.verify_incoming", "verify_incoming_https", "tls.defaults.verify_incoming", "verify_incoming"];
+/// The names of the setting for the agent's own token, likewise.
+pub(crate) const AGENT_TOKEN_SETTINGS: [&str; 2] = ["acl.tokens.agent", "acl_agent_token"];
 pub(crate) const SELF_SIGNED_CERT_PATH: &str = "/etc/konsul/tls/consul-self-signed.pem";
 const DNS_PORT: u16 = 53;
 
@@ -98,7 +100,11 @@ fn behavior_differences(documents: &[ConfigSource]) -> impl Iterator<Item = Find
     let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
                      cluster.leave_on_shutdown after `migrate finish`";
     let is_consistent = first_setting(documents, &["dns_config.allow_stale"]) == Some("false");
+    let has_own_token = has_access_control(documents) && first_setting(documents, &AGENT_TOKEN_SETTINGS).is_some();
+    let own_token = "only `migrate back` needs it, so `consul acl set-agent-token` fails until `migrate finish`; to \
+                     replace it, change Consul's file";
     [
+        has_own_token.then(|| BehaviorDiffers.into_finding("the token of this agent", own_token)),
         leaves.then(|| BehaviorDiffers.into_finding("this host when it is shut down", shut_down)),
         may_run_script_checks(documents).then(|| {
             BehaviorDiffers
@@ -147,6 +153,7 @@ mod tests {
         for (text, expected) in [
             ("enable_local_script_checks = true", None),
             (r#"acl { enabled = true default_policy = "deny" }"#, None),
+            (r#"acl { enabled = true default_policy = "deny" tokens { agent = "s" } }"#, Some(BehaviorDiffers)),
             ("acl { enabled = true }", Some(BlocksPrepare)),
             (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(BlocksPrepare)),
             ("ports { https = 1 }", Some(Lost(LossKind::Tls))),

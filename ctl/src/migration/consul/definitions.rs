@@ -16,7 +16,8 @@ use serde_json::{Value as Json, json};
 use std::path::Path;
 
 /// The fields that Konsul accepts, without underscores, as it compares them.
-const SERVICE_FIELDS: &str = "id name tags address port meta taggedaddresses weights enabletagoverride token";
+const SERVICE_FIELDS: &str =
+    "id name tags address port socketpath locality meta taggedaddresses weights enabletagoverride token";
 const CHECK_FIELDS: &str = "id checkid name notes status serviceid token http method header body disableredirects tcp \
                         tcpusetls udp grpc grpcusetls h2ping h2pingusetls tlsskipverify tlsservername args scriptargs \
                         aliasnode aliasservice osservice shell interval timeout ttl successbeforepassing \
@@ -62,7 +63,7 @@ pub(crate) fn definition_blocks<'d>(documents: &'d [ConfigSource], names: [&str;
 }
 
 /// Omits the definitions that a later one with the same id replaces.
-fn effective_blocks<'d>(documents: &'d [ConfigSource], names: [&str; 2]) -> Vec<&'d Fields> {
+pub(crate) fn effective_blocks<'d>(documents: &'d [ConfigSource], names: [&str; 2]) -> Vec<&'d Fields> {
     let mut kept: Vec<&Fields> = Vec::new();
     for block in documents.chunks(1).flat_map(|document| definition_blocks(document, names)) {
         kept.retain(|earlier| name(earlier) != name(block));

@@ -238,17 +238,24 @@ fn has_ttl(session: &Session) -> bool {
     duration::parse_go(&session.ttl).is_some_and(|ttl| !ttl.is_zero())
 }
 
-/// Names the locks whose holders may not notice their end in Consul, because they never renew their sessions.
-pub(super) async fn locks_without_ttl(
+/// Names the locks whose sessions Consul lacks. They began after the switch, or Consul has ended them because their host was slow to
+/// rejoin, as with `auto_encrypt`.
+pub(super) async fn locks_of_ending_sessions(
     held: &[KvEntry],
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Vec<String>> {
     let (own, known) = (read_sessions(konsul).await?, read_sessions(consul).await?);
-    let is_unguarded = |id: &String| !known.contains_key(id) && own.get(id).is_some_and(|session| !has_ttl(session));
-    let why = "its session ends, and has no TTL; stop its holder first, which may not notice that";
-    let held = held.iter().filter(|entry| entry.session.as_ref().is_some_and(is_unguarded));
-    Ok(held.map(|entry| format!("the lock on {}: {why}", shorten_for_cell(&entry.key))).collect())
+    let loss = |entry: &KvEntry| {
+        let session = own.get(entry.session.as_ref()?).filter(|session| !known.contains_key(&session.id))?;
+        let effect = if has_ttl(session) {
+            "the key stays locked for twice its TTL and its lock delay"
+        } else {
+            "it has no TTL, so stop the holder first, which may not notice that"
+        };
+        Some(format!("the lock on {}: its session on {} ends; {effect}", shorten_for_cell(&entry.key), session.node))
+    };
+    Ok(held.iter().filter_map(loss).collect())
 }
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.

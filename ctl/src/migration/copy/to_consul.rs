@@ -66,16 +66,16 @@ impl<'c> CopierToConsul<'c> {
         losses.add(LossKind::Catalog, Box::pin(self.catalog_mirror.copy(konsul, consul)).await?);
         let (locked, refused) = Box::pin(keys::copy_to_consul(konsul, consul)).await?;
         losses.add(LossKind::Keys, refused);
-        losses.add(LossKind::Sessions, keys::locks_without_ttl(&locked, konsul, consul).await?);
+        losses.add(LossKind::Sessions, keys::locks_of_ending_sessions(&locked, konsul, consul).await?);
         self.locked_keys = locked;
         Ok(losses)
     }
 }
 
 impl ClusterCopier for CopierToConsul<'_> {
-    async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
+    /// With `auto_encrypt`, a client starts only when the servers know its token, which may be newer than the switch.
+    async fn admit_agents(&mut self) -> anyhow::Result<()> {
         let scope = &self.scope;
-        let konsul = &scope.konsul.client;
         let consul = &self.consul.client;
         let anonymous =
             scope.installation.consul_client(PortTarget::ConsulSidePort, HeaderValue::from_static("anonymous"));
@@ -95,6 +95,16 @@ impl ClusterCopier for CopierToConsul<'_> {
             !may_filter_lists_silently(consul).await?,
             "the token is no management token of Consul; use --token-file"
         );
+        if scope.state.accessor.is_some() {
+            Box::pin(self.acl_mirror.write_to_consul(&scope.konsul.client, &self.consul)).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_preconditions(&mut self, _reports: &ReportsByHost) -> anyhow::Result<Losses> {
+        let scope = &self.scope;
+        let konsul = &scope.konsul.client;
+        let consul = &self.consul.client;
         scope.refuse_unprepared_hosts(consul, true).await?;
         keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::with_kind(LossKind::Sessions, keys::sessions_with_checks(konsul).await?);

@@ -1,7 +1,7 @@
 //! The effects of the protocol on the real host.
 
 use super::{
-    comparison, consul_placeholder,
+    comparison, configured_tokens, consul_placeholder,
     dependencies::DependencyTakeover,
     installation::ConsulInstallation,
     markers,
@@ -68,7 +68,7 @@ impl<'h> LiveHostEffects<'h> {
     }
 
     /// A restarted server of Consul responds while it replays its log. Without a new snapshot, it would show the state before the switch,
-    /// and agents would write the tags of that time back.
+    /// and agents would write the tags of that time back. The later the snapshot, the less there is to replay.
     async fn snapshot_consul(&self, state: &MigrationState) -> anyhow::Result<()> {
         if self.installation.is_server {
             let consul = self
@@ -143,6 +143,7 @@ impl HostEffects for LiveHostEffects<'_> {
                 "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             ),
             HostTask::CheckSidePortStart(target) => installation.check_can_start_on_side_ports(target)?,
+            HostTask::CheckConfiguredTokens => configured_tokens::check(installation).await?,
             HostTask::CopyServiceFiles => self.service_file_sync.copy(installation, konsul).await?,
             HostTask::CopyRegistrationsToKonsul => {
                 losses.merge(&installation.losses);

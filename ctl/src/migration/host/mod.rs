@@ -2,6 +2,7 @@
 
 mod comparison;
 pub(crate) mod config;
+mod configured_tokens;
 mod consul_placeholder;
 mod dependencies;
 mod installation;

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 /// The report of a host has a limited size.
 const LOG_EXCERPT_CHARS_MAX: usize = 2000;
+const LOG_EXCERPT_LINES: usize = 8;
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -53,6 +54,16 @@ async fn kill(unit: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the last lines of Consul's log. After a panic in its last start, returns the first lines of that, which have the cause.
+fn failure_excerpt(log: &str) -> String {
+    let lines: Vec<&str> = log.lines().collect();
+    let last_start = lines.iter().rposition(|line| line.starts_with("==> Starting Consul")).unwrap_or(0);
+    let panic = lines.iter().rposition(|line| line.starts_with("panic: ")).filter(|at| *at >= last_start);
+    let first = panic.unwrap_or(lines.len().saturating_sub(LOG_EXCERPT_LINES));
+    let excerpt: Vec<&str> = lines.into_iter().skip(first).take(LOG_EXCERPT_LINES).collect();
+    excerpt.join("\n").chars().take(LOG_EXCERPT_CHARS_MAX).collect()
+}
+
 impl ConsulInstallation {
     /// Fails if this system cannot start on its side ports, so that the attempt ends before clients depend on them.
     pub(super) fn check_can_start_on_side_ports(&self, target: PortTarget) -> anyhow::Result<()> {
@@ -75,8 +86,8 @@ impl ConsulInstallation {
         if systemctl(&["is-failed", unit]).await.is_err() {
             return Ok(());
         }
-        let messages = system::run_program("journalctl", &["--output=cat", "--lines=8", "--unit", unit]).await?;
-        bail!("Consul does not start:\n{}", messages.trim().chars().take(LOG_EXCERPT_CHARS_MAX).collect::<String>())
+        let messages = system::run_program("journalctl", &["--output=cat", "--lines=500", "--unit", unit]).await?;
+        bail!("Consul does not start:\n{}", failure_excerpt(&messages))
     }
 
     pub(super) async fn run_unit_action(&self, action: UnitAction) -> anyhow::Result<()> {
@@ -119,5 +130,19 @@ impl ConsulInstallation {
             systemctl(&["--no-reload", "--no-block", verb, "--now", unit]).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_excerpt_of_a_failed_start_has_its_cause() {
+        let crash = format!("==> Starting Consul agent...\npanic: damaged log\n{}", "frame\n".repeat(40));
+        assert!(failure_excerpt(&crash).starts_with("panic: damaged log\nframe"));
+        assert!(
+            failure_excerpt(&format!("{crash}==> Starting Consul agent...\nport in use\n")).ends_with("port in use")
+        );
     }
 }

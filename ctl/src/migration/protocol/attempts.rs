@@ -4,7 +4,7 @@ use super::coordinator::Coordinator;
 use crate::migration::{
     consul::raft::RaftStatus,
     effect_traits::{ClusterCopier as _, ClusterEffects, PortTarget},
-    record::Step,
+    record::{PROTOCOL_VERSION, Step},
 };
 use anyhow::{Context as _, ensure};
 use std::time::Duration;
@@ -56,6 +56,12 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
     let cluster = coordinator.cluster;
     let raft = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?;
     ensure!(raft.is_leader, "Consul has elected another leader meanwhile; repeat the command");
+    if coordinator.state.has_one_server {
+        let reports = coordinator.run_step(Step::EndingClients, STEP_TIMEOUT).await?;
+        // In the next step, a client with an older version would give Consul its ports back.
+        ensure!(reports.values().all(|report| report.version >= PROTOCOL_VERSION), "a host has an older Konsul");
+        return coordinator.run_step(Step::EndingServers, STEP_TIMEOUT).await.map(drop);
+    }
     let reports = coordinator.run_step(Step::EndingServers, STEP_TIMEOUT).await?;
     // A follower with another term may have followed another leader, whose writes this server lacks.
     let mut followers = reports.iter().filter(|(name, report)| report.is_server && *name != cluster.own_name());
@@ -68,6 +74,8 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
 pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
     let mut copy = cluster.copier_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
+    coordinator.wait_for_servers(CONSUL_START_TIMEOUT).await?;
+    Box::pin(copy.admit_agents()).await?;
     let reports = coordinator.wait_for_hosts(CONSUL_START_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);

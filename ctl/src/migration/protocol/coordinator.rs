@@ -3,7 +3,7 @@
 use crate::migration::{
     effect_traits::ClusterEffects,
     loss::Losses,
-    record::{MigrationState, ReportsByHost, Step, StepProgress},
+    record::{HostReport, MigrationState, ReportsByHost, Step, StepProgress},
 };
 use anyhow::{Context as _, bail, ensure};
 use konsul_api::time::millis;
@@ -72,12 +72,21 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
 
     /// Waits until all hosts have taken the current step.
     pub(super) async fn wait_for_hosts(&self, timeout: Duration) -> anyhow::Result<ReportsByHost> {
+        self.wait_for(|_| true, timeout).await
+    }
+
+    pub(super) async fn wait_for_servers(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.wait_for(|report| report.is_server, timeout).await.map(drop)
+    }
+
+    async fn wait_for(&self, is_awaited: fn(&HostReport) -> bool, timeout: Duration) -> anyhow::Result<ReportsByHost> {
         let end = Instant::now() + timeout;
         loop {
             match self.cluster.reports().await {
                 Ok(mut reports) => {
                     reports.retain(|name, _| self.participants.contains(name));
-                    let missing = self.pending_hosts(&reports)?;
+                    let mut missing = self.pending_hosts(&reports)?;
+                    missing.retain(|name| reports.get(*name).is_none_or(is_awaited));
                     if missing.is_empty() {
                         return Ok(reports);
                     }

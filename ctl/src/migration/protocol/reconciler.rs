@@ -47,17 +47,15 @@ enum DesiredState {
 }
 
 fn desired_state(state: &MigrationState, name: &str, is_server: bool) -> DesiredState {
-    let frozen = match (state.has_one_server, state.coordinator == name) {
-        (true, _) => DesiredState::PausedConsulOnSidePorts,
-        (false, true) => DesiredState::ConsulServes,
-        (false, false) => DesiredState::PausedConsulStopped,
-    };
     match state.step_of(name) {
         Step::Prepared | Step::Copying | Step::Comparing => DesiredState::ConsulServes,
-        // With a majority, Consul would notice the end of its clients, and release their locks.
+        // A single server comes after its clients, because it responds with old data while it replays its log.
+        Step::EndingClients if state.has_one_server && is_server => DesiredState::ConsulServes,
+        Step::EndingClients | Step::EndingServers if state.has_one_server => DesiredState::PausedConsulOnSidePorts,
+        // Several servers come first. With a majority, they would notice the end of their clients, and release their locks.
         Step::EndingServers if !is_server => DesiredState::ConsulServes,
-        Step::EndingServers | Step::EndingClients => frozen,
-        Step::EndingLeader => DesiredState::PausedConsulStopped,
+        Step::EndingServers | Step::EndingClients if state.coordinator == name => DesiredState::ConsulServes,
+        Step::EndingServers | Step::EndingClients | Step::EndingLeader => DesiredState::PausedConsulStopped,
         Step::Switched => DesiredState::KonsulServes,
         Step::StartingConsul => DesiredState::RelayingToKonsul,
         Step::Holding => DesiredState::PausedBothOnSidePorts,
@@ -183,11 +181,10 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         match desired {
             DesiredState::ConsulServes if self.host.has_marker(Marker::ConsulOnSidePorts) => {
                 self.host.relay_to(PortTarget::ConsulSidePort).await?;
-                self.run_or_warn(HostTask::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
             }
             DesiredState::ConsulServes => {}
             DesiredState::PausedConsulStopped | DesiredState::PausedConsulOnSidePorts => {
-                if state.step == Step::EndingServers {
+                if state.step == Step::EndingServers && self.report.is_server {
                     self.report.term = Some(self.cluster.consul_raft_status(PortTarget::PortOwner, state).await?.term);
                 }
                 self.stop_consul_and_hold_ports(state).await?;
@@ -197,7 +194,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
             DesiredState::KonsulServes => self.hand_over_to_konsul(state).await?,
             DesiredState::RelayingToKonsul => {
-                self.report_losses(&[HostTask::PredictWriteBackLosses], state).await?;
+                self.report_losses(&[HostTask::CheckConfiguredTokens, HostTask::PredictWriteBackLosses], state).await?;
                 self.start_consul_on_side_ports(state).await?;
             }
             DesiredState::PausedBothOnSidePorts => self.host.apply(Relay(RelayAction::BindPorts)).await?,
@@ -312,6 +309,9 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             if !self.may_restart_consul(state).await? {
                 return Ok(false);
             }
+            if self.host.has_marker(Marker::ConsulOnSidePorts) {
+                self.run_or_warn(HostTask::SnapshotConsul, state, "Consul restarts without a new snapshot").await;
+            }
             self.host
                 .apply_all(&[Systemd(UnitAction::StopWatches), Relay(RelayAction::PauseHttpAndDisconnect)])
                 .await?;
@@ -399,16 +399,16 @@ mod tests {
     use DesiredState::{ConsulServes, KonsulServes, PausedConsulOnSidePorts, PausedConsulStopped};
 
     #[test]
-    fn consul_stops_on_followers_then_on_clients_then_on_the_leader() {
+    fn consul_stops_on_followers_before_clients_and_on_a_single_server_after_them() {
         for (step, has_one_server, expected) in [
             (Step::Copying, false, [ConsulServes, ConsulServes, ConsulServes, ConsulServes]),
             (Step::EndingServers, false, [ConsulServes, PausedConsulStopped, ConsulServes, ConsulServes]),
             (Step::EndingClients, false, [ConsulServes, PausedConsulStopped, PausedConsulStopped, ConsulServes]),
             (Step::EndingLeader, false, [PausedConsulStopped, PausedConsulStopped, PausedConsulStopped, ConsulServes]),
             (Step::Switched, false, [KonsulServes, KonsulServes, KonsulServes, KonsulServes]),
-            (Step::EndingServers, true, [PausedConsulOnSidePorts, PausedConsulOnSidePorts, ConsulServes, ConsulServes]),
+            (Step::EndingClients, true, [ConsulServes, ConsulServes, PausedConsulOnSidePorts, ConsulServes]),
             (
-                Step::EndingClients,
+                Step::EndingServers,
                 true,
                 [PausedConsulOnSidePorts, PausedConsulOnSidePorts, PausedConsulOnSidePorts, ConsulServes],
             ),

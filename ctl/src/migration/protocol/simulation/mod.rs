@@ -9,7 +9,7 @@ mod world;
 use crate::migration::{
     effect_traits::{Effect, Marker},
     loss::LossKind,
-    record::{AcceptedLosses, HostReport, MigrationState, Step, StepProgress},
+    record::{AcceptedLosses, HostReport, MigrationState, PROTOCOL_VERSION, Step, StepProgress},
 };
 use effects::{Event, Fault, SimulatedHostEffects, Simulation};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -74,7 +74,8 @@ impl Simulation {
     /// Prepares the host after the one before it, and keeps its service running.
     async fn run_host(&self, id: usize, outage: Duration) {
         let node = SimulatedHostEffects { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
-        let report = HostReport { is_server: self.world.borrow().hosts[id].is_server, ..HostReport::default() };
+        let is_server = self.world.borrow().hosts[id].is_server;
+        let report = HostReport { is_server, version: PROTOCOL_VERSION, ..HostReport::default() };
         let is_prepared = |id: usize| self.world.borrow().hosts[id].disk.is_migration_enabled;
         loop {
             let process = async {

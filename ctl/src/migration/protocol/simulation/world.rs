@@ -221,6 +221,11 @@ impl World {
             self.consul_leader = self.hosts.iter().position(|host| host.consul != ProcessState::Stopped).unwrap();
             self.term += 1;
         }
+        let is_replaying = self.record.state.step.pauses_clients()
+            && self.servers(System::Consul).all(|server| server.consul == ProcessState::OnSidePorts);
+        if is_replaying && self.hosts.iter().any(|host| host.client_can_reach(System::Consul)) {
+            return self.record_violation("a client reaches a server of Consul that may be replaying its log");
+        }
         let accepts = |system| self.has_majority(system) && self.hosts.iter().any(|host| host.client_can_reach(system));
         let stored = match [System::Consul, System::Konsul].map(accepts) {
             [false, false] => return,

@@ -4,6 +4,7 @@
 //! a JSON list of their mistakes.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
@@ -11,6 +12,11 @@ use tokio::time::timeout;
 
 const MIGRATE_SOCKET_PATH: &str = "/run/konsul/migrate.sock";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns whether this host can still return to Consul.
+pub(super) fn is_move_unfinished() -> bool {
+    Path::new(MIGRATE_SOCKET_PATH).exists()
+}
 
 /// Requests the conversion, and returns the mistakes.
 pub(super) async fn request_conversion() -> Vec<String> {

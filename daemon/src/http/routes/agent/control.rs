@@ -46,18 +46,27 @@ pub(super) async fn join(context: AgentApiContext<'_>, request: &ApiRequest<'_>)
 }
 
 /// Handles the request that gives an agent of Consul its own token. A node authenticates with its certificate, which already allows what
-/// the agent token is for.
+/// the agent token is for. That does not hold during a move, because Consul would return with its previous token.
 pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     if !context.servers.has_access_control(request).await? {
         return Err(ApiError::AclsDisabled);
     }
-    if [&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
-        return Ok(empty_ok());
+    if ![&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
+        return Err(ApiError::refused_with_500(
+            "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
+             token, write it into the file of http.default_token_file, and reload",
+        ));
     }
-    Err(ApiError::refused_with_500(
-        "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
-         token, write it into the file of http.default_token_file, and reload",
-    ))
+    if consul_files::is_move_unfinished() {
+        return Err(ApiError::refused_with_500(
+            "the token was not set. Konsul needs none, but `konsulctl migrate back` starts Consul with the token in its \
+             files; replace it there, or end the move with `konsulctl migrate finish`",
+        ));
+    }
+    tracing::warn!(
+        "a client has set the token of this agent, which has no effect; nodes identify themselves by certificates"
+    );
+    Ok(empty_ok())
 }
 
 /// Removes a failed member.
