@@ -1,4 +1,4 @@
-# A Consul that has been in use: hosts 1 to 3 are its servers, and hosts 4 and 5 its clients. For bats, after hosts.bash.
+# A Consul that has been in use: hosts 4 and 5 are its clients, and the hosts before them its servers. For bats, after hosts.bash.
 # shellcheck shell=bash
 
 MANAGEMENT=00000000-0000-4000-8000-00000000000a
@@ -8,6 +8,7 @@ APP=00000000-0000-4000-8000-00000000000d
 READER=00000000-0000-4000-8000-00000000000e
 MOVER=00000000-0000-4000-8000-000000000009
 LEGACY=a-legacy-secret
+SERVER_COUNT=3
 
 # api HOST TOKEN METHOD PATH [OPTION...]: sends a request to the usual port of a host, whichever system has it.
 api() {
@@ -23,7 +24,7 @@ put_file() { on "$1" install -D --mode="${3:-0644}" /dev/stdin "$2"; }
 # Installs Consul on host $1 as its own packages do. It leaves the cluster when it is stopped.
 consul_install() {
   local is_server=false
-  (($1 > 3)) || is_server="true bootstrap_expect = 3"
+  (($1 > 3)) || is_server="true bootstrap_expect = $SERVER_COUNT"
   # shellcheck source=/dev/null
   . "$REPO/scripts/lib/consul.bash"
   install --mode=0755 "$(consul_program "$REPO")" "$HOSTS_DIR/$1/root/usr/bin/consul"
@@ -34,12 +35,12 @@ data_dir = "/opt/consul"
 server = $is_server
 bind_addr = "{{ GetInterfaceIP \"eth0\" }}"
 client_addr = "127.0.0.1 {{ GetInterfaceIP \"eth0\" }}"
-retry_join = ["$(address 1)", "$(address 2)", "$(address 3)"]
+retry_join = [$(seq --format="\"$(address %g)\"" --separator=, "$SERVER_COUNT")]
 retry_interval = "1s"
 leave_on_terminate = true
 enable_local_script_checks = true
 node_meta { Rack = "r$1" }
-performance { raft_multiplier = 3 }
+performance { raft_multiplier = $SERVER_COUNT }
 dns_config { service_ttl { "*" = "5s" } }
 END
   put_file "$1" /etc/consul.d/acl.json <<END
@@ -56,9 +57,48 @@ WantedBy=multi-user.target
 END
 }
 
+# Prints the secret of the token of the agent on host $1.
+agent_secret() { echo "00000000-0000-4000-8000-00000000010$1"; }
+
+# agent_token HOST SECRET: creates a token for the agent of that host.
+agent_token() { manage PUT acl/token "{\"SecretID\": \"$2\", \"NodeIdentities\": [{\"NodeName\": \"n$1\", \"Datacenter\": \"fra1\"}]}"; }
+
+delete_token() { manage DELETE "acl/token/$(api 1 "$1" GET acl/token/self | jq --exit-status --raw-output .AccessorID)"; }
+
+# Secures Consul as its deployment guide does: encrypted gossip, TLS with `auto_encrypt` for the clients, and a token for each agent.
+consul_secure() {
+  local n file own token consul certificates=$HOSTS_DIR/certificates
+  consul=$(consul_program "$REPO")
+  mkdir "$certificates"
+  (cd "$certificates" && "$consul" tls ca create && "$consul" tls cert create -server -dc fra1 && "$consul" keygen >gossip)
+  for n in $HOSTS; do
+    put_file "$n" /etc/consul.d/ca.pem <"$certificates/consul-agent-ca.pem"
+    if ((n > 3)); then
+      own='auto_encrypt { tls = true }'
+      token="\"agent\": \"$(agent_secret "$n")\""
+    else
+      for file in {,-key}.pem; do put_file "$n" "/etc/consul.d/server$file" <"$certificates/fra1-server-consul-0$file"; done
+      own='auto_encrypt { allow_tls = true } verify_incoming = true
+        cert_file = "/etc/consul.d/server.pem" key_file = "/etc/consul.d/server-key.pem"'
+      token="\"master\": \"$MANAGEMENT\""
+    fi
+    put_file "$n" /etc/consul.d/tls.hcl <<END
+encrypt = "$(<"$certificates/gossip")"
+ca_file = "/etc/consul.d/ca.pem"
+verify_outgoing = true
+verify_server_hostname = true
+$own
+END
+    put_file "$n" /etc/consul.d/acl.json <<END
+{"acl": {"enabled": true, "default_policy": "deny", "enable_token_persistence": true, "tokens": {$token, "default": "$DEFAULT"}}}
+END
+  done
+}
+
 consul_begin() {
   local n
   for n in $HOSTS; do consul_install "$n"; done
+  consul_secure
   put_file 4 /etc/consul.d/web.hcl <<END
 service {
   name = "web"
@@ -89,9 +129,21 @@ END
 {"service": {"name": "db", "port": 5432, "token": "$AGENT", "checks": [{"args": ["/bin/sh", "-c", "while test -O /srv/slow; do sleep 1; done; test ! -e /srv/down || exit 2"], "interval": "1s", "timeout": "10m"}]},
  "watches": [{"type": "key", "key": "app/color", "token": "$APP", "args": ["/bin/sh", "-c", "(id -un; cat) >/opt/consul/watched"]}]}
 END
-  for n in $HOSTS; do on "$n" systemctl enable --now consul.service; done
+  for n in $(seq "$SERVER_COUNT"); do on "$n" systemctl enable --now consul.service; done
   wait_until "Consul has its management token" 60 manage PUT kv/app/color blue
   consul_fill
+  for n in $HOSTS; do
+    agent_token "$n" "$(agent_secret "$n")"
+    if ((n > 3)); then
+      on "$n" systemctl enable --now consul.service
+    else
+      wait_until "server $n has its token" 60 api "$n" "$MANAGEMENT" PUT agent/token/agent --fail --data "{\"Token\": \"$(agent_secret "$n")\"}"
+    fi
+  done
+  wait_until "host 5 registers a service" 60 api 5 "$APP" PUT agent/service/register --fail \
+    --data '{"Name": "worker", "EnableTagOverride": true, "Check": {"TTL": "40s"}}'
+  wait_until "host 4 reports a check" 60 api 4 "$AGENT" PUT agent/check/pass/service:batch --fail
+  on 4 systemctl start app.service
 }
 
 # token SECRET NAME RULES: creates a policy and its token.
@@ -114,13 +166,10 @@ consul_fill() {
   manage PUT catalog/register '{"Node": "mail", "Address": "10.9.0.1", "NodeMeta": {"external-node": "true"}, "Service": {"Service": "smtp", "Port": 25}}'
   manage PUT catalog/register '{"Node": "safe", "Address": "10.9.0.2", "Service": {"Service": "vault", "Port": 8200}}'
   manage POST query '{"Name": "blue-web", "Service": {"Service": "web", "Tags": ["blue"]}}'
-  # The agents have cached that their tokens were unknown.
-  on 4 systemctl restart consul.service
-  on 5 systemctl restart consul.service
-  wait_until "host 5 registers a service" 60 api 5 "$APP" PUT agent/service/register --fail \
-    --data '{"Name": "worker", "EnableTagOverride": true, "Check": {"TTL": "40s"}}'
-  wait_until "host 4 reports a check" 60 api 4 "$AGENT" PUT agent/check/pass/service:batch --fail
-  on 4 systemctl start app.service
+  manage PUT acl/role '{"Name": "readers", "Policies": [{"Name": "reader"}]}'
+  manage PUT acl/auth-method "$(openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 | openssl pkey -pubout |
+    jq --raw-input --slurp '{Name: "tasks", Type: "jwt", Config: {JWTValidationPubKeys: [.], JWTSupportedAlgs: ["ES256"]}}')"
+  manage PUT acl/binding-rule '{"AuthMethod": "tasks", "BindType": "role", "BindName": "readers"}'
 }
 
 # tag HOST SERVICE TAG: adds a tag in the catalog, as tools for the fail-over of databases do.
@@ -157,21 +206,9 @@ END
 
 # Prints the responses of a server and a client to the same requests with each token, without indexes.
 responses() {
-  local n token key path
+  local n
   for n in 1 5; do
-    for token in "" "$APP" "$READER" "$LEGACY" "$AGENT" 00000000-0000-4000-8000-00000000000f; do
-      for key in app/color public/a secret/a secret/b; do
-        echo "n$n $token $key: $(api "$n" "$token" GET "kv/$key" --output /dev/null --write-out '%{http_code}')" \
-          "$(api "$n" "$token" PUT "kv/$key?cas=1" --output /dev/null --write-out '%{http_code}')"
-      done
-      for path in catalog/services catalog/service/{web,smtp,vault} query/blue-web/execute; do
-        echo "n$n $token $path: $(api "$n" "$token" GET "$path" | jq --raw-input --compact-output --sort-keys 'fromjson? // "refused" |
-          (.Nodes? | select(.) | map(.Service.ID)) // (arrays | map({Node, Address, ServiceID, ServicePort, Rack: .NodeMeta.Rack, Owner: .ServiceMeta.Owner})) // (objects | map_values(sort)) // .')"
-      done
-    done
-    for path in {web,smtp,vault,{one,two}.{web,worker}}.service.consul blue-web.query.consul n4.node.fra1.consul; do
-      echo "n$n $path: $(resolves "$n" "$path" && echo resolves)"
-    done
+    ip netns exec "$HOSTS_NAME-$n" "$BATS_TEST_DIRNAME/responses.py" "" "$APP" "$READER" "$LEGACY" "$AGENT" 00000000-0000-4000-8000-00000000000f
   done
   manage GET query | jq --compact-output 'map({ID, Name})'
 }

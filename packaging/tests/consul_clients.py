@@ -3,7 +3,8 @@
 
 usage: consul_clients.py DIRECTORY TOKEN NAMESPACE...
 
-Each network namespace is a host. The clients append to files in the directory:
+Each network namespace is a host, and ends with its number. With READERS, that many clients on each host also read as most applications
+do, without `consistent`, and every wrong response is a fault. The clients append to files in the directory:
   written     each key whose write was acknowledged
   faults      "KIND: WHAT" for each broken promise
   pauses      "write|dns HOST SECONDS END" for each time that a client had to wait
@@ -24,13 +25,19 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-DIRECTORY, TOKEN, NAMESPACES = pathlib.Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
+DIRECTORY, TOKEN = pathlib.Path(sys.argv[1]), sys.argv[2]
+NAMESPACES = {int(name.rpartition("-")[2]): name for name in sys.argv[3:]}
+HOSTS = list(NAMESPACES)
+READERS = int(os.environ.get("READERS", "0"))
+NOERROR, NXDOMAIN = 0, 3
 NAME = b"\x03web\x07service\x04fra1\x06consul\x00"
 # A holder trusts its lock for this long after it has seen it. The lock delay and the TTL are longer.
 TRUST_S = 10
 # By key: the session that relies on the lock, and until when.
 claims: dict[str, tuple[str, float]] = {}
 fencing_tokens: dict[str, int] = {}
+# By host: the last key whose write was acknowledged.
+last_written: dict[int, str] = {}
 
 
 class Failed(Exception):
@@ -44,7 +51,7 @@ def note(file: str, line: str) -> None:
 
 def enter(host: int) -> None:
     """Moves this thread to a host."""
-    with open(f"/run/netns/{NAMESPACES[host - 1]}", "rb") as namespace:
+    with open(f"/run/netns/{NAMESPACES[host]}", "rb") as namespace:
         if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
             sys.exit(os.strerror(ctypes.get_errno()))
 
@@ -86,22 +93,33 @@ def repeat(host: int, pause_s: float, step: Callable[[], None], measured: str = 
 def writer(host: int) -> None:
     """Writes new keys. The next host has to have each of them at once, or two systems serve clients."""
     numbers = itertools.count()
-    unread: list[str] = []
 
     def write() -> None:
         key = f"app/{host}/{next(numbers)}"
         ask("PUT", f"kv/{key}", key)
         note("written", key)
-        unread[:] = [key]
+        last_written[host] = key
 
     def read() -> None:
-        for key in list(unread):
+        if key := last_written.get(host):
             entries, _ = ask("GET", f"kv/{key}?consistent")
             if not entries or base64.b64decode(entries[0]["Value"]).decode() != key:
                 note("faults", f"value: {key} is {entries} on the next host")
 
     repeat(host, 0.2, write, "write")
-    repeat(host % len(NAMESPACES) + 1, 0.2, read)
+    repeat(HOSTS[(HOSTS.index(host) + 1) % len(HOSTS)], 0.2, read)
+
+
+def reader(host: int) -> None:
+    """Reads the newest keys, and a service that is always healthy."""
+    def read() -> None:
+        for key in list(last_written.values()):
+            if not ask("GET", f"kv/{key}")[0]:
+                note("faults", f"stale: {key} is missing on host {host}")
+        if not ask("GET", "health/service/web?passing")[0]:
+            note("faults", f"stale: web has no instance on host {host}")
+
+    repeat(host, 0.3, read)
 
 
 def rival(host: int, key: str, rounds: int) -> None:
@@ -155,10 +173,12 @@ def resolve() -> None:
         try:
             client.connect(("127.0.0.1", 8600))
             client.send(struct.pack(">6H", 1, 0x100, 1, 0, 0, 0) + NAME + struct.pack(">2H", 1, 1))
-            answers = struct.unpack_from(">4H", client.recv(4096))[3]
+            _, flags, _, answers = struct.unpack_from(">4H", client.recv(4096))
         except OSError as error:
             raise Failed from error
     if answers == 0:
+        if READERS and flags & 0xF in (NOERROR, NXDOMAIN):
+            note("faults", "stale: DNS denies that web has an address")
         raise Failed
 
 
@@ -167,10 +187,12 @@ def report() -> None:
 
 
 def main() -> None:
-    for host in range(1, len(NAMESPACES) + 1):
+    for host in HOSTS:
         writer(host)
         repeat(host, 0.1, resolve, "dns")
-    for host in (3, 4):
+        for _ in range(READERS):
+            reader(host)
+    for host in HOSTS[-3:-1]:
         rival(host, "lock/brief", 3)
         rival(host, "lock/lasting", sys.maxsize)
     watcher(5, "index", "kv/lock/brief?")

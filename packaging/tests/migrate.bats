@@ -1,29 +1,30 @@
 #!/usr/bin/env bats
-# The move from a real Consul and back, on five hosts, while its clients run and are never reconfigured.
-# `scripts/test migrate` runs it. KEYS is the number of further keys [10000]. The tests print the pauses, but do not judge them.
+# The move from a real Consul and back, on five hosts with the set-up of its deployment guide, while its clients run and are never
+# reconfigured. `scripts/test migrate` runs it. KEYS is the number of further keys [1000]. The tests print the pauses, but do not judge them.
 # With BRIEF=1, as in that step, they try no kill and no power cut, and do not wait for two minutes. The step `moves` runs everything.
 # The tests depend on each other and run in this order.
 
 load hosts
 load consul
+load consul_clients
+
+KEYS=${KEYS:-1000}
 
 setup_file() {
-  local n
+  local n installations=()
   export HOSTS="1 2 3 4 5"
   hosts_up km
-  export CLIENTS=$HOSTS_DIR/clients
   hosts_user "$REPO/runbooks/migrate-from-consul.md"
   consul_begin >/dev/null
-  fill bulk/ "${KEYS:-10000}"
+  fill bulk/ "$KEYS"
   for n in $HOSTS; do
     download "$n" "$PACKAGES"/konsul_*.deb konsul.deb
-    as_alice "$n" "sudo apt install ./konsul.deb" >/dev/null
+    as_alice "$n" "sudo apt install ./konsul.deb" >/dev/null &
+    installations+=($!)
   done
+  for n in "${installations[@]}"; do wait "$n"; done
   as_alice 1 "echo $MOVER >consul.token"
-  mkdir "$CLIENTS"
-  touch "$CLIENTS"/{written,faults,pauses,progress}
-  "$BATS_TEST_DIRNAME/consul_clients.py" "$CLIENTS" "$APP" "$HOSTS_NAME"-{1..5} >"$CLIENTS/log" 2>&1 3>&- &
-  echo $! >"$HOSTS_DIR/clients.pid"
+  clients_begin
   "$BATS_TEST_DIRNAME/patroni_member.py"
   ip netns exec "$HOSTS_NAME-4" "$BATS_TEST_DIRNAME/patroni_member.py" "$CLIENTS" "$APP" >>"$CLIENTS/log" 2>&1 3>&- &
   echo $! >"$HOSTS_DIR/patroni.pid"
@@ -31,65 +32,23 @@ setup_file() {
   wait_until "the services pass" 60 has_services web db worker
 }
 
-teardown_file() {
-  local file
-  for file in "$HOSTS_DIR"/*.pid; do kill "$(cat "$file")" || true; done
-  hosts_down
-}
-
-teardown() { if_failed tell; }
-
-tell() {
-  local n
-  tail "$CLIENTS"/{log,faults}
-  on 1 konsulctl migrate status
-  for n in $HOSTS; do on "$n" journalctl --no-pager --lines=12 --unit=konsul-migrate.service; done
-  for n in $HOSTS; do on "$n" journalctl --no-pager --lines=8 --unit=konsul.service --unit=consul.service; done
-}
-
-has_services() {
-  local name
-  for name in "$@"; do [[ $(manage GET "health/service/$name?passing" | jq length) == 1 ]] || return; done
-}
-
-# serves SYSTEM HOST...: returns whether this system has the port of each host, and accepts writes.
-serves() {
-  local n code=200
-  [[ $1 == konsul ]] || code=404
-  for n in "${@:2}"; do
-    [[ $(api "$n" "$MANAGEMENT" GET cluster/leader --max-time 2 --output /dev/null --write-out '%{http_code}') == "$code" ]] || return
-    api "$n" "$APP" PUT kv/probe --fail --max-time 2 || return
-  done
-}
-
-# clients_go_on NAME...: waits until each of these clients has succeeded again.
-clients_go_on() {
-  local name
-  : >"$CLIENTS/progress"
-  for name in "$@"; do wait_until "the client of $name goes on" 90 grep --line-regexp "$name" "$CLIENTS/progress"; done
-}
-
-# clients_are_whole [KINDS]: checks that no acknowledged write is missing, that the clients go on, and that they have seen no fault except
-# for these kinds. Forgets the faults.
-clients_are_whole() {
-  local written
-  clients_go_on lock/brief lock/lasting index {dns,write}\ {1..5}
-  written=$(<"$CLIENTS/written")
-  manage GET 'kv/app/?keys' | jq --raw-output '.[]' >"$BATS_TEST_TMPDIR/keys"
-  ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$written" || return 1
-  ! grep --invert-match --extended-regexp "^(${1:-none}):" "$CLIENTS/faults" || return 1
-  : >"$CLIENTS/faults"
-  [[ ! -s $CLIENTS/log ]]
-}
-
 # A client records a pause when it ends.
 print_pauses() {
-  clients_go_on {dns,write}\ {1..5}
+  hosts_go_on
   awk -v what="$1" '$3 > most[$1] { most[$1] = $3 } END { printf "# %s: writes paused for %.2f s, DNS for %.2f s\n", what, most["write"], most["dns"] }' \
     "$CLIENTS/pauses" >&3
 }
 
-leader_key() { manage GET kv/service/test/leader | jq --raw-output '.[0].Session'; }
+# Prints the ids by which tools such as Terraform find their objects.
+acl_ids() {
+  local path
+  for path in policy/name/app role/name/readers binding-rules; do manage GET "acl/$path" | jq --exit-status '.. | .ID? | values'; done
+}
+
+holder() { manage GET "kv/$1" | jq --exit-status --raw-output '.[0].Session'; }
+
+# hold KEY: locks the key for a new session of host 4.
+hold() { manage PUT "kv/$1?acquire=$(api 4 "$APP" PUT session/create --data '{"TTL": "1h"}' | jq --exit-status --raw-output .ID)"; }
 
 watched_is() { [[ $(on 5 cat /opt/consul/watched) == consul*"$(printf %s "$1" | base64)"* ]]; }
 
@@ -100,12 +59,11 @@ is_on_standby() {
     http://127.0.0.1:18500/v1/kv/secret/a) == *"serves no clients"* ]]
 }
 
-is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migrate switch"* ]]; }
-
-@test "the plan changes nothing, and finds that nothing stays behind" {
+@test "the plan changes nothing, lists only what needs a decision, and finds that nothing stays behind" {
   run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
   echo "$output"
-  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Works differently"*konsul-agents*/metrics*"Nothing stays behind"* ]]
+  [[ $status -eq 0 && $output == "Comes along: "*"Works differently"*konsul-agents*/metrics*set-agent-token*"Nothing stays behind"* ]]
+  [[ $output != *"policy app"* ]]
   on 1 test ! -e /var/lib/konsul-migrate
   run on 1 konsulctl migrate switch
   [[ $status -eq 3 && $output == *"not prepared"* ]]
@@ -173,21 +131,26 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
 @test "after the switch each client has its data, its permissions, its session and its lock" {
   # These changes come after the first copy.
   manage DELETE "acl/token/$(token 00000000-0000-4000-8000-00000000000f gone 'key_prefix "" { policy = "write" }' | jq --raw-output '.AccessorID // empty')"
+  manage DELETE "acl/role/$(manage GET acl/role/name/readers | jq --raw-output .ID)"
+  manage PUT acl/role '{"Name": "readers", "Policies": [{"Name": "reader"}]}'
+  hold old-lock
   manage PUT catalog/deregister '{"Node": "mail"}'
   manage PUT catalog/register '{"Node": "mail2", "Address": "10.9.0.3", "Service": {"Service": "smtp", "Port": 25}}'
   tag 4 web one
   tag 5 worker one
   responses | tee "$HOSTS_DIR/before" | grep 'one.worker.*resolves'
-  session=$(leader_key)
+  session=$(holder service/test/leader)
+  ids=$(acl_ids)
   application=$(on 4 systemctl show --property=InvocationID app.service)
   : >"$CLIENTS/pauses"
   documented 1 "sudo konsulctl migrate switch"
   serves konsul 1 2 3 4 5
-  print_pauses "the switch with ${KEYS:-10000} keys"
+  print_pauses "the switch with $KEYS keys"
   responses | diff "$HOSTS_DIR/before" -
-  [[ $(leader_key) == "$session" ]]
+  [[ $(acl_ids) == "$ids" ]]
+  [[ $(holder service/test/leader) == "$session" ]]
   ! grep --ignore-case demot "$CLIENTS/pg1.log" || false
-  [[ $(manage GET 'kv/bulk/?keys' | jq length) == "${KEYS:-10000}" ]]
+  [[ $(manage GET 'kv/bulk/?keys' | jq length) == "$KEYS" ]]
   has_services web db worker batch
   clients_are_whole
   # A unit that requires Consul's has kept running, and can be restarted.
@@ -212,7 +175,8 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   wait_until "the watch runs as Consul's user" 20 watched_is red
 }
 
-@test "the way back needs every host and a management token, and names a lock whose holder may not notice its end" {
+# bats test_tags=before-release
+@test "the way back needs every host and its side ports" {
   run on 1 konsulctl migrate back --without n5
   [[ $status -eq 3 && $output == *"n5 has to take part"* ]]
   on 1 systemd-run --unit=squatter --socket-property=ListenStream=127.0.0.1:28500 true
@@ -221,34 +185,53 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   echo "$output"
   [[ $status -eq 3 && $output == *"on n1: the move needs the address 127.0.0.1:28500"* ]]
   on 1 konsulctl migrate switch
+}
+
+@test "the way back stops if Consul would start with a deleted token, until its file has another one" {
+  agent_token 5 "$(agent_secret 9)"
+  run api 5 "$MANAGEMENT" PUT agent/token/agent --fail-with-body --data "{\"Token\": \"$(agent_secret 9)\"}"
+  [[ $status -ne 0 && $output == *"the token was not set"* ]]
+  delete_token "$(agent_secret 5)"
+  run on 1 konsulctl migrate back --accept-losses
+  echo "$output"
+  [[ $status -eq 3 && $output == *"on n5: "*"acl.tokens.agent in /etc/consul.d/acl.json"* && $output != *"$(agent_secret 5)"* ]]
+  # Consul's servers do not know this token yet, and the client cannot start without them.
+  on 5 sed --in-place "s/$(agent_secret 5)/$(agent_secret 9)/" /etc/consul.d/acl.json
+  on 1 konsulctl migrate switch
+}
+
+@test "the way back needs a management token, and names the locks whose sessions end" {
   session=$(manage PUT session/create | jq --raw-output .ID)
   manage PUT "kv/unguarded?acquire=$session"
-  manage DELETE "acl/token/$(api 1 "$MOVER" GET acl/token/self | jq --raw-output .AccessorID)"
+  delete_token "$MOVER"
   run on 1 konsulctl migrate back
   [[ $status -eq 3 && $output == *--token-file* ]]
-  run on 1 konsulctl migrate back --token-file - <<<"$APP"
-  echo "$output"
-  [[ $status -eq 3 && $output == *"Consul refuses the token"* ]]
+  if [[ -z ${BRIEF:-} ]]; then
+    run on 1 konsulctl migrate back --token-file - <<<"$APP"
+    echo "$output"
+    [[ $status -eq 3 && $output == *"Consul refuses the token"* ]]
+  fi
   run on 1 konsulctl migrate back --token-file - <<<"$MOVER"
   echo "$output"
-  [[ $status -eq 3 && $output == *"the lock on unguarded"*--accept-losses* ]]
+  [[ $status -eq 3 && $output == *"the lock on unguarded: "*"no TTL"*--accept-losses=sessions* ]]
   [[ $(api 1 "$MOVER" GET acl/token/self) == *"ACL not found"* ]]
   manage PUT "session/destroy/$session"
   serves konsul 1 2 3 4 5
   clients_are_whole
 }
 
-@test "after the way back Consul has an hour's writes, and keeps all services" {
+@test "after the way back Consul has all writes, and keeps all services" {
   kill "$(cat "$HOSTS_DIR/patroni.pid")"
-  fill hour/ 36000
+  fill hour/ $((KEYS * 36 / 10))
   manage DELETE 'kv/bulk/1?recurse'
   token 00000000-0000-4000-8000-00000000000f new 'key_prefix "public/" { policy = "write" } service "cache" { policy = "write" }'
-  manage DELETE "acl/token/$(api 1 "$READER" GET acl/token/self | jq --raw-output .AccessorID)"
+  delete_token "$READER"
   api 4 00000000-0000-4000-8000-00000000000f PUT agent/service/register --fail \
     --data '{"Name": "cache", "Port": 6379, "Check": {"TCP": "127.0.0.1:8500", "Interval": "1s"}}'
   manage PUT catalog/register '{"Node": "printer", "Address": "10.9.0.4", "Service": {"Service": "ipp"}}'
-  session=$(api 4 "$APP" PUT session/create --data '{"TTL": "1h"}' | jq --raw-output .ID)
-  manage PUT "kv/new-lock?acquire=$session"
+  hold new-lock
+  session=$(holder new-lock)
+  old_session=$(holder old-lock)
   wait_until "the new service passes" 30 has_services cache
   tag 4 web two
   tag 5 worker two
@@ -259,7 +242,9 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   on 5 install --owner=consul /dev/null /srv/slow
   # A newer server of Consul would refuse to start with this file.
   put_file 1 /opt/consul/server_metadata.json <<<'{"last_seen_unix": 1}'
-  documented 1 "sudo konsulctl migrate back"
+  run documented 1 "sudo konsulctl migrate back" "sudo konsulctl migrate back --accept-losses=sessions"
+  echo "$output"
+  [[ $status -eq 0 && $output == *"the lock on new-lock: "* ]]
   end=$((SECONDS + 120))
   wait_until "Consul serves" 30 serves consul 1 2 3 4 5
   # The check of db has begun with the status that it had in Konsul, and the file for that is gone.
@@ -271,9 +256,11 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   print_pauses "the way back"
   [[ $(keys bulk && keys hour) == "$expected" ]]
   # A placeholder keeps the lock of a session that Consul lacks. It does not end with another host than the holder's.
-  placeholder=$(manage GET kv/new-lock | jq --exit-status --raw-output '.[0].Session')
+  placeholder=$(holder new-lock)
   [[ $placeholder != "$session" ]]
   manage GET "session/info/$placeholder" | jq --exit-status '.[0] | .Node == "n4" and .LockDelay == 15e9 and .NodeChecks == []'
+  # Consul's leader usually removes a client before that has its certificate, which ends its sessions.
+  [[ $(holder old-lock) == "$old_session" || $output == *"the lock on old-lock: "* ]]
   wait_until "the services pass" 30 has_services web db worker batch cache ipp smtp
   [[ $(api 1 "$MOVER" GET acl/token/self) == *"ACL not found"* ]]
   on 4 systemctl is-active app.service

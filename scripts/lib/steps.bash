@@ -260,7 +260,7 @@ step_disaster() { on_hosts packaging/tests/disaster.bats; }
 step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats; }
 step_moves() {
   local name
-  on_hosts packaging/tests/migrate{,_end,_health}.bats || return
+  on_hosts packaging/tests/migrate{,_end,_health,_one_server}.bats || return
   for name in ${SETUPS:-$(basename --suffix=.bash packaging/tests/setups/*.bash)}; do
     SETUP=$name on_hosts packaging/tests/migrate_setups.bats || return
   done
