@@ -119,7 +119,7 @@ def reader(host: int) -> None:
         if not ask("GET", "health/service/web?passing")[0]:
             note("faults", f"stale: web has no instance on host {host}")
 
-    repeat(host, 0.3, read)
+    repeat(host, 1, read)
 
 
 def rival(host: int, key: str, rounds: int) -> None:

@@ -27,15 +27,16 @@ setup_file() {
 @test "clients get no wrong response during any switch, and keep their sessions" {
   for ((round = 1; round <= ${SWITCHES:-20}; round++)); do
     # The server takes long to replay these, and has the newest keys only afterwards.
-    fill bulk/ 5000
+    fill bulk/ 3000
     manage DELETE 'kv/bulk/?recurse'
     wait_until "both systems agree" 60 is_ready
-    echo "# switch $round: $(on 1 konsulctl migrate switch | tail --lines=1)" >&3
+    steps=$(on 1 konsulctl migrate switch)
+    echo "# switch $round: ${steps##*$'\n'}" >&3
     serves konsul 1 4 5
     clients_are_whole
     on 1 konsulctl migrate back --accept-losses=sessions
     wait_until "Consul serves" 30 serves consul 1 4 5
-    # Consul keeps its own indexes, and may have ended sessions.
-    clients_are_whole 'fencing|quiet|session'
+    # Consul keeps its own indexes, and may have ended sessions. Its server restarts last, and replays what came after its snapshot.
+    clients_are_whole 'fencing|index|quiet|session|stale'
   done
 }

@@ -3,7 +3,7 @@
 use super::loss::{LossKind, Losses};
 use crate::{
     checksum::short_hash,
-    client::{ApiRequest, Client},
+    client::{self, ApiRequest, Client},
     exit::precondition_error,
     json::str_field,
     path::Path,
@@ -17,12 +17,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use tokio::time::{Instant, sleep};
 
 const STATE_PATH: &str = "/v1/internal/migration/state";
 /// Marks the management token that `back --token-file` creates.
 pub(super) const TOKEN_DESCRIPTION: &str = "For `konsulctl migrate`";
 /// Commands that also work without the cluster wait this long for it.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The version of the protocol that this binary speaks. 0.4.0 has version 0, which neither compares the systems nor finishes a move.
 /// 0.5.0 has version 1, in which a single server restarts before its clients.
 pub(crate) const PROTOCOL_VERSION: u32 = 2;
@@ -255,22 +257,27 @@ impl StoredMigrationState {
 
     /// Reads the state of a Konsul that may be starting.
     pub(crate) async fn read_with_retry(timeout: Duration, konsul: &Client) -> anyhow::Result<Self> {
-        konsul
-            .json_with_retry::<Value>(&ApiRequest::get(STATE_PATH), timeout)
-            .await
-            .context("read the state of the move")?;
-        Self::read_blocking(0, Duration::ZERO, konsul).await
+        let end = Instant::now() + timeout;
+        loop {
+            match Self::read_blocking(0, Duration::ZERO, konsul).await {
+                Err(error) if client::is_transient(&error) && Instant::now() < end => sleep(RETRY_DELAY).await,
+                record => return record.context("read the state of the move"),
+            }
+        }
     }
 
     /// Reads the state, which must exist.
     pub(crate) async fn read(konsul: &Client) -> anyhow::Result<Self> {
-        let record = Self::read_blocking(0, Duration::ZERO, konsul).await?;
-        if record.index == 0 {
+        Self::read_blocking(0, Duration::ZERO, konsul).await?.require_existing()
+    }
+
+    pub(super) fn require_existing(self) -> anyhow::Result<Self> {
+        if self.index == 0 {
             return Err(precondition_error(
                 "no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul",
             ));
         }
-        Ok(record)
+        Ok(self)
     }
 
     /// Writes this state. Returns `false` if the stored one has changed since it was read.

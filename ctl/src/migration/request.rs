@@ -63,8 +63,7 @@ pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client)
 
 /// Reads the state. Konsul may be restarting on this host.
 pub(crate) async fn read_state(konsul: &Client) -> anyhow::Result<StoredMigrationState> {
-    StoredMigrationState::read_with_retry(PROGRESS_TIMEOUT, konsul).await?;
-    StoredMigrationState::read(konsul).await
+    StoredMigrationState::read_with_retry(PROGRESS_TIMEOUT, konsul).await?.require_existing()
 }
 
 /// Waits for Consul, which may be starting again after a failed attempt.
