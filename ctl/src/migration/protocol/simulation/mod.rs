@@ -241,7 +241,7 @@ fn planted_bugs_are_caught() {
     assert_caught(
         Command::Switch,
         |it| it == Event::Host(Effect::Set(Marker::ConsulObeysBlock)),
-        "both systems accept",
+        "a client reaches a server of Consul",
     );
     let is_restart_marker = |it| matches!(it, Event::Host(Effect::Set(Marker::KonsulRestarting { .. })));
     assert_caught(Command::Switch, is_restart_marker, "no system serves");
