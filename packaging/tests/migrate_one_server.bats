@@ -33,7 +33,8 @@ setup_file() {
     steps=$(on 1 konsulctl migrate switch)
     echo "# switch $round: ${steps##*$'\n'}" >&3
     serves konsul 1 4 5
-    clients_are_whole
+    # After a return, Konsul still has its earlier index for a service that has not changed.
+    clients_are_whole "$( ((round == 1)) || echo quiet)"
     on 1 konsulctl migrate back --accept-losses=sessions
     wait_until "Consul serves" 30 serves consul 1 4 5
     # Consul keeps its own indexes, and may have ended sessions. Its server restarts last, and replays what came after its snapshot.

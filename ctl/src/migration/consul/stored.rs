@@ -16,18 +16,8 @@ use std::{collections::BTreeMap, ffi::OsString, fs, io, path::Path, time::Durati
 /// The directory in `checks` in which the move keeps their files during a start. Consul ignores it.
 pub(crate) const SAVED_CHECKS_DIR: &str = "konsul-migrate";
 /// The fields of a service that come along, beside its name.
-pub(crate) const SERVICE_FIELDS: [&str; 10] = [
-    "ID",
-    "Tags",
-    "Address",
-    "Port",
-    "SocketPath",
-    "Locality",
-    "Meta",
-    "TaggedAddresses",
-    "Weights",
-    "EnableTagOverride",
-];
+pub(crate) const SERVICE_FIELDS: [&str; 9] =
+    ["ID", "Tags", "Address", "Port", "SocketPath", "Meta", "TaggedAddresses", "Weights", "EnableTagOverride"];
 /// Konsul refuses a service with one of these, which names the loss.
 pub(crate) const UNSUPPORTED_FIELDS: [&str; 2] = ["Kind", "Ports"];
 /// Fields of a job that the check itself has, too, or that concern only the service mesh and containers.

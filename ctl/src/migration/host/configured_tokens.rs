@@ -52,8 +52,8 @@ pub(super) async fn check(installation: &ConsulInstallation) -> anyhow::Result<(
     deleted.sort();
     ensure!(
         deleted.is_empty(),
-        "Consul would start with tokens that no longer exist: {}. Write the secrets of valid tokens there, and repeat \
-         the command",
+        "Consul would start with tokens that no longer exist: {}. Write the secrets of valid tokens there, also on \
+         other hosts that have the same ones, and repeat the command",
         deleted.join(", ")
     );
     Ok(())

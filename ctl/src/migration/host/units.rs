@@ -59,7 +59,7 @@ fn failure_excerpt(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
     let last_start = lines.iter().rposition(|line| line.starts_with("==> Starting Consul")).unwrap_or(0);
     let panic = lines.iter().rposition(|line| line.starts_with("panic: ")).filter(|at| *at >= last_start);
-    let first = panic.unwrap_or(lines.len().saturating_sub(LOG_EXCERPT_LINES));
+    let first = panic.unwrap_or_else(|| lines.len().saturating_sub(LOG_EXCERPT_LINES));
     let excerpt: Vec<&str> = lines.into_iter().skip(first).take(LOG_EXCERPT_LINES).collect();
     excerpt.join("\n").chars().take(LOG_EXCERPT_CHARS_MAX).collect()
 }

@@ -54,7 +54,8 @@ pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiR
     if ![&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
         return Err(ApiError::refused_with_500(
             "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
-             token, write it into the file of http.default_token_file, and reload",
+             token, write it into the file of http.default_token_file, and reload. During a move from Consul, also \
+             write it into Consul's file",
         ));
     }
     if consul_files::is_move_unfinished() {
