@@ -2,7 +2,7 @@
 
 from .cluster import Cluster, until
 from .issuer import IssuerTest
-from .packages import Debian, Npm, Pypi, PypiSource
+from .packages import Debian, Go, Maven, Npm, Pypi, PypiSource
 from .test import ClientTest
 
-__all__ = ["ClientTest", "Cluster", "Debian", "IssuerTest", "Npm", "Pypi", "PypiSource", "until"]
+__all__ = ["ClientTest", "Cluster", "Debian", "Go", "IssuerTest", "Maven", "Npm", "Pypi", "PypiSource", "until"]

@@ -57,6 +57,15 @@ def own_port():
         return port
 
 
+def own_network():
+    """Returns the command line that gives a command its own network and processes; all of them end with it."""
+    if os.geteuid() != 0:
+        return []
+    return ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc",
+            # The shell keeps running, because it becomes the parent of orphaned processes and has to reap them.
+            "sh", "-c", 'ip link set lo up && { "$@" & wait $!; }', "sh"]
+
+
 class Node:
     """One konsuld."""
 
@@ -117,6 +126,11 @@ class Node:
     def thaw(self):
         self.process.send_signal(signal.SIGCONT)
 
+    def stop(self):
+        """Ends the node in order, as its service manager would."""
+        self.process.terminate()
+        self.process.wait(PATIENCE_S)
+
     def kill(self):
         self.process.kill()
         self.process.wait()
@@ -128,10 +142,11 @@ class Cluster:
     With agents, each server has one beside it for the clients, and the servers have certificates of their own.
     """
 
-    def __init__(self, directory, count=1, settings=None):
+    def __init__(self, directory, count=1, settings=None, has_agents=False):
         settings = settings or {}
         self.servers = [Node(number, directory) for number in range(1, count + 1)]
-        self.agents = [Node(server.number, directory, "-agent") for server in self.servers] if os.environ.get(AGENT) else []
+        has_agents = has_agents or os.environ.get(AGENT)
+        self.agents = [Node(server.number, directory, "-agent") for server in self.servers] if has_agents else []
         self.nodes = self.agents or self.servers
         try:
             if self.agents:

@@ -4,6 +4,7 @@ The cache is $KONSUL_TEST_CACHE, by default konsul-tests in the user's cache dir
 """
 
 import fcntl
+import hashlib
 import os
 import pathlib
 import re
@@ -11,7 +12,6 @@ import shutil
 import subprocess
 
 ROOT = pathlib.Path(__file__).resolve().parents[4]
-FETCH_S_MAX = 180
 
 
 class Missing(Exception):
@@ -27,6 +27,9 @@ def cache():
 
 class Package:
     """Files in a directory of their own. `names` are names and versions as the registry writes them."""
+
+    # The time limit of each step of an installation.
+    step_s_max = 180
 
     def __init__(self, *names):
         self.names = names
@@ -58,11 +61,11 @@ class Package:
         """A step of an installation."""
         try:
             done = subprocess.run(command, cwd=self.dir, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                                  stderr=subprocess.STDOUT, text=True, timeout=FETCH_S_MAX, check=False, **options)
+                                  stderr=subprocess.STDOUT, text=True, timeout=self.step_s_max, check=False, **options)
         except FileNotFoundError as error:
             raise Missing(f"{self} cannot be fetched: no program {command[0]}") from error
         except subprocess.TimeoutExpired as error:
-            raise Missing(f"{self} cannot be fetched within {FETCH_S_MAX} s") from error
+            raise Missing(f"{self} cannot be fetched within {self.step_s_max} s") from error
         if done.returncode != 0:
             lines = done.stdout.strip().splitlines() or [f"{command[0]} ended with code {done.returncode}"]
             said = next((line for line in lines if re.match(r"(?i)(npm )?(e|err|error)\b", line)), lines[-1])
@@ -125,3 +128,41 @@ class Npm(Package):
     def environment(self):
         """For node: `require` finds the packages."""
         return dict(os.environ, NODE_PATH=str(self.dir / "node_modules"))
+
+
+class Project(Package):
+    """A program of the tests, built with the libraries that it names. A change of its sources gives another directory in the cache."""
+
+    step_s_max = 900
+
+    def __init__(self, source, *options):
+        self.source, self.options = source, options
+        digest = hashlib.sha256(repr(options).encode())
+        for file in sorted(path for path in source.iterdir() if path.suffix in (".go", ".mod", ".java", ".xml")):
+            digest.update(file.read_bytes())
+        super().__init__(source.name, digest.hexdigest()[:12])
+
+
+class Go(Project):
+    """A Go module. The options are packages of its dependencies, whose tests are compiled to NAME.test beside its program."""
+
+    def install(self):
+        # Without debug information, the compiler and the linker need less time.
+        flags = "-buildvcs=false", "-gcflags=all=-dwarf=false", "-ldflags=-w", "-o", f"{self.dir}/"
+        self.run("go", "-C", self.source, "build", *flags, ".")
+        if self.options:
+            self.run("go", "-C", self.source, "test", "-c", "-vet=off", *flags, *self.options)
+
+
+class Maven(Project):
+    """Java sources, with the dependencies of their pom.xml. The options are its properties, as NAME=VALUE."""
+
+    def install(self):
+        self.run("mvn", "--batch-mode", "--quiet", "--file", self.source / "pom.xml", *(f"-D{option}" for option in self.options),
+                 f"-DoutputDirectory={self.dir}", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies")
+        self.run("javac", "-parameters", "-Xlint:all,-path,-classfile", "-Werror", "-cp", self.class_path(), "-d", self.dir,
+                 *self.source.glob("*.java"))
+
+    def class_path(self):
+        """The classes, the libraries, and the resources among the sources."""
+        return f"{self.dir}:{self.dir}/*:{self.source}"

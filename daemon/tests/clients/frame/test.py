@@ -16,6 +16,8 @@ class ClientTest(unittest.TestCase):
     packages = ()
     # Number of nodes: none, one or three.
     nodes = 1
+    # Whether the clients always use agents, and not only with `run --agent`.
+    has_agents = False
     # Configuration keys of the nodes, for example {"dns.listen": ["127.0.0.{n}:8600"]}.
     settings = {}
     # Client permissions, as options of `konsulctl acl token create`. The nodes then refuse everything else, and `token` is the secret
@@ -27,7 +29,7 @@ class ClientTest(unittest.TestCase):
     def setUpClass(cls):
         # This directory is below the one that `run` removes in any case.
         cls.scratch = pathlib.Path(tempfile.mkdtemp(prefix=cls.__name__))
-        cls.cluster = Cluster(cls.scratch, cls.nodes, cls.settings)
+        cls.cluster = Cluster(cls.scratch, cls.nodes, cls.settings, cls.has_agents)
         cls.addClassCleanup(cls.cluster.stop)
         cls.node = next(iter(cls.cluster.nodes), None)
         if cls.access is not None:
