@@ -7,6 +7,9 @@
 # The exit code of a step that did not run.
 SKIPPED=77
 
+# The last version of google-java-format that runs on Java 17.
+JAVA_FORMAT_VERSION=1.28.0
+
 BUILDS="cc make"
 # Nodes of scripts/env run as other users, in a network of their own.
 STAGES="setpriv ip"
@@ -33,6 +36,9 @@ declare -A NEEDS=(
   [grafana]="$STAGES mkfs.ext4 python3 npm prometheus promtool amtool"
   [runbooks]="$STAGES python3 age curl jq"
   [clients]="ip python3 virtualenv npm curl prometheus"
+  [goclient]="ip python3 openssl"
+  [apps]="ip python3 npm mvn javac"
+  [formats]="git mvn"
   [agents]="$BUILDS ip nft"
   [upgrade]="$BUILDS git mkfs.ext4"
   [package]=$PACKS
@@ -45,6 +51,7 @@ NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[install]=${NEEDS[hosts]}
 NEEDS[disaster]=${NEEDS[hosts]}
 NEEDS[migrate]="${NEEDS[hosts]} dig dnsmasq openssl"
+NEEDS[opentofu]="${NEEDS[hosts]} openssl"
 NEEDS[moves]=${NEEDS[migrate]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
@@ -58,8 +65,10 @@ declare -A PACKAGE_OF=(
   [dnsmasq]=dnsmasq-base
   [gpg]=gnupg
   [ip]=iproute2
+  [javac]=default-jdk-headless
   [make]=build-essential
   [mkfs.ext4]=e2fsprogs
+  [mvn]=maven
   [nft]=nftables
   [promtool]=prometheus
   [ps]=procps
@@ -76,6 +85,10 @@ skip() {
   echo "SKIPPED all: $*"
   exit $SKIPPED
 }
+
+# Debian 12 lacks micromamba, and its Go is too old.
+need_go() { command -v go >/dev/null || skip "needs Go 1.26.7 or newer, for example from https://go.dev/dl"; }
+need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, to install OpenTofu from conda-forge"; }
 
 run_tests() { cargo test --locked --no-fail-fast "$@"; }
 
@@ -129,6 +142,18 @@ step_python() {
   printf '%s\n' "${modules[*]}" "${scripts[@]}" | MYPYPATH=scripts/lib:grafana/lib:grafana/tests xargs --max-lines=1 \
     "$mypy/bin/mypy" --cache-dir target/tmp/mypy-cache --strict --follow-imports silent --allow-untyped-calls
 }
+step_formats() {
+  local opentofu formatter=target/tmp/google-java-format-$JAVA_FORMAT_VERSION-all-deps.jar
+  need_go
+  need_micromamba
+  [[ -e $formatter ]] || mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy \
+    -Dartifact="com.google.googlejavaformat:google-java-format:$JAVA_FORMAT_VERSION:jar:all-deps" -DoutputDirectory="$PWD/target/tmp" || return
+  # shellcheck source=/dev/null
+  . scripts/lib/opentofu.bash && opentofu=$(opentofu_environment "$PWD") &&
+    sources tofu '*.tf' | TF_CLI_CONFIG_FILE=/dev/null xargs "$opentofu/bin/tofu" fmt -check -diff &&
+    sources java '*.java' | xargs java -XX:-UsePerfData -jar "$formatter" --dry-run --set-exit-if-changed &&
+    sources go '*.go' | xargs gofmt -d
+}
 step_ansible() {
   local lint
   # shellcheck source=/dev/null
@@ -144,6 +169,7 @@ step_ui() {
   local tests=daemon/tests/ui
   npm --prefix $tests ci --no-audit --no-fund --ignore-scripts &&
     $tests/node_modules/.bin/prettier --config $tests/prettier.json --no-editorconfig --check daemon/ui $tests &&
+    $tests/node_modules/.bin/prettier --print-width 120 --no-editorconfig --check 'daemon/tests/clients/**/*.{js,mjs}' &&
     $tests/node_modules/.bin/tsc --project daemon/ui &&
     $tests/node_modules/.bin/tsc --project packaging/release &&
     run_part page is_playwright_timeout in_own_network node --test --test-reporter=tap $tests/page.test.mjs
@@ -241,6 +267,8 @@ step_clients() {
   run_part servers is_python_timeout daemon/tests/clients/run &&
     run_part agents is_python_timeout daemon/tests/clients/run --agent consul_cli haproxy npm_consul
 }
+step_goclient() { need_go && run_part suite is_python_timeout daemon/tests/clients/run go_client --verbose; }
+step_apps() { need_go && run_part journeys is_python_timeout daemon/tests/clients/run applications --verbose; }
 # Runs files of bats on hosts with the packages.
 on_hosts() {
   [[ $EUID -eq 0 ]] || skip "needs root"
@@ -255,6 +283,7 @@ on_hosts() {
 step_hosts() { on_hosts packaging/tests/{hosts,agents}.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
+step_opentofu() { need_micromamba && on_hosts packaging/tests/opentofu.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_disaster() { on_hosts packaging/tests/disaster.bats; }
 step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats; }
