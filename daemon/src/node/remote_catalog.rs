@@ -227,7 +227,8 @@ impl RemoteCatalog {
     /// Reads the rows without a heartbeat, and waits until no check has its status from before the reboot. The first heartbeat makes the host
     /// passing, which would put its dead instances into DNS.
     async fn wait_for_check_reset(&self) -> Result<(), PollError> {
-        let request = upstream::build_request(Method::GET, "/v1/internal/agent/rows", Bytes::new())?;
+        let path = format!("/v1/internal/agent/rows?version={VERSION_MAX}");
+        let request = upstream::build_request(Method::GET, &path, Bytes::new())?;
         let response = self.upstream.send_own_request(request).await?;
         // Servers before 0.6.0 refuse this request. Any other error is repeated by the next one.
         if response.status() != StatusCode::OK {

@@ -54,7 +54,7 @@ struct HashedRows {
 /// is a copy. A host that names no process has just booted: it gets its rows at once, and does not count as alive yet.
 pub(super) async fn watch_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     if !request.query.has("process") {
-        return rows_response(context, request, read(context, request.node_name).await?);
+        return rows_response(context, request, read(context, request).await?);
     }
     let process = parse_agent_process(request)?;
     context.cluster.liveness.record_heartbeat(request.node_name, process);
