@@ -170,7 +170,7 @@ impl AgentNode {
         let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
         let values = [
             ("server", "false".to_owned()),
-            ("known_servers", crate::upstream::known_server_count(&self.upstream).to_string()),
+            ("known_servers", upstream::known_server_count(&self.upstream).to_string()),
         ];
         let stats =
             BTreeMap::from([("consul".to_owned(), values.map(|(name, value)| (name.to_owned(), value)).into())]);
