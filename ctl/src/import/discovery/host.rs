@@ -97,6 +97,10 @@ impl CatalogHost {
             let copy = |check: &Value| {
                 let mut copy = check.clone();
                 copy["Node"] = node.into();
+                // Both systems derive these from the definition, and Consul 1.8 refuses them.
+                if let Some(fields) = copy.as_object_mut() {
+                    fields.retain(|field, _| field != "Interval" && field != "Timeout");
+                }
                 if let Some(mark) = mark {
                     copy["Notes"] =
                         format!("{} {}", str_field(check, "Notes"), imported_check_note(mark)).trim_start().into();
