@@ -115,8 +115,11 @@ impl CatalogHost {
             meta
         };
         let address = str_field(&self.node, "Address");
-        let host = json!({ "Node": node, "Address": address, "TaggedAddresses": self.node["TaggedAddresses"],
+        let mut host = json!({ "Node": node, "Address": address, "TaggedAddresses": self.node["TaggedAddresses"],
             "NodeMeta": marked(&self.node), "Checks": checks_of("") });
+        if self.node["Locality"].is_object() {
+            host["Locality"] = self.node["Locality"].clone();
+        }
         let services = self.services.iter().map(|service| {
             let mut copy = service.clone();
             copy["Meta"] = marked(service).into();
@@ -171,6 +174,14 @@ mod tests {
         assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");
         assert_eq!((all[1]["Checks"].as_array().unwrap().len(), &all[2]["Checks"][0]["CheckID"]), (0, &json!("up")));
         assert_eq!(all[2]["Checks"][0]["Notes"], imported_check_note("http://h:8500"));
+    }
+
+    #[test]
+    fn a_host_keeps_its_locality() {
+        let mut located = host(&[], &[]);
+        assert_eq!(located.registrations(None)[0].get("Locality"), None);
+        located.node["Locality"] = json!({ "Region": "eu" });
+        assert_eq!(located.registrations(None)[0]["Locality"]["Region"], "eu");
     }
 
     #[test]

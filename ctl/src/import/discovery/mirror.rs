@@ -148,6 +148,8 @@ impl CatalogMirror {
             let mark = is_member.then_some(if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" });
             if self.target == TargetSystem::Consul {
                 host.rename_liveness_check();
+                // Consul 1.8 would refuse the host for it.
+                host.node.as_object_mut().and_then(|node| node.remove("Locality"));
             }
             let before = existing.remove(&name);
             if before.is_some() && self.written_hosts.get(&name) == Some(&host) {
