@@ -18,6 +18,7 @@ pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
     ("daemon/src/backup/header.rs Header", 13),
     ("daemon/src/config/args.rs Args", 16),
     ("daemon/src/http/limits/mod.rs HttpLimits", 14),
+    ("daemon/src/http/config.rs HostContext", 13),
     ("daemon/src/http/routes/acl/body.rs AclObjectBody", 13),
     ("daemon/src/leader/autopilot/report.rs ServerReport", 13),
     ("daemon/src/metrics/mod.rs Metrics", 15),
