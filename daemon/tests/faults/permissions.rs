@@ -179,7 +179,9 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
                 reply.status == 403 || reply.status == 404 || (reply.status == 200 && route.method == Method::Get);
             let is_response = ["/v1/internal/acl/authorize", "/v1/txn"].contains(&route.template());
             assert!(is_known || is_response || reply.text().contains("Permission denied"), "{line}: {reply}");
+            // These repeat the names in the request.
             let text = reply.text().replace("\"Segment\":\"hush/a\",\"Allow\":false", "");
+            let text = text.replace(r#"'key:write' on \"hush/new\""#, "");
             assert!(!text.contains(SECRET) || reply.status == 403 || reply.status == 404, "{line}: {reply}");
         }
     }

@@ -168,8 +168,10 @@ fn a_history_of_servers_with_both_versions_is_linearizable() {
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_the_previous_version() {
-    let cluster = agents::with_agent(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });
+    let options = Options { nodes: 1, spare: 1, binary: Some(previous_binary()), ..Options::default() };
+    let cluster = konsulctl::joined_cluster_of(&previous_binary(), options);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    agents::join(agent, &agents::token_of(server));
     server.terminate();
     server.install(&own_binary());
     server.start();

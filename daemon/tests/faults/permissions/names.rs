@@ -98,7 +98,7 @@ fn refused_requests_add_no_log_entries_and_few_audit_rows() {
     let begun = applied();
     for _ in 0..30 {
         assert_eq!(send_as(node, "", "PUT /v1/acl/bootstrap", "").status, 403);
-        expect_ok(&send_as(node, "", &format!("PUT /v1/session/destroy/{ID}"), ""));
+        assert_eq!(send_as(node, "", &format!("PUT /v1/session/destroy/{ID}"), "").status, 403);
         assert_ne!(send_as(node, "", &format!("DELETE /v1/query/{ID}"), "").status, 200);
     }
     assert!(applied() <= begun + 10, "{begun} {}", applied());
