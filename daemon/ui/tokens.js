@@ -30,7 +30,7 @@ export async function tokens(view, name) {
   }
   const get = async (/** @type {string} */ what) => (await ask(`acl/${what}`, { signal: view.signal })).data;
   /** @type {[Token[], Role[], Policy[]]} */
-  const [all, roles, policies] = await Promise.all([get('tokens'), get('roles'), get('policies')]);
+  const [all, roles, policies] = await Promise.all([get('tokens?hide-secrets'), get('roles'), get('policies')]);
   all.sort((a, b) => a.Description.localeCompare(b.Description));
   if (!name) return list(view, path, all, roles, policies);
   if (!policies.some(({ Name }) => Name === name)) return view.show(path, title(`There is no policy ${name}`));

@@ -43,7 +43,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[TOKEN_ACCESSOR, EXPANDED, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::read(context, request)))),
     blocking_route("/v1/acl/tokens", "List all tokens; with `acl:write`, also their secrets")
-        .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, DC, PRETTY])
+        .params(&[POLICY_FILTER, ROLE_FILTER, TOKEN_METHOD_FILTER, SERVICE_FILTER, HIDE_SECRETS, DC, PRETTY])
         .handler(Handler::OnMember(|context, request, _| Box::pin(token::list(context, request)))),
     write_route(Method::Put, "/v1/acl/token", "Create a token")
         .params(&[IMPORTED_TOKEN, DC, PRETTY])
@@ -169,6 +169,7 @@ const POLICY_FILTER: Param = Param::new("policy", "Only those that have the poli
 const ROLE_FILTER: Param = Param::new("role", "Only those that have the role with this id.");
 const TOKEN_METHOD_FILTER: Param = Param::new("authmethod", "Only those from a login with this auth method.");
 const SERVICE_FILTER: Param = Param::new("servicename", "Only those that have the identity of this service.");
+const HIDE_SECRETS: Param = Param::new("hide-secrets", "Return no secrets, whatever the client may see.");
 const RULE_METHOD_FILTER: Param = Param::new("authmethod", "Only those of this auth method.");
 const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
 const BINDING_RULE_ID: Param = Param::new("rule", "The id of the binding rule.");

@@ -203,7 +203,7 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
     let view = view_after_blocking(context, request).await?;
     let shows_secrets =
         context.cluster.acl.guard_for(request.caller, &view)?.require_acl_permission(Level::Write).is_ok();
-    let sealer = sealer(context).filter(|_| shows_secrets);
+    let sealer = sealer(context).filter(|_| shows_secrets && !request.query.has("hide-secrets"));
     let [policy, role, method, service] =
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::from_param(request, name));
     let list = move |view: &View| {
