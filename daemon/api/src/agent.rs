@@ -33,7 +33,7 @@ pub struct AgentSelf {
 pub struct AgentConfig {
     /// Name of the datacenter.
     pub datacenter: String,
-    /// The same name, because there is only one datacenter.
+    /// Equals `datacenter`, because there is only one.
     #[serde(default)]
     pub primary_datacenter: String,
     /// Name of the node.

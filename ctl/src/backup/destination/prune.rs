@@ -26,7 +26,7 @@ pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Out
     }
 }
 
-/// What retention removes of one cluster: the archives that no rule keeps, and the log before the oldest remaining one.
+/// The files of one cluster to remove: the archives that no rule keeps, and the log before the oldest remaining one.
 pub(crate) struct RetentionPlan {
     pub(crate) decisions: Vec<PruneDecision>,
     segments: Vec<StoredSegment>,

@@ -150,7 +150,7 @@ impl AclInventory {
         let settings = AclSettings::read(source).await?;
         let tokens = read_tokens(source, cache).await?;
         let mut policies = read_objects(&POLICY_KIND, source, cache).await?;
-        // Konsul's built-in policy is no data until someone writes it. Older versions of Consul would refuse it.
+        // Konsul's built-in policy is not copied until a client writes it. Older versions of Consul would refuse it.
         policies
             .retain(|policy| settings.is_consul || policy["ID"] != READ_ONLY_POLICY_ID || policy["ModifyIndex"] != 1);
         let roles = read_objects(&ROLE_KIND, source, cache).await?;
