@@ -8,7 +8,10 @@ use std::fmt::Write as _;
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
     ("Run commands", &["watch", "lock", "sessions", "events"]),
-    ("Operate", &["snapshot", "audit", "upgrade", "maintenance", "autopilot", "recover", "notify", "migrate"]),
+    (
+        "Operate",
+        &["snapshot", "audit", "upgrade", "reboot", "maintenance", "autopilot", "recover", "notify", "migrate"],
+    ),
     ("Access and certificates", &["acl", "tenant", "client", "ca", "tls"]),
     ("Query one server", &["health", "metrics", "agent", "status", "openapi", "ui"]),
     ("For scripts and tools", &["txn", "batch", "operator", "bench", "completion", "man"]),

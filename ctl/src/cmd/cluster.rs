@@ -25,7 +25,7 @@ use konsul_api::{
         LeaderTransferResponse, Member, MemberState, NodeStatus, Role, SnapshotResponse,
     },
     number::majority,
-    problems::Problems,
+    problems::{ProblemReason, Problems},
     token::Token,
 };
 use std::{path::PathBuf, time::Duration};
@@ -328,7 +328,12 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     }
     let headline =
         |found: Problems| if found.count > 0 { problem_cell(found.headline) } else { Cell::new(found.headline) };
+    let turn = problems.iter().flat_map(|found| found.planned.iter().chain(&found.problems));
+    let turn =
+        turn.filter(|problem| matches!(problem.reason, Some(ProblemReason::Rebooting | ProblemReason::RebootOverdue)));
+    let turn: Vec<_> = turn.map(|problem| ("Reboot", Cell::new(&problem.text))).collect();
     let mut pairs = Vec::from_iter(problems.map(|found| ("Status", headline(found))));
+    pairs.extend(turn);
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),

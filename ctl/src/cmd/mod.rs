@@ -21,6 +21,7 @@ pub(crate) mod migrate;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod operator;
+pub(crate) mod reboot;
 pub(crate) mod recover;
 pub(crate) mod restart;
 pub(crate) mod sessions;
@@ -106,6 +107,8 @@ pub(crate) enum Command {
     /// Upgrade the nodes one after the other, and finalize the upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
+    /// Reboot this host when it is its turn, and no client notices
+    Reboot(reboot::RebootArgs),
     /// Replace Consul in place, without changing its clients
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
@@ -164,6 +167,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Operator(operator) => operator::run(operator, context).await,
         Command::Upgrade(upgrade) => upgrade::run(upgrade, context).await,
         Command::Migrate(migrate) => Box::pin(migrate::run(&migrate, context)).await,
+        Command::Reboot(reboot) => reboot::run(&reboot, context).await,
         Command::Recover(recover) => recover::run(recover, context).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,
         Command::Health(health) => node::run_health(&health, context).await,

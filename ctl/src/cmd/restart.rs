@@ -11,6 +11,7 @@ use crate::{
     context::Context,
     exit::Exit,
     output::yes_no,
+    path::Path,
     server::{ADMIN_SOCKET, ServerAddress},
 };
 use hyper::StatusCode;
@@ -18,6 +19,7 @@ use konsul_api::{
     cluster::{ClusterStatus, LeaderTransferResponse, RestartPermit},
     number::majority,
     operator::ServerHealth,
+    reboot::RebootAssessment,
 };
 use serde::Serialize;
 use std::{
@@ -32,12 +34,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const HEALTH_REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// A voter that is silent for this time counts as unhealthy, whatever the configuration says.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The verdict does not wait longer for the names of services.
+const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TURN_PATH: &str = "/v1/internal/reboot/turn";
 const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 
 /// `konsulctl cluster can-restart`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exit code 0 if it can, 1 if it cannot or that is unknown, 10 if that is because there is no leader.\n\n\
+        With sudo, it also names the services that a reboot of this host would interrupt. To reboot, use `konsulctl reboot`.\n\n\
         Examples:\n  konsulctl cluster can-restart\n  konsulctl cluster can-restart --hand-over --wait 1m && systemctl restart konsul"
 )]
 pub(crate) struct CanRestartArgs {
@@ -70,9 +76,12 @@ struct RequiredVoterProgress {
 
 /// The verdict and its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-struct RestartDecision {
-    can_restart: bool,
-    reason: String,
+pub(super) struct RestartDecision {
+    pub(super) can_restart: bool,
+    pub(super) reason: String,
+    /// The services that a reboot would interrupt; absent: there are none, or that is unknown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    interrupted_services: Vec<String>,
     /// Whether the node that was asked leads other nodes.
     leads_others: bool,
     /// Whether the restart of another node would affect this one.
@@ -84,8 +93,7 @@ struct RestartDecision {
 }
 
 pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(mistake) = configuration_mistake(context) {
-        let reason = format!("the configuration has a mistake, so the node would not start again: {mistake}");
+    if let Some(reason) = configuration_mistake(context) {
         let verdict = RestartDecision { reason, ..RestartDecision::default() };
         context.output.print_result(&verdict, || format!("no: {}", verdict.reason))?;
         return Ok(Exit::Failed);
@@ -101,7 +109,13 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
         tokio::time::sleep(POLL_INTERVAL).await;
         verdict = decide_restart_and_hand_over(args, context).await?;
     }
-    context.output.print_result(&verdict, || format!("{}: {}", yes_no(verdict.can_restart), verdict.reason))?;
+    if verdict.can_restart {
+        verdict.interrupted_services = interrupted_services(context).await;
+    }
+    let interruptions = describe_interruptions(&verdict.interrupted_services);
+    context
+        .output
+        .print_result(&verdict, || format!("{}: {}{interruptions}", yes_no(verdict.can_restart), verdict.reason))?;
     Ok(match (verdict.can_restart, verdict.is_leaderless) {
         (true, _) => Exit::Done,
         (false, true) => leaderless::report_failure(context).await,
@@ -109,9 +123,28 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     })
 }
 
+/// Returns none for a client that is no administrator, with servers of an earlier version, and during an outage. A restart of Konsul alone
+/// interrupts no service, so the verdict does not depend on them.
+async fn interrupted_services(context: &Context) -> Vec<String> {
+    if !matches!(context.client.servers(), [ServerAddress::Unix(_)]) {
+        return Vec::new();
+    }
+    let assessed = context.client.get::<RebootAssessment>(Path::new(TURN_PATH).with_flag("complete", true));
+    let assessment = tokio::time::timeout(SERVICES_TIMEOUT, assessed).await.ok().and_then(Result::ok);
+    assessment.unwrap_or_default().interrupted_services
+}
+
+/// Returns a further line for a verdict, if there are such services.
+pub(super) fn describe_interruptions(services: &[String]) -> String {
+    if services.is_empty() {
+        return String::new();
+    }
+    format!("\nA reboot of this host interrupts: {}", services.join(", ").escape_debug())
+}
+
 /// Reads the configuration with the arguments and variables of the running service. Returns `None` if it is valid, or if that is unknown: on
 /// another host, without the package, or for a user other than root.
-fn configuration_mistake(context: &Context) -> Option<String> {
+pub(super) fn configuration_mistake(context: &Context) -> Option<String> {
     if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
         return None;
     }
@@ -125,23 +158,26 @@ fn configuration_mistake(context: &Context) -> Option<String> {
     command.args(arguments.split_terminator('\0').skip(1)).arg("--print-config").env_clear();
     command.envs(variables.filter(|(name, _)| name.starts_with("KONSUL_") || name.ends_with("_DIRECTORY")));
     let printed = command.output().ok().filter(|printed| printed.status.code() == Some(KONSULD_EXIT_BAD_CONFIG))?;
-    Some(String::from_utf8_lossy(&printed.stderr).trim().to_owned())
+    let mistake = String::from_utf8_lossy(&printed.stderr);
+    Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake.trim()))
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.
 async fn decide_restart_and_hand_over(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide(args, context).await?;
-    if verdict.can_restart && verdict.leads_others && args.hand_over {
-        return hand_over_leadership(verdict, context).await;
+    if args.hand_over { hand_over_if_leader(verdict, context).await } else { Ok(verdict) }
+}
+
+/// Decides whether the cluster can do without this server or agent, regardless of the restart lock.
+pub(super) async fn decide_for_host(context: &Context) -> anyhow::Result<RestartDecision> {
+    match decision_if_agent(context).await {
+        Some(verdict) => Ok(verdict),
+        None => check_majority(context).await,
     }
-    Ok(verdict)
 }
 
 async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
-    if let Some(verdict) = decision_if_agent(context).await {
-        return Ok(verdict);
-    }
-    let verdict = check_majority(context).await?;
+    let verdict = decide_for_host(context).await?;
     if !(verdict.can_restart && verdict.others_may_restart && args.hand_over) {
         return Ok(verdict);
     }
@@ -227,7 +263,7 @@ fn evaluate_majority(
         reason,
         leads_others: is_leader && voters > 1,
         others_may_restart: is_one_of_many,
-        is_leaderless: false,
+        ..RestartDecision::default()
     };
     let sure = |can_restart, reason| MajorityCheck::Certain(verdict(can_restart, reason));
     let Some(myself) = status.members.iter().find(|member| member.id == status.node.id) else {
@@ -280,7 +316,13 @@ fn server_names(servers: &[&ServerHealth]) -> String {
 
 /// Hands over leadership before the restart, so that clients continue at the new leader at once. Otherwise the node would do it only while
 /// it stops.
-async fn hand_over_leadership(verdict: RestartDecision, context: &Context) -> anyhow::Result<RestartDecision> {
+pub(super) async fn hand_over_if_leader(
+    verdict: RestartDecision,
+    context: &Context,
+) -> anyhow::Result<RestartDecision> {
+    if !(verdict.can_restart && verdict.leads_others) {
+        return Ok(verdict);
+    }
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
     let error = match context.client.send_for_json::<LeaderTransferResponse>(&request).await {
         Ok(moved) => {

@@ -3,7 +3,7 @@
 use super::message::{ProblemEntry, ProblemResolution, one_line};
 use crate::client::Client;
 use konsul_api::{
-    catalog::{Check, NodeOverview, ServiceOverview},
+    catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, ServiceOverview},
     cluster::{ClusterStatus, Member, MemberState},
 };
 use sha2::{Digest as _, Sha256};
@@ -67,7 +67,11 @@ impl ResolutionEvidence {
             Some(("host", _)) => check.service_id.is_empty() && is_problem_about(id, &check.node),
             Some(_) | None => false,
         };
-        self.checks.iter().filter(belongs).filter(|check| !is_maintenance(check)).collect()
+        self.checks
+            .iter()
+            .filter(belongs)
+            .filter(|check| !is_maintenance(check) && check.check_id != SHUTDOWN_CHECK_ID)
+            .collect()
     }
 
     /// Returns the fingerprints of the checks that have to pass before this problem counts as recovered.
@@ -86,7 +90,7 @@ impl ResolutionEvidence {
             Some(("service" | "host", _)) => self.resolution_from_checks(item),
             Some(("member", _)) => self.member_resolution(id),
             // Nothing was repaired, or the other side may only be out of reach.
-            Some(("maintenance", _)) => Some(ProblemResolution::Unknown),
+            Some(("maintenance" | "reboot" | "reboot-wait", _)) => Some(ProblemResolution::Unknown),
             None if id == "split" => Some(ProblemResolution::Unknown),
             // All other ids with a name are about a host.
             Some(_) if !is_among(&self.hosts) => Some(ProblemResolution::Removed),

@@ -28,6 +28,9 @@ pub const IMPORTED_FROM_META_KEY: &str = "imported-from";
 /// remedy.
 pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 
+/// The id of the critical check that a host has from the beginning of an orderly shutdown until it has booted again.
+pub const SHUTDOWN_CHECK_ID: &str = "_shutdown";
+
 /// The part that a host has in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -38,6 +38,7 @@ pub mod prepared_query;
 pub mod problems;
 pub mod quote;
 mod reason;
+pub mod reboot;
 pub mod recover;
 pub mod session;
 pub mod sync;

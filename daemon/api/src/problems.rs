@@ -16,7 +16,8 @@ pub struct Problems {
     pub count: u64,
     /// The worst ones first, then those that another problem explains. Without `?all`, the response has the first hundred.
     pub problems: Vec<Problem>,
-    /// Maintenance that leaves each service an instance and began less than a day ago. Other maintenance is a problem.
+    /// Maintenance that leaves each service an instance and began less than a day ago, and a reboot within its time. Other maintenance
+    /// is a problem.
     #[serde(default)]
     pub planned: Vec<Problem>,
     /// What the client may not see, so that its problems are missing here.

@@ -72,6 +72,12 @@ pub enum ProblemReason {
     ServiceMaintenance,
     /// The receiver of notifications does not accept them.
     NotificationsRefused,
+    /// A host has the turn to reboot, and is within its time.
+    Rebooting,
+    /// A host has the turn to reboot, and has not returned or recovered within its time.
+    RebootOverdue,
+    /// A host has waited for the turn to reboot for a week.
+    RebootWaiting,
 }
 
 /// What fails. The order is that of the response. Released clients refuse an unknown kind, so none is added.
@@ -220,6 +226,10 @@ impl ProblemReason {
             Self::NotificationsRefused => {
                 on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
             }
+            Self::Rebooting => on_any_server(Maintenance, "update-os.md", "konsulctl nodes NAME"),
+            Self::RebootOverdue => on_any_server(Host, "update-os.md", "sudo konsulctl reboot --cancel NAME")
+                .advice("start or repair the host; or, to let the others continue without it"),
+            Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
         }
     }
 

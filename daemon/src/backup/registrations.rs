@@ -5,6 +5,7 @@ use super::restore::RestoreError;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
     PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, SERF_HEALTH, Service, StateError, Store,
@@ -110,8 +111,10 @@ fn missing_registrations<'h>(archived: &'h HostRows, now: &HostRows) -> Result<V
     let services = services.into_iter().filter(|service| is_restorable(service.origin) && lacks_service(service.id));
     let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
-    let checks: Vec<Check<'_>> =
-        checks.into_iter().filter(|check| is_restorable(check.origin) && lacks_check(check.id)).collect();
+    let checks: Vec<Check<'_>> = checks
+        .into_iter()
+        .filter(|check| is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && lacks_check(check.id))
+        .collect();
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let nameless = Node { id: "", ..node };
     let mut missing: Vec<Registration<'_>> = services

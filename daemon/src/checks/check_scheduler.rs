@@ -5,17 +5,17 @@ use super::catalog::RowSelection;
 use super::check_state::CheckState;
 use super::definition::{Job, Probe};
 use super::definition_files::{Definitions, lowercase_id};
-use super::host_meta;
 use super::probe::CheckResult;
 use super::registrar::DefinitionRegistrar;
 use super::rows::is_agent_managed;
 use super::runner::{self, CheckRunner, ProbeResources};
 use super::running_checks::{RunningCheck, RunningChecks};
-use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks};
+use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks, drain, host_meta};
 use konsul_api::number::to_u64;
 use konsul_state::{Check, HostRows, Row};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -152,19 +152,25 @@ impl CheckScheduler {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
         self.last_error = failed;
+        // Decided first, so that one more read follows the last reset, and removes the mark of the shutdown.
+        let pause_max = if self.unrecorded_boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL };
         self.store_boot_id_if_ready().await;
-        settled.unwrap_or(RETRY_DELAY).min(if self.unrecorded_boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL })
+        settled.unwrap_or(RETRY_DELAY).min(pause_max)
     }
 
     /// Stores the id of this boot when all outdated statuses are replaced. Until then, a restart has to replace them again.
     async fn store_boot_id_if_ready(&mut self) {
-        let is_complete = |_: &mut NewBoot| {
-            self.pre_reboot_check_ids.as_ref().is_some_and(HashSet::is_empty)
-                && !self.host_checks.check_states().values().any(|live| live.has_pre_reboot_status())
-        };
-        if let Some(boot) = self.unrecorded_boot.take_if(is_complete) {
+        if self.unrecorded_boot.is_some()
+            && !self.has_pre_reboot_statuses()
+            && let Some(boot) = self.unrecorded_boot.take()
+        {
             boot.store_boot_id().await;
         }
+    }
+
+    fn has_pre_reboot_statuses(&self) -> bool {
+        !self.pre_reboot_check_ids.as_ref().is_some_and(HashSet::is_empty)
+            || self.host_checks.check_states().values().any(|live| live.has_pre_reboot_status())
     }
 
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
@@ -180,6 +186,11 @@ impl CheckScheduler {
         if writes == 0 && host.node()?.is_some() && self.definitions.has_changed().is_ok_and(|has_changed| !has_changed)
         {
             self.host_checks.shared.registered_definitions.send_replace(Some(definitions));
+        }
+        // Otherwise an instance would return to DNS with its status from before the shutdown.
+        if self.unrecorded_boot.is_none() || !self.has_pre_reboot_statuses() {
+            let is_draining = self.host_checks.shared.is_draining.load(Ordering::Relaxed);
+            drain::set_mark(&self.resources.host_catalog, &host, is_draining).await?;
         }
         // The written definitions have checks to start, and there may be more definitions to write.
         Ok(if writes > 0 { Duration::ZERO } else { POLL_INTERVAL })

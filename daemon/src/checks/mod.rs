@@ -13,6 +13,7 @@ mod counter;
 mod deadlines;
 mod definition;
 mod definition_files;
+mod drain;
 mod host_meta;
 mod probe;
 mod registrar;
@@ -57,6 +58,7 @@ use rows::{
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -149,6 +151,8 @@ struct HostChecksState {
     registered_definitions: watch::Sender<Option<Arc<Definitions>>>,
     deadlines: TtlDeadlines,
     has_rebooted: bool,
+    /// Whether the host shuts down.
+    is_draining: AtomicBool,
     metrics: AgentMetrics,
 }
 
@@ -198,6 +202,7 @@ impl HostChecks {
             registered_definitions: watch::Sender::new(None),
             deadlines: deadlines_path,
             has_rebooted,
+            is_draining: AtomicBool::new(false),
             metrics,
         };
         let host_checks = HostChecks { shared: Arc::new(shared) };
@@ -482,6 +487,14 @@ impl HostChecks {
     /// Starts maintenance of this host, or ends it if `reason` is `None`.
     pub async fn set_node_maintenance(&self, reason: Option<&str>) -> Result<(), ChecksError> {
         self.set_maintenance(NODE_MAINTENANCE_CHECK_ID, "", reason).await
+    }
+
+    /// Makes all instances of this host critical, until another process starts. Returns their number.
+    pub async fn drain(&self) -> Result<u64, ChecksError> {
+        self.shared.is_draining.store(true, Ordering::Relaxed);
+        let rows = self.host_rows().await?;
+        drain::set_mark(&self.shared.host_catalog, &rows, true).await?;
+        Ok(to_u64(rows.services()?.len()))
     }
 
     /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.

@@ -12,7 +12,7 @@ use super::probe::truncated;
 use super::rows::{CatalogChecks, ChecksWithEncodedJobs, LOCAL_FAULTS_CHECK_ID, definition_errors_check, service_row};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
-use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
+use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, SHUTDOWN_CHECK_ID};
 use konsul_state::{
     CatalogWrite, Check, Deregistration, HostRows, Node, Registration, RegistrationOrigin, Row, Service,
 };
@@ -284,6 +284,7 @@ impl DefinitionRegistrar {
             let of_service = definitions.services.get(&lowercase_id(check.service_id));
             definitions.checks.contains_key(id)
                 || id == LOCAL_FAULTS_CHECK_ID
+                || id == SHUTDOWN_CHECK_ID
                 || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
                 || of_service.is_some_and(|service| service.checks.iter().any(|check| lowercase_id(&check.id) == *id))
         };

@@ -22,6 +22,8 @@ pub mod leader_search;
 pub mod liveness;
 pub mod local_address;
 pub mod quorum_loss_recovery;
+pub mod reboot;
+pub mod reboot_impact;
 pub mod refusals;
 pub mod restart_lock;
 pub mod token;

@@ -1,7 +1,7 @@
 //! The leader registers each agent in the catalog, and reports it critical while it is silent. Only differences are written.
 //!
 //! If many hosts fall silent at the same time, a network or the servers are probably the cause, and not the hosts. Then no further host
-//! turns critical for a while.
+//! turns critical for a while. Hosts that have announced their shutdown are exempt from both.
 //!
 //! Hosts of an autoscaling group are removed after a long silence. The times of silence are in the memory of the leader, so a new leader
 //! waits in full again.
@@ -16,6 +16,7 @@ use crate::raft::Consistency;
 use crate::telemetry::{chain, events};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::number::to_u64;
 use konsul_api::time::{millis, rfc3339};
 use konsul_state::{AgentHost, CatalogWrite, CheckReport, CheckStatus, RemoveAgent, SERF_HEALTH, StateError, View};
@@ -87,7 +88,7 @@ struct HealthTiming {
 }
 
 /// A host as the leader sees it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct ObservedHost {
     /// The time since it was heard last; `None`: this leader has not heard it.
     silence: Option<Duration>,
@@ -95,6 +96,8 @@ struct ObservedHost {
     is_critical: bool,
     /// Whether it belongs to an autoscaling group.
     is_autoscaled: bool,
+    /// Whether it has announced its shutdown, which explains its silence.
+    is_shutting_down: bool,
 }
 
 impl HealthTiming {
@@ -233,6 +236,7 @@ fn scan_hosts(view: &View, agents: &AgentLiveness, times: HealthTiming, wall_ms:
             silence: agents.time_since_heard(name),
             is_critical,
             is_autoscaled: row.value.is_autoscaled,
+            is_shutting_down: view.check(name, SHUTDOWN_CHECK_ID)?.is_some(),
         });
         known.push(host);
     }
@@ -295,10 +299,9 @@ fn desired_host(
 /// Decides the health of the hosts. A host is passing as soon as it is heard.
 fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
-    let passing = hosts.iter().filter(|host| !host.is_critical).count();
-    let silent_count =
-        hosts.iter().filter(|host| !host.is_critical && is_silent(host, OUTAGE_SILENCE_THRESHOLD)).count();
-    let are_many = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > passing;
+    let expected = || hosts.iter().filter(|host| !host.is_critical && !host.is_shutting_down);
+    let silent_count = expected().filter(|host| is_silent(host, OUTAGE_SILENCE_THRESHOLD)).count();
+    let are_many = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > expected().count();
     // The brake stays on while the last of many hosts return. Otherwise these few would turn critical.
     let is_recent =
         silent_count > 0 && times.outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
@@ -308,7 +311,9 @@ fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let critical_after = times.critical_after.max(OUTAGE_SILENCE_THRESHOLD);
     let status = |host: &ObservedHost| match host.silence {
         Some(silence) if silence < critical_after => Some(CheckStatus::Passing),
-        Some(_) | None => (!is_braked && is_silent(host, critical_after)).then_some(CheckStatus::Critical),
+        Some(_) | None => {
+            ((!is_braked || host.is_shutting_down) && is_silent(host, critical_after)).then_some(CheckStatus::Critical)
+        }
     };
     HealthPlan {
         new_statuses: hosts.iter().map(status).collect(),
@@ -317,7 +322,7 @@ fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
             .map(|host| host.is_autoscaled && is_silent(host, AUTOSCALED_REMOVAL_DELAY))
             .collect(),
         silent_count,
-        critical_count: hosts.len() - passing,
+        critical_count: hosts.iter().filter(|host| host.is_critical).count(),
         outage_since,
     }
 }
@@ -378,7 +383,7 @@ mod tests {
         let seen = |(silence, status): &(Option<u64>, CheckStatus)| ObservedHost {
             silence: silence.map(Duration::from_secs),
             is_critical: *status == Critical,
-            is_autoscaled: false,
+            ..ObservedHost::default()
         };
         plan_health(&hosts.iter().map(seen).collect::<Vec<ObservedHost>>(), times)
     }
@@ -410,10 +415,19 @@ mod tests {
         for (silence, expected) in [(4, Passing), (5, Critical)] {
             let critical_after = Duration::from_secs(1);
             let times = HealthTiming { now: at(100), observed_since: at(0), outage_since: None, critical_after };
-            let host =
-                ObservedHost { silence: Some(Duration::from_secs(silence)), is_critical: false, is_autoscaled: false };
+            let host = ObservedHost { silence: Some(Duration::from_secs(silence)), ..ObservedHost::default() };
             assert_eq!(plan_health(&[host], times).new_statuses, [Some(expected)], "silent for {silence} s");
         }
+    }
+
+    #[test]
+    fn hosts_that_have_announced_their_shutdown_are_no_mass_outage() {
+        let critical_after = Duration::from_secs(8);
+        let times = HealthTiming { now: at(100), observed_since: at(0), outage_since: None, critical_after };
+        let crashed = ObservedHost { silence: Some(critical_after), ..ObservedHost::default() };
+        let off = ObservedHost { is_shutting_down: true, ..crashed };
+        let plan = plan_health(&[off, off, off, crashed], times);
+        assert_eq!((plan.outage_since, plan.new_statuses), (None, vec![Some(Critical); 4]));
     }
 
     #[test]
@@ -457,7 +471,12 @@ mod tests {
             let critical_after = Duration::from_secs(8);
             let times =
                 HealthTiming { now: at(now), observed_since: at(counts_from), outage_since: None, critical_after };
-            let host = ObservedHost { silence: silence.map(Duration::from_secs), is_critical: true, is_autoscaled };
+            let host = ObservedHost {
+                silence: silence.map(Duration::from_secs),
+                is_critical: true,
+                is_autoscaled,
+                is_shutting_down: false,
+            };
             assert_eq!(plan_health(&[host], times).is_removed_per_host, [expected], "{host:?} {times:?}");
         }
     }
@@ -485,7 +504,7 @@ mod tests {
             let seen = ObservedHost {
                 silence: silence.map(Duration::from_secs),
                 is_critical: status == Critical,
-                is_autoscaled: false,
+                ..ObservedHost::default()
             };
             assert_eq!(health_plan_at(100, None, &[(silence, status)]).changes_any_host(&[seen]), expected, "{seen:?}");
         }

@@ -14,6 +14,7 @@ mod history;
 mod member_addresses;
 mod members;
 mod reaper;
+mod reboot;
 mod services;
 mod sessions;
 mod signing_keys;
@@ -77,6 +78,7 @@ impl LeaderTerm {
         tracing::info!(term = term.term, "this node is the leader and starts its duties");
         term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.stop.clone(), seen));
         term.tasks.spawn(reaper::run(term.deps.clone(), term.stop.clone()));
+        term.tasks.spawn(reboot::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(members::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(agents::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));

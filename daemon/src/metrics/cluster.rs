@@ -19,6 +19,8 @@ pub struct ClusterMetrics {
     pub agents_silent: Gauge,
     /// How often many of them fell silent at the same time.
     pub mass_agent_outages: Counter,
+    /// 1 on the leader while a host has the turn to reboot, and is within its time.
+    pub planned_reboots: Gauge,
     /// Processes that were turned away because another one has their identity.
     pub duplicate_processes: Counter,
     pub sessions: SessionMetrics,
@@ -53,6 +55,7 @@ impl ClusterMetrics {
             agents: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
             agents_silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
             mass_agent_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
+            planned_reboots: register_default(registry, "planned_reboots", "Hosts that have the turn to reboot and are within their time, as the leader counts them: 0 or 1; other nodes report 0"),
             duplicate_processes: duplicate_process_counter(registry),
             sessions: SessionMetrics::new(registry),
             problems: ProblemMetrics::new(registry),

@@ -68,6 +68,7 @@ const NAMES: &[&str] = &[
     "konsul_peer_requests_in_flight gauge",
     "konsul_peer_snapshot_received_bytes counter",
     "konsul_peer_snapshot_sent_bytes counter",
+    "konsul_planned_reboots gauge",
     "konsul_problems gauge",
     "konsul_program_cluster_version gauge",
     "konsul_program_replaced gauge",

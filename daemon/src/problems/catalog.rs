@@ -2,6 +2,7 @@
 
 use super::cluster::member_problem_id;
 use crate::checks::is_maintenance;
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
@@ -112,12 +113,12 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         let critical_since_ms = view.status_changed_ms(first)?;
         let on_host = view.services_of_node(host)?;
         let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
-        let is_silent_member = is_member && checks.iter().any(|check| check.id == SERF_HEALTH);
+        let is_silent_member = is_member && checks.iter().any(|check| shows_absence(check));
         let (cause, problem) = if maintenance.is_some() {
             found.hosts_in_maintenance.insert(name);
             (FailureCause::Maintenance, Some(maintenance_problem(first)))
         } else {
-            let own = checks.iter().copied().filter(|check| !is_member || check.id != SERF_HEALTH);
+            let own = checks.iter().copied().filter(|check| !is_member || !shows_absence(check));
             (FailureCause::HostCheck(first.output), host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
         };
         let of_member = (is_silent_member && maintenance.is_none()).then(|| member_problem_id(host));
@@ -133,6 +134,11 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         found.problems.extend(service_problem(service, view.instance_count(service.name)?));
     }
     Ok(found)
+}
+
+/// Returns whether this critical check says that its host is silent, or is about to be.
+fn shows_absence(check: &Check<'_>) -> bool {
+    [SERF_HEALTH, SHUTDOWN_CHECK_ID].contains(&check.id)
 }
 
 /// Describes the maintenance that this check marks.
@@ -156,12 +162,13 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
 }
 
 fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> {
-    let silence = checks.iter().find(|check| check.id == SERF_HEALTH);
+    let silence = checks.iter().rfind(|check| shows_absence(check));
     let worst = match silence {
         Some(check) => check,
         None => checks.first()?,
     };
     let text = match silence {
+        Some(check) if check.id == SHUTDOWN_CHECK_ID => format!("{name} is shutting down"),
         Some(_) => format!("{name} is silent"),
         None => format!("{name} fails its check {}", if worst.name.is_empty() { worst.id } else { worst.name }),
     };

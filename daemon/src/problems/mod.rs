@@ -1,15 +1,17 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, and `split_brain` a second cluster after a recovery. `summary` says
-//! which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure
-//! functions, except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
+//! of space or speed, `settings` hosts with a wrong configuration, `reboots` hosts that reboot or wait to, and `split_brain` a second
+//! cluster after a recovery. `summary` says which one explains which, and puts them into words, so that the page, notifications and
+//! `konsulctl` say the same. All are pure functions, except that `two_voters` keeps a record. Their limits are those of the alerts in
+//! `grafana/alerts`.
 
 mod backups;
 mod catalog;
 mod cluster;
 mod disks;
 mod limits;
+mod reboots;
 mod settings;
 mod split_brain;
 mod summary;
@@ -20,6 +22,7 @@ mod two_voters;
 use crate::acl::{AclGuard, Visibility, api_mode};
 use crate::backup::{BackupRun, LastBackupRuns, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
+use crate::cluster::reboot;
 use crate::raft::MemberFault;
 use cluster::NowAndClusterAge;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
@@ -112,7 +115,10 @@ pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<
 
 fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -> Result<Vec<Problem>, StateError> {
     let ProblemInputs { status, cert_expiries, now_ms, .. } = facts;
-    let catalog = catalog::find(view, &status.members)?;
+    let mut catalog = catalog::find(view, &status.members)?;
+    let turn = reboot::current_turn(view)?;
+    let planned = turn.as_ref().filter(|turn| !turn.is_overdue(*now_ms));
+    catalog.hosts_in_maintenance.extend(planned.map(|turn| turn.host.name.to_ascii_lowercase()));
     let times = NowAndClusterAge { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
     let (notifications, _) = view.kv_get(NOTIFICATIONS_KEY.as_bytes())?;
     let mut found = catalog.problems;
@@ -138,11 +144,19 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
     found.extend(backups::settings_problems(view, &status.members)?);
     found.extend(notifications.and_then(|record| cluster::undelivered_notifications(record.value, *now_ms)));
     found.extend(cert_expiries.problems(&status.node.name, *now_ms));
+    found.extend(reboots::long_waits(&reboot::waiting_hosts(view)?, turn.as_ref(), *now_ms));
+    if let Some(turn) = &turn {
+        reboots::add_turn(&mut found, view, turn, *now_ms)?;
+    }
     Ok(found)
 }
 
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
 fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
+    if problem.reason == Some(ProblemReason::RebootOverdue) {
+        // It names services.
+        problem.explanation.cause.clear();
+    }
     match problem.kind {
         ProblemKind::Service if guard.may_see_service(&problem.name) => {
             // The output is that of the first host.

@@ -158,6 +158,8 @@ fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String
     let sees_no_service = gaps.hidden_by_acl.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
     let text = match (sees_no_service, gaps.unavailable.is_empty(), gaps.hidden_by_acl.is_empty()) {
         (Some(_), _, _) => return "You may not see services".to_owned(),
+        // A reboot interrupts services.
+        _ if planned.iter().any(|problem| problem.count > 0) => "Nothing fails unexpectedly",
         (None, false, _) => "No failure is known",
         (None, true, false) => "Everything that you may see works",
         (None, true, true) => "Everything works",

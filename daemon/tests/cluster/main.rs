@@ -14,6 +14,7 @@ mod crash;
 mod datacenter;
 mod host_settings;
 mod lock_command;
+mod reboot;
 mod recursors;
 mod redirects;
 mod snapshot;

@@ -102,6 +102,8 @@ const APPLICATION_ROUTES: [&str; 14] = [
     "/v1/internal/agent/",
     // packaging/tests/migrate.bats covers these, because they need Consul and systemd.
     "/v1/internal/migration/",
+    // tests/cluster/reboot.rs and packaging/tests/reboots.bats cover these.
+    "/v1/internal/reboot/",
     "/v1/prometheus/",
     "/v1/query",
     "/v1/session/",

@@ -18,6 +18,12 @@ pub const CLUSTER_INIT: &str = "cluster.init";
 pub const CLUSTER_RECOVER: &str = "cluster.recover";
 /// An operator moved the leadership.
 pub const LEADER_TRANSFER: &str = "leader.transfer";
+/// A host got the turn to reboot.
+pub const REBOOT_BEGIN: &str = "reboot.begin";
+/// The host with the turn works again.
+pub const REBOOT_END: &str = "reboot.end";
+/// The turn of a host was ended before that.
+pub const REBOOT_CANCEL: &str = "reboot.cancel";
 /// Autopilot was configured.
 pub const AUTOPILOT_SET: &str = "autopilot.set";
 /// Access control was switched off, to watch mode, or on.

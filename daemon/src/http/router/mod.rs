@@ -9,7 +9,7 @@ mod tests;
 use crate::http::route::{ErrorFormat, Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
-    overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
+    overview, prepared_query, probes, problems, prometheus, reboot, session, snapshot, status, txn, ui,
 };
 use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
@@ -51,6 +51,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     operator::raft::ROUTES,
     operator::autopilot::ROUTES,
     migration::ROUTES,
+    reboot::ROUTES,
     probes::ROUTES,
     ui::ROUTES,
     OPENAPI_ROUTES,

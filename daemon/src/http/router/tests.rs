@@ -48,7 +48,7 @@ fn every_route_except_get_declares_whether_it_writes() {
             "/v1/operator/raft/transfer-leader",
         ]
         .contains(&route.template())
-            || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/"]
+            || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/", "/v1/internal/reboot/"]
                 .iter()
                 .any(|family| route.template().starts_with(family));
         match route.method {

@@ -18,6 +18,7 @@ pub(super) mod prepared_query;
 pub(super) mod probes;
 pub(super) mod problems;
 pub(super) mod prometheus;
+pub(super) mod reboot;
 pub(super) mod session;
 pub(super) mod snapshot;
 pub(super) mod status;

@@ -107,7 +107,7 @@ fn page() -> String {
 #[test]
 fn the_api_reference_describes_every_route() {
     let sections = responses::sections_by_heading();
-    // Agents and `konsulctl migrate` alone use the others.
+    // Agents, `konsulctl migrate` and `konsulctl reboot` alone use the others.
     for route in ROUTES.iter().filter(|route| {
         ![RequiredPermission::AgentConnection, RequiredPermission::Administrator].contains(&route.permission)
     }) {

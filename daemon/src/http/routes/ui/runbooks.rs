@@ -18,7 +18,7 @@ pub(super) const MARKDOWN_BY_FILE: &[(&str, &str)] = files!["runbooks":
     "migrate-from-consul.md" "migrate-to-tls.md" "no-leader.md" "node-down.md" "quorum-at-risk.md" "quorum-loss.md"
     "remove-node.md" "replace-node.md" "replication-lag.md" "request-errors.md" "rolling-upgrade.md" "second-site.md"
     "secure-cluster.md" "services-failing.md" "sessions-ending.md" "slow-disk.md" "split-brain.md" "stolen-host.md"
-    "stolen-secret.md" "tokens-refused.md" "version-skew.md"
+    "stolen-secret.md" "tokens-refused.md" "update-os.md" "version-skew.md"
 ];
 
 /// Converts a runbook to a whole page, which uses the files of the web page below `hash`.

@@ -1,0 +1,325 @@
+//! `konsulctl reboot`: waits for the turn of this host, and reboots it. `konsul-drain.service` uses two hidden options at each boot and
+//! shutdown.
+
+use super::restart::{self, TURN_PATH};
+use crate::{
+    client::{ApiRequest, ClientError, is_transient},
+    context::Context,
+    exit::{Exit, usage_error},
+    interrupt::StopSignals,
+    path::Path,
+    server::{ADMIN_SOCKET, ServerAddress},
+};
+use anyhow::{Context as _, bail, ensure};
+use futures_util::FutureExt as _;
+use konsul_api::{
+    cluster::ClusterStatus,
+    reboot::{DrainResponse, RebootAssessment, RebootCancellation, TIME_LIMIT_MS_MAX},
+    time::millis,
+};
+use serde::Serialize;
+use std::{fs, process::Command, time::Duration};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+/// The files by which Debian and Ubuntu, and by which SUSE, request a reboot.
+const REQUEST_FILES: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
+/// The pause between two attempts grows, because thousands of hosts may be waiting.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+/// The longest delay of a shutdown while the cluster has no leader.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `konsulctl reboot`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "One host of the cluster has the turn at a time. A host gets it if the servers keep their majority, \
+    and each of its services has a passing instance on another host. A service without an instance on another host is named, and \
+    does not block. The turn ends when the host is back, and its checks pass as before.\n\n\
+    konsul-reboot.timer runs this command every night, if you enable it.\n\n\
+    Exit code 0 if the host reboots, could reboot, or needs no reboot; 3 if it has not got the turn.\n\n\
+    Examples:\n  sudo konsulctl reboot --dry-run\n  sudo konsulctl reboot\n  sudo konsulctl reboot --cancel web7"
+)]
+pub(crate) struct RebootArgs {
+    /// Only show whether this host could reboot now
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Do nothing unless the distribution says that a reboot is required
+    #[arg(long)]
+    if_required: bool,
+    /// Give up if this host has not got the turn within this time [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    wait: Option<Duration>,
+    /// If the host does not work again after this time, that is a problem of the cluster
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse_time_limit)]
+    time_limit: Duration,
+    /// End the turn of a host and its wait, so that the others continue without it. Only a server can name another host
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["dry_run", "if_required", "wait", "time_limit"])]
+    cancel: Option<String>,
+    /// Report the id of this boot to the cluster
+    #[arg(long, hide = true)]
+    report_boot: bool,
+    /// If this host shuts down, take it out of DNS, and give its clients this time
+    #[arg(long, hide = true, value_parser = crate::duration::parse)]
+    drain: Option<Duration>,
+}
+
+fn parse_time_limit(text: &str) -> Result<Duration, String> {
+    let limit = crate::duration::parse(text)?;
+    if millis(limit) <= TIME_LIMIT_MS_MAX { Ok(limit) } else { Err("the longest limit is 12h".to_owned()) }
+}
+
+/// The result of one attempt.
+#[derive(Debug, Default, Serialize)]
+struct RebootVerdict {
+    can_reboot: bool,
+    reason: String,
+    interrupted_services: Vec<String>,
+}
+
+impl RebootVerdict {
+    fn describe(&self, outcome: &str) -> String {
+        format!("{outcome}: {}{}", self.reason, restart::describe_interruptions(&self.interrupted_services))
+    }
+}
+
+/// The attempts of this host to get the turn.
+struct Candidate<'c> {
+    args: &'c RebootArgs,
+    context: &'c Context,
+    boot_id: String,
+    /// Whether the cluster knows that this host waits.
+    is_wait_reported: bool,
+    /// Set before the request for the turn, whose outcome may stay unknown.
+    may_have_turn: bool,
+}
+
+pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(host) = &args.cancel {
+        return cancel(host, context).await;
+    }
+    if let Some(delay) = args.drain {
+        return drain(delay, context).await;
+    }
+    let boot_id = fs::read_to_string(BOOT_ID_PATH).with_context(|| format!("read {BOOT_ID_PATH}"))?.trim().to_owned();
+    let mut candidate = Candidate { args, context, boot_id, is_wait_reported: false, may_have_turn: false };
+    if args.report_boot {
+        return candidate.report_new_boot().await;
+    }
+    if args.if_required && !is_reboot_required() {
+        let verdict = RebootVerdict { reason: "no reboot is required".to_owned(), ..RebootVerdict::default() };
+        // The timer runs this every minute.
+        let is_silent = !(args.dry_run || context.output.is_json() || context.output.is_terminal());
+        return if is_silent {
+            Ok(Exit::Done)
+        } else {
+            context.output.print_result(&verdict, || verdict.reason.clone())
+        };
+    }
+    if args.dry_run {
+        let verdict = candidate.attempt().await?;
+        context.output.print_result(&verdict, || verdict.describe(crate::output::yes_no(verdict.can_reboot)))?;
+        return Ok(if verdict.can_reboot { Exit::Done } else { Exit::UnmetPrecondition });
+    }
+    if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
+        return Err(usage_error(format!(
+            "this command reboots the host that it runs on, so it needs {ADMIN_SOCKET}; run it with sudo, and without another server"
+        )));
+    }
+    let outcome = candidate.wait_and_reboot().await;
+    // A shutdown that has begun also ends this command and its child. The host then keeps the turn.
+    if !matches!(outcome, Ok(Exit::Done)) && !is_shutting_down() {
+        candidate.give_up().await;
+    }
+    outcome
+}
+
+impl Candidate<'_> {
+    async fn wait_and_reboot(&mut self) -> anyhow::Result<Exit> {
+        let output = self.context.output;
+        let mut signals = StopSignals::listen()?;
+        let end = self.args.wait.map(|wait| Instant::now() + wait);
+        let is_over = || end.is_some_and(|end| Instant::now() >= end);
+        let (mut delay, mut shown) = (RETRY_DELAY_MIN, String::new());
+        loop {
+            // An attempt is never cut off, because its request could take the turn after this command has returned it.
+            let mut verdict = self.attempt().await?;
+            if signals.recv().now_or_never().is_some() {
+                return Ok(Exit::Interrupted);
+            }
+            if verdict.can_reboot && is_over() && self.args.wait != Some(Duration::ZERO) {
+                verdict = RebootVerdict { reason: "the turn came too late".to_owned(), ..RebootVerdict::default() };
+            }
+            if verdict.can_reboot {
+                output.print_result(&verdict, || verdict.describe("rebooting"))?;
+                let status = Command::new("systemctl").arg("reboot").status().context("run systemctl reboot")?;
+                ensure!(status.success(), "systemctl reboot has failed ({status})");
+                return Ok(Exit::Done);
+            }
+            self.return_turn().await;
+            if !is_over() && !output.is_json() && shown != verdict.reason {
+                output.print_line(format!("waiting: {}", verdict.reason))?;
+                shown.clone_from(&verdict.reason);
+            }
+            let next = Instant::now() + delay;
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
+            tokio::select! {
+                () = signals.recv() => return Ok(Exit::Interrupted),
+                () = sleep_until(end.map_or(next, |end| next.min(end))) => {}
+            }
+            if is_over() {
+                output.print_result(&verdict, || format!("no reboot: {}", verdict.reason))?;
+                return Ok(Exit::UnmetPrecondition);
+            }
+        }
+    }
+
+    /// Tries once. An outage is a reason to wait, and not an error.
+    async fn attempt(&mut self) -> anyhow::Result<RebootVerdict> {
+        let reason = match self.check_and_take_turn().await {
+            Ok(verdict) => return Ok(verdict),
+            Err(error) if is_transient(&error) => error.to_string(),
+            Err(error) if is_unknown_route(&error) => {
+                "this host or its server still runs a version before 0.6.0".to_owned()
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(RebootVerdict { reason, ..RebootVerdict::default() })
+    }
+
+    async fn check_and_take_turn(&mut self) -> anyhow::Result<RebootVerdict> {
+        let Candidate { args, context, .. } = *self;
+        if !args.dry_run && !self.is_wait_reported {
+            self.report_boot(Some(true)).await?;
+            self.is_wait_reported = true;
+        }
+        let RebootAssessment { obstacle, interrupted_services } =
+            context.client.get(Path::new(TURN_PATH).with_flag("complete", args.dry_run)).await?;
+        if let Some(reason) = obstacle.or_else(|| local_obstacle(context)) {
+            return Ok(RebootVerdict { can_reboot: false, reason, interrupted_services });
+        }
+        let majority = restart::decide_for_host(context).await?;
+        if args.dry_run || !majority.can_restart {
+            return Ok(RebootVerdict {
+                can_reboot: majority.can_restart,
+                reason: majority.reason,
+                interrupted_services,
+            });
+        }
+        self.may_have_turn = true;
+        let path = Path::new(TURN_PATH).with_param("boot", &self.boot_id).with_param("limit", &millis(args.time_limit));
+        let RebootAssessment { obstacle, interrupted_services } =
+            context.client.send_for_json(&ApiRequest::post(path)).await?;
+        if let Some(reason) = obstacle {
+            return Ok(RebootVerdict { can_reboot: false, reason, interrupted_services });
+        }
+        // The server that restarted before this one may have stopped since the first check.
+        let majority = restart::hand_over_if_leader(restart::decide_for_host(context).await?, context).await?;
+        Ok(RebootVerdict { can_reboot: majority.can_restart, reason: majority.reason, interrupted_services })
+    }
+
+    async fn report_boot(&self, needs_reboot: Option<bool>) -> Result<(), ClientError> {
+        let path = Path::new("/v1/internal/reboot/boot").with_param("boot", &self.boot_id);
+        let request = ApiRequest::put(path.with_optional_param("required", needs_reboot));
+        self.context.client.send_expecting_success(&request).await.map(drop)
+    }
+
+    /// Reports this boot, and retries until the cluster knows it, because the turn of this host lasts until then.
+    async fn report_new_boot(&self) -> anyhow::Result<Exit> {
+        let mut delay = RETRY_DELAY_MIN;
+        loop {
+            let Err(error) = self.report_boot(None).await.map_err(anyhow::Error::from) else { return Ok(Exit::Done) };
+            let status = self.context.client.get::<ClusterStatus>("/v1/cluster/status").await;
+            // A host without a cluster, or with servers of an earlier version, has no turn.
+            if is_unknown_route(&error) || status.is_ok_and(|status| status.node.waiting.is_some()) {
+                return Ok(Exit::Done);
+            }
+            if !is_transient(&error) {
+                return Err(error);
+            }
+            sleep(delay).await;
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
+        }
+    }
+
+    /// Returns the turn, because a host that is blocked must not hold it.
+    async fn return_turn(&mut self) {
+        if self.may_have_turn {
+            let request = ApiRequest::delete(Path::new(TURN_PATH).with_param("boot", &self.boot_id));
+            self.may_have_turn = self.context.client.send_expecting_success(&request).await.is_err();
+        }
+    }
+
+    /// Returns the turn. With `--if-required`, the host continues to count as waiting, because the next run will ask again.
+    async fn give_up(&mut self) {
+        self.return_turn().await;
+        let is_stale_wait =
+            self.is_wait_reported && !self.args.if_required && self.report_boot(Some(false)).await.is_err();
+        if self.may_have_turn || is_stale_wait {
+            let text =
+                "the cluster may still expect a reboot of this host; end that with `konsulctl reboot --cancel HOST`";
+            self.context.output.warn(text);
+        }
+    }
+}
+
+fn is_unknown_route(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ClientError>().is_some_and(|error| error.status() == Some(404))
+}
+
+/// Returns what a program prints, or nothing if it cannot run.
+fn program_output(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).env("LC_ALL", "C").output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
+}
+
+fn is_shutting_down() -> bool {
+    program_output("systemctl", &["is-system-running"]) == "stopping"
+}
+
+fn is_reboot_required() -> bool {
+    // The exit code of the program for RHEL and Fedora is the same for an error.
+    REQUEST_FILES.iter().any(|file| fs::exists(file).is_ok_and(|exists| exists))
+        || program_output("needs-restarting", &["--reboothint"]).contains("Reboot is required")
+}
+
+/// Returns a reason on this host that stands against a reboot.
+fn local_obstacle(context: &Context) -> Option<String> {
+    if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
+        return None;
+    }
+    let property = |name: &str, unit: &str| program_output("systemctl", &["show", "--value", "--property", name, unit]);
+    if property("ActiveState", "konsul-drain.service") != "active" {
+        return Some("konsul-drain.service is not active, so this host would not leave DNS first".to_owned());
+    }
+    let job = ["konsul-backup.service", "konsul-verify.service"]
+        .into_iter()
+        .find(|unit| property("SubState", unit) == "start");
+    job.map(|unit| format!("{unit} is running")).or_else(|| restart::configuration_mistake(context))
+}
+
+async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
+    let request = ApiRequest::delete(Path::new(TURN_PATH).with_param("host", host));
+    let describe = |ended: &RebootCancellation| match (ended.had_turn, ended.was_waiting) {
+        (true, _) => format!("{host} no longer has the turn; the other hosts continue"),
+        (false, true) => format!("{host} no longer counts as waiting for a reboot, until it asks again"),
+        (false, false) => format!("{host} neither has the turn nor waits for it; nothing was changed"),
+    };
+    context.send_and_print(&request, describe).await
+}
+
+/// Does nothing if only the unit stops, or if the daemon does not run.
+async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
+    if !is_shutting_down() || program_output("systemctl", &["is-active", "konsul.service"]) != "active" {
+        return Ok(Exit::Done);
+    }
+    let request = ApiRequest::put("/v1/internal/reboot/drain");
+    let Ok(drained) = timeout(DRAIN_TIMEOUT, context.client.send_for_json::<DrainResponse>(&request)).await else {
+        bail!("this host has not left DNS, because no leader has answered within {DRAIN_TIMEOUT:?}");
+    };
+    if drained.context("this host has not left DNS")?.instances > 0 {
+        context.output.note(&format!("this host has left DNS; its applications stop in {delay:?}"));
+        sleep(delay).await;
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,217 @@
+//! The turn to reboot: the [restart lock](super::restart_lock) with a longer life.
+//!
+//! A host takes the turn with the id of its boot, and reports the id of each new boot. The leader ends the turn when the host works as it did
+//! before. All of that is in the record, so a new leader knows it, and a power cut of the host is a reboot like any other. A host that needs a
+//! reboot has a further record, which only serves to notice that it waits for too long.
+
+use super::reboot_impact::{HealthBaseline, RebootImpact};
+use super::restart_lock::{self, HostBoot, RebootTurn, RestartLock, RestartLockError};
+use crate::raft::{Consensus, Consistency};
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_api::reboot::RebootAssessment;
+use konsul_state::{
+    CheckStatus, SERF_HEALTH, StateError, VERSION_OF_CLIENT_ISOLATION, View, WriteClusterRecord, decode_versioned,
+    encode_versioned, fields,
+};
+
+/// Followed by the name of the host in lower case. An empty record means that the host does not wait.
+const WAIT_KEY_PREFIX: &str = "reboot-wait/";
+const WAIT_FORMAT: u8 = 1;
+
+/// A host that needs a reboot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RebootWait {
+    pub host: HostBoot,
+    pub since_ms: u64,
+}
+
+fields!(RebootWait { host, since_ms });
+
+/// A request of a host about its present boot.
+#[derive(Debug, Clone, Copy)]
+pub struct BootRequest<'r> {
+    pub host: &'r str,
+    pub boot_id: &'r str,
+    pub now_ms: u64,
+}
+
+/// How far the host with the turn is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RebootProgress {
+    /// It has not booted yet, or does not answer.
+    Away,
+    /// It has booted, but these checks or services do not work as before.
+    Recovering(Vec<String>),
+    Recovered,
+}
+
+impl BootRequest<'_> {
+    /// Returns `None` if the host is not in the catalog.
+    fn host_boot(&self, view: &View) -> Result<Option<HostBoot>, StateError> {
+        Ok(view.node(self.host)?.map(|row| HostBoot {
+            name: row.value.name.to_owned(),
+            node_uuid: row.value.id.to_owned(),
+            boot_id: self.boot_id.to_owned(),
+        }))
+    }
+}
+
+/// Returns the turn, if this host has it.
+fn turn_of<'l>(lock: &'l RestartLock, host: &str) -> Option<&'l RebootTurn> {
+    match lock {
+        RestartLock::Reboot(turn) => turn.host.name.eq_ignore_ascii_case(host).then_some(turn),
+        RestartLock::Restart(_) => None,
+    }
+}
+
+/// Returns the turn, if any host has it.
+pub fn current_turn(view: &View) -> Result<Option<RebootTurn>, StateError> {
+    Ok(match restart_lock::read_lock(view)?.0 {
+        RestartLock::Reboot(turn) => Some(turn),
+        RestartLock::Restart(_) => None,
+    })
+}
+
+/// Decides whether a host may take the turn. Unless `is_complete`, the catalog is not read while another host has the lock, because thousands
+/// of hosts may be waiting.
+pub fn assess(view: &View, host: &str, now_ms: u64, is_complete: bool) -> Result<RebootAssessment, StateError> {
+    let (lock, _) = restart_lock::read_lock(view)?;
+    let obstacle = if view.cluster_version()? < VERSION_OF_CLIENT_ISOLATION {
+        // A server of the previous version cannot read the turn.
+        Some("the upgrade of the cluster is not complete; run `konsulctl upgrade finalize` on a server".to_owned())
+    } else if view.node(host)?.is_none() {
+        Some(format!("{host} is not in the catalog yet"))
+    } else {
+        lock.describe_holder(now_ms).filter(|_| turn_of(&lock, host).is_none())
+    };
+    if obstacle.is_some() && !is_complete {
+        return Ok(RebootAssessment { obstacle, interrupted_services: Vec::new() });
+    }
+    let RebootImpact { only_here, failing_elsewhere } = RebootImpact::of_host(view, host)?;
+    let of_services = (!failing_elsewhere.is_empty())
+        .then(|| format!("no instance on another host passes for: {}", failing_elsewhere.join(", ")));
+    Ok(RebootAssessment {
+        obstacle: obstacle.or(of_services),
+        interrupted_services: [only_here, failing_elsewhere].concat(),
+    })
+}
+
+/// Takes the turn unless the assessment has an obstacle. Also returns whether a reboot has begun, which a repeated request does not do.
+pub async fn take_turn(
+    consensus: &Consensus,
+    request: BootRequest<'_>,
+    time_limit_ms: u64,
+) -> Result<(RebootAssessment, bool), RestartLockError> {
+    let BootRequest { host: name, now_ms, .. } = request;
+    restart_lock::update(consensus, |view, lock| {
+        let assessment = assess(view, name, now_ms, false)?;
+        let Some(host) = request.host_boot(view)?.filter(|_| assessment.obstacle.is_none()) else {
+            return Ok((None, (assessment, false)));
+        };
+        let own = turn_of(&lock, name);
+        let has_begun = own.is_none_or(|turn| turn.host != host);
+        let turn = match own {
+            // A second reboot may repair what the first one broke, and is measured against the time before the first one.
+            Some(turn) => RebootTurn { host, has_booted: false, ..turn.clone() },
+            None => {
+                let baseline = HealthBaseline::of_host(view, name)?;
+                RebootTurn { host, began_ms: now_ms, due_ms: now_ms + time_limit_ms, has_booted: false, baseline }
+            }
+        };
+        Ok((Some(RestartLock::Reboot(turn)), (assessment, has_begun)))
+    })
+    .await
+}
+
+/// Ends the turn of this host if `is_over` agrees. Returns whether it has ended.
+pub async fn end_turn(
+    consensus: &Consensus,
+    host: &str,
+    is_over: impl Fn(&View, &RebootTurn) -> Result<bool, StateError>,
+) -> Result<bool, RestartLockError> {
+    restart_lock::update(consensus, |view, lock| {
+        let ends = turn_of(&lock, host).map_or(Ok(false), |turn| is_over(view, turn))?;
+        Ok((ends.then(RestartLock::released), ends))
+    })
+    .await
+}
+
+/// Records the present boot of a host. `needs_reboot`: `None` if the host does not say it.
+pub async fn report_boot(
+    consensus: &Consensus,
+    request: BootRequest<'_>,
+    needs_reboot: Option<bool>,
+) -> Result<(), RestartLockError> {
+    restart_lock::update(consensus, |_, lock| {
+        let booted =
+            turn_of(&lock, request.host).filter(|turn| !turn.has_booted && turn.host.boot_id != request.boot_id);
+        Ok((booted.map(|turn| RestartLock::Reboot(RebootTurn { has_booted: true, ..turn.clone() })), ()))
+    })
+    .await?;
+    let next = |view: &View, before: Option<RebootWait>| {
+        let Some(host) = request.host_boot(view)? else { return Ok(None) };
+        let before = before.filter(|wait| wait.host == host);
+        Ok(match needs_reboot {
+            Some(true) => before.or(Some(RebootWait { host, since_ms: request.now_ms })),
+            Some(false) => None,
+            None => before,
+        })
+    };
+    update_wait(consensus, request.host, next).await.map(drop)
+}
+
+/// Forgets that a host needs a reboot. Returns whether it did.
+pub async fn end_wait(consensus: &Consensus, host: &str) -> Result<bool, RestartLockError> {
+    update_wait(consensus, host, |_, _| Ok(None)).await
+}
+
+/// Returns whether the record has changed.
+async fn update_wait(
+    consensus: &Consensus,
+    host: &str,
+    next: impl FnOnce(&View, Option<RebootWait>) -> Result<Option<RebootWait>, StateError>,
+) -> Result<bool, RestartLockError> {
+    let key = format!("{WAIT_KEY_PREFIX}{}", host.to_ascii_lowercase());
+    let permit = consensus.permit(Consistency::Leader).await?;
+    let (value, index) = {
+        let view = consensus.view(&permit)?;
+        let (before, index) = view.cluster_record(key.as_bytes())?.map_or((&[][..], 0), |(wait, at)| (wait, at.get()));
+        let value = next(&view, decode_wait(before)?)?.map(|wait| encode_versioned(WAIT_FORMAT, &wait));
+        let value = value.unwrap_or_default();
+        if value == before {
+            return Ok(false);
+        }
+        (value, index)
+    };
+    let written = consensus.propose(&WriteClusterRecord { key: key.as_bytes(), value: &value, index }).await?;
+    if written.outcome { Ok(true) } else { Err(RestartLockError::TooManyContenders) }
+}
+
+fn decode_wait(record: &[u8]) -> Result<Option<RebootWait>, StateError> {
+    let wait = (!record.is_empty()).then(|| decode_versioned(WAIT_FORMAT, "wait for a reboot", record)).transpose();
+    wait.map_err(|source| StateError::DamagedRecord { table: "records", source })
+}
+
+/// Returns the hosts that need a reboot.
+pub fn waiting_hosts(view: &View) -> Result<Vec<RebootWait>, StateError> {
+    let mut waiting = Vec::new();
+    for record in view.cluster_records_under(WAIT_KEY_PREFIX.as_bytes())? {
+        if let Some(wait) = decode_wait(record?.1)?
+            && wait.host.is_in_cluster(view)?
+        {
+            waiting.push(wait);
+        }
+    }
+    Ok(waiting)
+}
+
+/// Returns how far the host with the turn is.
+pub fn progress(view: &View, turn: &RebootTurn) -> Result<RebootProgress, StateError> {
+    let host = &turn.host.name;
+    let is_heard = view.check(host, SERF_HEALTH)?.is_some_and(|row| row.value.status == CheckStatus::Passing);
+    if !turn.has_booted || !is_heard || view.check(host, SHUTDOWN_CHECK_ID)?.is_some() {
+        return Ok(RebootProgress::Away);
+    }
+    let regressions = turn.baseline.regressions(view, host)?;
+    Ok(if regressions.is_empty() { RebootProgress::Recovered } else { RebootProgress::Recovering(regressions) })
+}

@@ -1,0 +1,150 @@
+//! The turn to reboot, and the withdrawal of a host from DNS. The tests send the requests of `konsulctl reboot` themselves, and restart a
+//! process in place of a host. `packaging/tests/reboots.bats` reboots hosts.
+
+use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready, wait_status};
+use crate::support::wait::ensure;
+use crate::support::{Node, konsulctl, send_as, wait_until};
+use serde_json::{Value, json};
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+
+/// Sends a request as an administrator of the host, and returns the status and the body.
+fn send(host: &Node, method: &str, path: &str) -> (u16, Value) {
+    let mut stream = UnixStream::connect(host.data_dir.join("admin.sock")).unwrap();
+    write!(stream, "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
+}
+
+/// Repeats a request during an election, as `konsulctl reboot` does.
+fn send_ok(host: &Node, method: &str, path: &str) -> Value {
+    wait_until(&format!("{} answers {method} {path}", host.name), || {
+        let (status, body) = send(host, method, &format!("/v1/internal/reboot/{path}"));
+        ensure(status == 200, format!("{status} {body}")).map(|()| body)
+    })
+}
+
+/// Asks for the turn, and returns the obstacle.
+fn take_turn(host: &Node, limit_ms: u64) -> Option<String> {
+    send_ok(host, "POST", &format!("turn?boot=first&limit={limit_ms}"))["obstacle"].as_str().map(str::to_owned)
+}
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn register_web(host: &Node, status: &str) {
+    let check = json!({ "CheckID": "web", "TTL": "1h", "Status": status });
+    register(host, &json!({ "Name": "web", "Address": WEB, "Check": check }));
+}
+
+fn report_web(host: &Node, result: &str) {
+    wait_until("the result is accepted", || {
+        let reply = send_as(host, "", &format!("PUT /v1/agent/check/{result}/web"), "");
+        ensure(reply.status == 200, reply.to_string())
+    });
+}
+
+fn wait_headline(server: &Node, expected: &str) -> Value {
+    wait_until(expected, || {
+        let (_, found) = send(server, "GET", "/v1/cluster/problems");
+        ensure(found["headline"].as_str().is_some_and(|text| text.starts_with(expected)), found.to_string())
+            .map(|()| found)
+    })
+}
+
+#[test]
+fn a_host_that_shuts_down_leaves_dns_and_keeps_its_sessions_until_it_has_stopped() {
+    let cluster = agents(1, 2);
+    let [server, agent, client] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    for host in [agent, server] {
+        register_web(host, "passing");
+        wait_addresses(client, &[WEB]);
+        let session =
+            send_as(host, "", "PUT /v1/session/create", "{}").json::<Value>()["ID"].as_str().unwrap().to_owned();
+        assert_eq!(send_as(host, "", "PUT /v1/internal/reboot/drain", "").status, 403);
+        assert_ne!(send_ok(host, "PUT", "drain")["instances"], 0);
+        wait_addresses(client, &[]);
+        assert_eq!(send(host, "PUT", "/v1/agent/reload").0, 200);
+        assert_eq!(send_as(host, "", &format!("PUT /v1/session/renew/{session}"), "").status, 200);
+        wait_status(server, host, "_shutdown", "critical");
+        host.terminate();
+        host.start();
+        wait_addresses(client, &[WEB]);
+        report_web(host, "fail");
+        wait_addresses(client, &[]);
+    }
+}
+
+#[test]
+fn one_host_has_the_turn_until_it_works_again_through_a_power_cut_and_a_change_of_leader() {
+    let cluster = agents(3, 2);
+    let hosts: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();
+    hosts.iter().for_each(|host| register_web(host, "passing"));
+    let obstacles: Vec<_> = std::thread::scope(|scope| {
+        let asking: Vec<_> = cluster.spare.iter().map(|host| scope.spawn(|| take_turn(host, HOUR_MS))).collect();
+        asking.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    let winner = obstacles.iter().position(Option::is_none).unwrap();
+    let [holder, next] = [&cluster.spare[winner], &cluster.spare[1 - winner]];
+    let refusal = Some(format!("{} is rebooting", holder.name));
+    assert_eq!(obstacles[1 - winner], refusal);
+    let leader = &cluster.nodes[cluster.leader()];
+    assert_eq!(take_turn(leader, HOUR_MS), refusal);
+    let (status, body) = send(leader, "POST", "/v1/cluster/restart-turn");
+    assert!(status == 409 && body.to_string().contains("is rebooting"), "{status} {body}");
+
+    holder.kill9();
+    leader.terminate();
+    leader.start();
+    cluster.wait_healthy();
+    wait_status(leader, holder, "serfHealth", "critical");
+    let found = wait_headline(leader, &format!("Everything works; {} is rebooting", holder.name));
+    assert_eq!(found["count"], 0);
+    assert_eq!(take_turn(next, HOUR_MS), refusal);
+
+    holder.start();
+    wait_ready(holder);
+    send_ok(holder, "PUT", "boot?boot=second");
+    wait_until("the next host gets the turn", || take_turn(next, HOUR_MS).map_or(Ok(()), Err));
+    wait_until("the audit has the reboot", || {
+        let audit = konsulctl::run_ok(leader, "audit");
+        ensure(audit.contains("reboot.begin") && audit.contains("reboot.end"), audit)
+    });
+}
+
+#[test]
+fn a_host_whose_service_stays_broken_keeps_the_turn_until_it_is_cancelled_or_removed() {
+    let cluster = agents(1, 2);
+    let [server, holder, next] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    register_web(holder, "passing");
+    register_web(next, "critical");
+    register(holder, &json!({ "Name": "db" }));
+    let blocked = konsulctl::run(holder, "reboot --dry-run");
+    assert_eq!(blocked.status.code(), Some(3));
+    let expected = "no: no instance on another host passes for: web\nA reboot of this host interrupts: db, web\n";
+    assert_eq!(String::from_utf8_lossy(&blocked.stdout), expected);
+    assert!(konsulctl::run_ok(holder, "cluster can-restart").ends_with("interrupts: db, web"));
+    assert!(take_turn(holder, 0).is_some());
+    assert!(konsulctl::run_ok(next, "reboot --dry-run").starts_with("yes"), "a blocked host does not hold the turn");
+
+    report_web(next, "pass");
+    assert_eq!(take_turn(holder, 0), None);
+    report_web(holder, "fail");
+    send_ok(holder, "PUT", "boot?boot=first");
+    wait_headline(server, &format!("{} has not returned from its reboot", holder.name));
+    send_ok(holder, "PUT", "boot?boot=second");
+    let found = wait_headline(server, &format!("{} has not recovered from its reboot", holder.name));
+    assert_eq!(found["problems"][0]["cause"], "worked before, and does not now: the service web");
+    assert_eq!(found["problems"][1]["explained_by"], found["problems"][0]["id"]);
+
+    // No host needs a token, and an agent acts only for itself.
+    konsulctl::run_ok(server, "acl enable");
+    let cancel = format!("reboot --cancel {}", holder.name);
+    assert!(konsulctl::run_failing(next, &cancel).contains("only administrators of a server"));
+    assert!(take_turn(server, 0).is_some_and(|obstacle| obstacle.contains("overdue")));
+    assert!(konsulctl::run_ok(server, &cancel).contains("no longer has the turn"));
+    assert_eq!(take_turn(holder, 0), None);
+    konsulctl::run_ok(holder, "cluster leave");
+    assert_eq!(take_turn(server, 0), None);
+}
