@@ -35,6 +35,11 @@ groups:
             0 * count by (cluster, cluster_id) (instance:konsul_member:last)
               unless on (cluster) instance:konsul_member:last{cluster_id!=""}
           )
+      # Exists while a host reboots within its time, and no other member, host or service fails.
+      - record: cluster:konsul_planned_reboots:alone
+        expr: |
+          max by (cluster, cluster_id) (konsul_planned_reboots) > 0
+            unless max by (cluster, cluster_id) (konsul_problems{reason=~"member_down|member_unhealthy|host_silent|service_failing"}) > 0
 
   - name: konsul-problems
     rules:
@@ -100,6 +105,7 @@ groups:
       - alert: KonsulQuorumAtRisk
         expr: |
           max by (cluster, cluster_id) (konsul_autopilot_failure_tolerance) < max by (cluster, cluster_id) (konsul_autopilot_intended_tolerance)
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -110,6 +116,7 @@ groups:
         expr: |
           max by (cluster, cluster_id) (konsul_autopilot_failure_tolerance) == 0
             and max by (cluster, cluster_id) (konsul_autopilot_intended_tolerance) > 0
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -119,6 +126,7 @@ groups:
       - alert: KonsulNodeDown
         expr: |
           max by (cluster, cluster_id) (konsul_raft_members) - cluster:konsul_members_heard:count > 0
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
             or max by (cluster, cluster_id) (konsul_problems{reason="member_down"}) > 0
         for: 5m
         labels: { severity: warning }
@@ -127,7 +135,9 @@ groups:
           description: "The members are down, cut off, or not among the targets of Prometheus."
           runbook_url: file:///usr/share/konsul/runbooks/node-down.md
       - alert: KonsulFrequentElections
-        expr: max by (cluster, cluster_id) (increase(konsul_raft_leader_changes_total[15m])) >= 4
+        expr: |
+          max by (cluster, cluster_id) (increase(konsul_raft_leader_changes_total[15m])) >= 4
+            unless max by (cluster, cluster_id) (max_over_time(konsul_planned_reboots[15m])) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -153,7 +163,9 @@ groups:
           description: "The peer has been more than 10 s behind the leader for 2 minutes."
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulReplicationStuck
-        expr: max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
+        expr: |
+          max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
         for: 10m
         labels: { severity: critical }
         annotations:
@@ -481,7 +493,9 @@ groups:
     rules:
       - alert: KonsulServicesFailing
         # The leader counts them; the others show 0.
-        expr: max by (cluster, cluster_id) (konsul_catalog_failing_services) > 0
+        expr: |
+          max by (cluster, cluster_id) (konsul_catalog_failing_services) > 0
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -500,7 +514,9 @@ groups:
           description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
           runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
       - alert: KonsulAgentDown
-        expr: max by (cluster, cluster_id) (konsul_agents_silent) > 0
+        expr: |
+          max by (cluster, cluster_id) (konsul_agents_silent) > 0
+            unless on (cluster, cluster_id) cluster:konsul_planned_reboots:alone
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -403,6 +403,7 @@ SERVICES = {
             query(f"max by (cluster) (konsul_agents{{{C}}})", "agents"),
             query(f"max by (cluster) (konsul_agents_silent{{{C}}})", "silent"),
             query(f"sum by (cluster) (increase(konsul_agents_outages_total{{{C}}}[1h]))", "many at once, in an hour"),
+            query(f"max by (cluster) (konsul_planned_reboots{{{C}}})", "planned reboot of a server or agent"),
         ], width=24, runbook="agent-silent"),
         graph("Use of limits", "Tokens, sessions and other objects. At 100 %, no client can create another one.",
               query(f"max by (cluster, kind) (konsul_state_objects{{{C}}} / konsul_state_objects_max{{{C}}})", "{{kind}}"),

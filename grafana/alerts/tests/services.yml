@@ -218,3 +218,29 @@ tests:
               summary: "A DNS recursor of n2 in c fails"
               description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
               runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+
+  - name: a night of planned reboots, and one in which a further agent is silent
+    interval: 1m
+    input_series:
+      - { series: 'konsul_agents_silent{cluster="planned", node="n1"}', values: "1x30" }
+      - { series: 'konsul_catalog_failing_services{cluster="planned", node="n1"}', values: "1x30" }
+      - { series: 'konsul_autopilot_failure_tolerance{cluster="planned", node="n1"}', values: "0x30" }
+      - { series: 'konsul_autopilot_intended_tolerance{cluster="planned", node="n1"}', values: "1x30" }
+      - { series: 'konsul_raft_leader_changes_total{cluster="planned", node="n1"}', values: "0+1x30" }
+      - { series: 'konsul_planned_reboots{cluster="planned", node="n1"}', values: "1x30" }
+      - { series: 'konsul_agents_silent{cluster="c", node="n1"}', values: "2x30" }
+      - { series: 'konsul_planned_reboots{cluster="c", node="n1"}', values: "1x30" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="host_silent"}', values: "1x30" }
+    alert_rule_test:
+      - { eval_time: 20m, alertname: KonsulServicesFailing, exp_alerts: [] }
+      - { eval_time: 20m, alertname: KonsulQuorumAtRisk, exp_alerts: [] }
+      - { eval_time: 20m, alertname: KonsulNoToleranceLeft, exp_alerts: [] }
+      - { eval_time: 20m, alertname: KonsulFrequentElections, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: KonsulAgentDown
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c }
+            exp_annotations:
+              summary: "Silent agents in c: 2"
+              description: "Their services are not found. Start each host, or remove it from the cluster."
+              runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
