@@ -32,12 +32,13 @@ fn files_of_a_node_are_private_regardless_of_the_umask() {
     let mut daemon =
         manager.start(Service { args: manager.single_node_args(http), umask: Some("000"), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
+    // A running node creates and renames temporary files, which could vanish from the list.
+    daemon.stop();
     let mode = |path: &PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let data = manager.path("data");
     let shared: Vec<(PathBuf, u32)> =
         [vec![data.clone()], tree(&data)].concat().into_iter().map(|p| (p.clone(), mode(&p))).collect();
     assert!(shared.len() > 5 && shared.iter().all(|(_, mode)| mode & 0o077 == 0), "{shared:?}");
-    daemon.stop();
 }
 
 #[test]
