@@ -95,6 +95,7 @@ fn the_default_file_sets_every_key_to_its_default_value() {
     assert!(!std::mem::replace(&mut written.dns.is_listen_default, true));
     // On an agent, a key that is set applies instead of the value of its server.
     assert_eq!(std::mem::take(&mut written.dns.overrides).only_passing, Some(false));
+    assert_eq!(written.dns.records.addresses_max.take(), Some(0));
     // A name that is set applies instead of that of the cluster.
     assert_eq!(written.cluster.datacenter.take().as_deref(), Some("dc1"));
     assert_eq!(written, load(""));
@@ -306,6 +307,7 @@ fn the_printed_configuration_parses_back_to_the_same_settings() {
         let mut again = load(&shown);
         again.dns.is_listen_default = config.dns.is_listen_default;
         again.dns.overrides = config.dns.overrides.clone();
+        again.dns.records.addresses_max = config.dns.records.addresses_max;
         again.cluster.datacenter.clone_from(&config.cluster.datacenter);
         assert_eq!(format!("{:#?}", again), format!("{config:#?}"), "{}\n{shown}", path.display());
     }

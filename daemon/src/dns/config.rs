@@ -56,8 +56,8 @@ pub struct DnsOverrides {
 }
 
 impl DnsConfig {
-    /// Returns the configuration for the clients of a host with these overrides.
-    pub(super) fn with_overrides(&self, host: &DnsOverrides) -> DnsConfig {
+    /// Returns the configuration for the clients of a host with these overrides, and with this value of `dns.addresses_max`.
+    pub(super) fn with_overrides(&self, host: &DnsOverrides, addresses_max: Option<usize>) -> DnsConfig {
         let domain = host.domain.as_ref().or_else(|| self.domains.first());
         let alt_domain = host.alt_domain.as_ref().map_or_else(|| self.domains.get(1), Option::as_ref);
         let max_stale = host.max_stale_ms.map(Duration::from_millis).or(self.max_stale);
@@ -69,6 +69,7 @@ impl DnsConfig {
                 service_ttl: host.service_ttl.unwrap_or(self.records.service_ttl),
                 soa_minimum: host.soa_minimum.unwrap_or(self.records.soa_minimum),
                 only_passing: host.only_passing.unwrap_or(self.records.only_passing),
+                addresses_max: addresses_max.or(self.records.addresses_max),
             },
             max_stale: max_stale.filter(|max| !max.is_zero()),
             udp: UdpLimits {
@@ -94,6 +95,8 @@ pub struct RecordRules {
     pub soa_minimum: u32,
     /// Whether instances with a warning are omitted too.
     pub only_passing: bool,
+    /// Maximum number of addresses in an answer; 0: no limit; `None`: the key is not set.
+    pub addresses_max: Option<usize>,
 }
 
 /// Limits for replies over UDP.

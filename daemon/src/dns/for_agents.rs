@@ -51,6 +51,10 @@ pub struct RequestingAgent {
     pub name: String,
     /// The keys that its configuration sets; `None`: its version does not send them, and cannot read the source of an answer.
     pub overrides: Option<DnsOverrides>,
+    /// Whether its version knows `dns.addresses_max`.
+    pub supports_addresses_max: bool,
+    /// That key, if its configuration sets it.
+    pub addresses_max: Option<usize>,
 }
 
 enum Job {
@@ -66,6 +70,8 @@ enum Job {
     },
 }
 
+/// The overrides of a host, and its `dns.addresses_max`.
+type HostSettings = (DnsOverrides, Option<usize>);
 type FrameSender = mpsc::Sender<io::Result<Bytes>>;
 
 impl DnsForAgents {
@@ -124,7 +130,7 @@ struct Worker {
     config: DnsConfig,
     acl: AclResolver,
     consensus: Consensus,
-    resolvers: RefCell<HashMap<DnsOverrides, Rc<Resolver>>>,
+    resolvers: RefCell<HashMap<HostSettings, Rc<Resolver>>>,
     shared_answers: RefCell<SharedAnswers>,
     /// Orders the turns of the subscriptions.
     time_slice_permits: Semaphore,
@@ -144,7 +150,7 @@ impl Worker {
     }
 
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
-        let resolver = self.resolver(host.overrides.clone().unwrap_or_default());
+        let resolver = self.resolver((host.overrides.clone().unwrap_or_default(), host.addresses_max));
         match job {
             // The host has given up.
             Job::Resolve { reply_sender, .. } if reply_sender.is_closed() => {}
@@ -152,12 +158,8 @@ impl Worker {
                 drop(reply_sender.send(self.resolve(&resolver, &host, &query, protocol).await));
             }
             Job::Subscribe { questions, frame_sender: reply_sender, stop } => {
-                let subscription = Subscription {
-                    worker: &self,
-                    resolver: &resolver,
-                    agent_supports_freshness: host.overrides.is_some(),
-                    frame_sender: &reply_sender,
-                };
+                let subscription =
+                    Subscription { worker: &self, resolver: &resolver, host: &host, frame_sender: &reply_sender };
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = reply_sender.closed() => {}
@@ -170,14 +172,15 @@ impl Worker {
         }
     }
 
-    fn resolver(&self, overrides: DnsOverrides) -> Rc<Resolver> {
+    fn resolver(&self, settings: HostSettings) -> Rc<Resolver> {
         let mut resolvers = self.resolvers.borrow_mut();
         if resolvers.len() > RESOLVERS_MAX {
             resolvers.clear();
         }
-        let new =
-            |overrides: &DnsOverrides| Rc::new(Resolver::new(self.config.with_overrides(overrides), self.acl.clone()));
-        Rc::clone(resolvers.entry(overrides).or_insert_with_key(new))
+        let new = |(overrides, addresses_max): &HostSettings| {
+            Rc::new(Resolver::new(self.config.with_overrides(overrides, *addresses_max), self.acl.clone()))
+        };
+        Rc::clone(resolvers.entry(settings).or_insert_with_key(new))
     }
 
     async fn resolve(
@@ -225,8 +228,7 @@ impl Worker {
 struct Subscription<'s> {
     worker: &'s Worker,
     resolver: &'s Resolver,
-    /// Whether the host can read the sources of answers.
-    agent_supports_freshness: bool,
+    host: &'s RequestingAgent,
     frame_sender: &'s FrameSender,
 }
 
@@ -275,7 +277,7 @@ impl Subscription<'_> {
         };
         let mut followed: Vec<SubscribedQuestion> = questions.into_iter().map(followed).collect();
         let mut frames = Vec::new();
-        put_udp_limits(&mut frames, &self.resolver.config.udp);
+        put_udp_limits(&mut frames, &self.resolver.config, self.host.supports_addresses_max);
         self.send(frames).await;
         let mut bytes = 0;
         let mut confirm_at = None;
@@ -302,7 +304,7 @@ impl Subscription<'_> {
     }
 
     fn source(&self, state: Index) -> Option<ServerFreshness> {
-        self.agent_supports_freshness.then(|| self.worker.source(self.resolver, state))
+        self.host.overrides.is_some().then(|| self.worker.source(self.resolver, state))
     }
 
     async fn send(&self, frames: Vec<u8>) {

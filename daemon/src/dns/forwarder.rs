@@ -83,8 +83,13 @@ async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationTok
         upstream,
         runtime,
         coalescer: QueryCoalescer::default(),
-        store: RefCell::new(AnswerStore::new(TransportLimits::udp(&config.udp), config.max_stale)),
-        overrides_parameter: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
+        store: RefCell::new(AnswerStore::new(TransportLimits::udp(&config), config.max_stale)),
+        settings_parameters: format!(
+            "settings={}&addresses={}",
+            percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC),
+            config.records.addresses_max.map(|max| max.to_string()).unwrap_or_default()
+        ),
+        addresses_max: config.records.addresses_max.unwrap_or(0),
         should_warn_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         resubscribe: Notify::new(),
     });
@@ -167,8 +172,10 @@ struct Forwarder {
     runtime: Handle,
     coalescer: QueryCoalescer,
     store: RefCell<AnswerStore>,
-    /// The settings of this host, as a parameter of requests.
-    overrides_parameter: String,
+    /// The settings of this host, as parameters of requests.
+    settings_parameters: String,
+    /// `dns.addresses_max` of this host, for servers that do not know the key.
+    addresses_max: usize,
     /// Whether this host has settings, and has not logged yet that a server ignores them.
     should_warn_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
@@ -226,7 +233,7 @@ impl Forwarder {
         let acl_version = self.status_for(&request.question).acl_version;
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
-            let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides_parameter);
+            let path = format!("/v1/internal/agent/dns?transport={transport}&{}", self.settings_parameters);
             let limit =
                 if self.store.borrow().has_fallback(&request.question) { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT };
             let forwarded = self
@@ -255,7 +262,7 @@ impl Forwarder {
             || self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &self.status_for(&request.question));
         let reply = reply.or_else(last).unwrap_or_else(|| {
             let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
-            message::write_reply(&mut reply, request, &failed, &mut [], TransportLimits::Tcp, &mut rand::rng());
+            message::write_reply(&mut reply, request, &failed, &mut [], TransportLimits::UNLIMITED, &mut rand::rng());
             reply
         });
         self.admission.count_query(request, result_for_metrics(&reply));
@@ -314,7 +321,7 @@ impl Forwarder {
 
     /// Receives the answers to these questions until the server ends.
     async fn receive_answers(&self, questions: &[Query], request: Vec<u8>) -> Result<(), SubscribeError> {
-        let path = format!("/v1/internal/agent/answers?settings={}", self.overrides_parameter);
+        let path = format!("/v1/internal/agent/answers?{}", self.settings_parameters);
         let request = upstream::build_request(Method::POST, &path, request)?;
         let upstream = self.upstream.for_blocking_queries();
         let response = self
@@ -330,7 +337,7 @@ impl Forwarder {
             while let Some(frame) = take_frame(&mut received)? {
                 let mut store = self.store.borrow_mut();
                 if !std::mem::replace(&mut has_limits, true) {
-                    store.set_udp_limits(read_udp_limits(&frame)?);
+                    store.set_udp_limits(read_udp_limits(&frame, self.addresses_max)?);
                     continue;
                 }
                 let AnswerFrame { question_number, reply, source } = read_answer(&frame)?;

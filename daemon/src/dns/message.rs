@@ -1,6 +1,6 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
-use super::config::UdpLimits;
+use super::config::{DnsConfig, UdpLimits};
 use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix, put_name};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
@@ -56,14 +56,35 @@ pub(super) enum TransportLimits {
         /// Maximum size for a client with EDNS.
         bytes_max: usize,
         marks_truncated: bool,
+        /// Maximum number of addresses; 0: no limit. A reply that lacks only further addresses counts as complete.
+        addresses_max: usize,
     },
-    Tcp,
+    Tcp {
+        addresses_max: usize,
+    },
 }
 
 impl TransportLimits {
-    pub(super) fn udp(limits: &UdpLimits) -> TransportLimits {
-        let UdpLimits { answers_max, bytes_max, marks_truncated, .. } = *limits;
-        TransportLimits::Udp { answers_max, bytes_max, marks_truncated }
+    pub(super) const UNLIMITED: TransportLimits = TransportLimits::Tcp { addresses_max: 0 };
+
+    pub(super) fn udp(config: &DnsConfig) -> TransportLimits {
+        let UdpLimits { answers_max, bytes_max, marks_truncated, .. } = config.udp;
+        let addresses_max = config.records.addresses_max.unwrap_or(0);
+        TransportLimits::Udp { answers_max, bytes_max, marks_truncated, addresses_max }
+    }
+
+    /// Returns those of these limits that also apply over TCP.
+    pub(super) fn over_tcp(self) -> TransportLimits {
+        let (TransportLimits::Udp { addresses_max, .. } | TransportLimits::Tcp { addresses_max }) = self;
+        TransportLimits::Tcp { addresses_max }
+    }
+
+    /// Returns the number of entries that make a reply complete.
+    fn complete_entry_count(self, entries: &[RecordGroup]) -> usize {
+        let (TransportLimits::Udp { addresses_max, .. } | TransportLimits::Tcp { addresses_max }) = self;
+        // The addresses of a host may be followed by its metadata. Other answers have one kind of record.
+        let is_limited = addresses_max > 0 && entries.last().is_some_and(|entry| entry.record.is_address());
+        if is_limited { entries.len().min(addresses_max) } else { entries.len() }
     }
 }
 
@@ -175,7 +196,8 @@ pub(super) fn write_reply(
 ) -> bool {
     let (bytes_max, entries_max) = request.reply_limits(transport);
     let mut page = MessageWriter::begin(out, request, bytes_max);
-    let picked_max = entries_max.min(page.remaining_entries_max()).min(order.len());
+    let complete_count = transport.complete_entry_count(&reply.entries);
+    let picked_max = entries_max.min(complete_count).min(page.remaining_entries_max()).min(order.len());
     let picked = if reply.is_ordered { &mut order[..picked_max] } else { order.partial_shuffle(random, picked_max).0 };
     let mut answers = 0;
     for number in picked {
@@ -183,7 +205,7 @@ pub(super) fn write_reply(
         page.section_counts[0] += count;
         answers += 1;
     }
-    let is_cut = answers < reply.entries.len();
+    let is_cut = answers < complete_count;
     for entry in &reply.authority {
         page.section_counts[1] += page.put_entry(entry).unwrap_or(0);
     }
@@ -209,7 +231,7 @@ impl Request {
     /// Returns the maximum size and the maximum number of answers of the reply.
     fn reply_limits(&self, transport: TransportLimits) -> (usize, usize) {
         match transport {
-            TransportLimits::Tcp => (MESSAGE_BYTES_MAX, usize::MAX),
+            TransportLimits::Tcp { .. } => (MESSAGE_BYTES_MAX, usize::MAX),
             TransportLimits::Udp { answers_max, bytes_max, .. } => {
                 let accepted =
                     self.edns.as_ref().map_or(NON_EDNS_UDP_BYTES_MAX, |it| usize::from(it.udp_reply_bytes_max));

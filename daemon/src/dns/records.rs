@@ -1,7 +1,7 @@
 //! The parts of an answer, encoded as far as possible without knowing their place in a message.
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::{Name, RData, Record as Full};
+use hickory_proto::rr::{Name, RData, Record as Full, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
 
 /// A record without its owner name.
@@ -80,6 +80,10 @@ impl Record {
         Full::from_rdata(Name::root(), ttl, data).emit(&mut encoder).ok()?;
         // Skips the owner name, which is the root and takes one byte.
         Some(Record { owner, body: bytes[1..].into() })
+    }
+
+    pub(super) fn is_address(&self) -> bool {
+        self.body.first_chunk().is_some_and(|kind| RecordType::from(u16::from_be_bytes(*kind)).is_ip_addr())
     }
 }
 

@@ -105,9 +105,10 @@ impl Resolver {
 
     /// Returns the limits for replies over this protocol.
     pub(super) fn transport(&self, protocol: Protocol) -> TransportLimits {
+        let udp = TransportLimits::udp(&self.config);
         match protocol {
-            Protocol::Tcp => TransportLimits::Tcp,
-            Protocol::Udp => TransportLimits::udp(&self.config.udp),
+            Protocol::Tcp => udp.over_tcp(),
+            Protocol::Udp => udp,
         }
     }
 

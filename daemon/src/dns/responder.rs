@@ -104,7 +104,7 @@ impl QueryAdmission {
         if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_outside_zone(&request.question)) {
             self.count_query(&request, DnsResult::Refused);
             let reply = Reply::non_authoritative(ResponseCode::Refused);
-            message::write_reply(out, &request, &reply, &mut [], TransportLimits::Tcp, &mut rand::rng());
+            message::write_reply(out, &request, &reply, &mut [], TransportLimits::UNLIMITED, &mut rand::rng());
             return None;
         }
         Some(request)

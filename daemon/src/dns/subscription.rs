@@ -5,8 +5,11 @@
 //!
 //! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`ServerFreshness`], and a frame with the number
 //! after the last query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
+//!
+//! Hosts since 0.6.0 send `dns.addresses_max` as a parameter of its own, because earlier servers would refuse longer overrides. Only they get
+//! the second format of the first frame.
 
-use super::config::{DnsOverrides, UdpLimits};
+use super::config::{DnsConfig, DnsOverrides};
 use super::message::{self, TransportLimits};
 use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
 use bytes::BytesMut;
@@ -16,6 +19,7 @@ use konsul_state::{
 };
 
 const FORMAT_VERSION: u8 = 1;
+const LIMITS_WITH_ADDRESSES_VERSION: u8 = 2;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -103,14 +107,25 @@ pub(super) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, De
 }
 
 /// Appends the first frame.
-pub(super) fn put_udp_limits(out: &mut Vec<u8>, udp: &UdpLimits) {
-    put_frame(out, encode_versioned(FORMAT_VERSION, &(udp.answers_max, udp.bytes_max, udp.marks_truncated)));
+pub(super) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig, with_addresses: bool) {
+    let udp = (config.udp.answers_max, config.udp.bytes_max, config.udp.marks_truncated);
+    let frame = if with_addresses {
+        encode_versioned(LIMITS_WITH_ADDRESSES_VERSION, &(udp, config.records.addresses_max.unwrap_or(0)))
+    } else {
+        encode_versioned(FORMAT_VERSION, &udp)
+    };
+    put_frame(out, frame);
 }
 
-/// Decodes the first frame.
-pub(super) fn read_udp_limits(frame: &[u8]) -> Result<TransportLimits, DecodeError> {
-    let (answers_max, bytes_max, marks_truncated) = decode_versioned(FORMAT_VERSION, "limits of DNS answers", frame)?;
-    Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated })
+/// Decodes the first frame. `own_addresses_max` applies if the frame has no such limit.
+pub(super) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) -> Result<TransportLimits, DecodeError> {
+    let what = "limits of DNS answers";
+    let ((answers_max, bytes_max, marks_truncated), addresses_max) = if frame.first() == Some(&FORMAT_VERSION) {
+        (decode_versioned(FORMAT_VERSION, what, frame)?, own_addresses_max)
+    } else {
+        decode_versioned(LIMITS_WITH_ADDRESSES_VERSION, what, frame)?
+    };
+    Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated, addresses_max })
 }
 
 /// Appends another frame. `reply`: from [`encode_reply`].

@@ -38,7 +38,8 @@ struct Server {
     random: RefCell<SmallRng>,
 }
 
-const UDP: TransportLimits = TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
+const UDP: TransportLimits =
+    TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true, addresses_max: 0 };
 
 impl Server {
     fn new(registrations: impl IntoIterator<Item = Value>) -> Server {
@@ -179,7 +180,7 @@ fn answers_match_the_recorded_answers_of_consul() {
     }));
     let wrong = differences("server-1", |query, over| match over {
         DnsTransport::Udp => server.reply(query, UDP),
-        DnsTransport::Tcp => server.reply(query, TransportLimits::Tcp),
+        DnsTransport::Tcp => server.reply(query, TransportLimits::UNLIMITED),
     });
     assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
 }
@@ -276,7 +277,7 @@ fn names_are_visible_if_clients_without_a_token_may_read_them() {
 #[test]
 fn records_have_the_configured_ttls() {
     let mut server = Server::new(registrations());
-    server.rules = RecordRules { node_ttl: 11, service_ttl: 12, soa_minimum: 13, only_passing: false };
+    server.rules = RecordRules { node_ttl: 11, service_ttl: 12, soa_minimum: 13, ..RecordRules::default() };
     assert_eq!(server.answers("dn4.node.consul", "AAAA"), ["dn4.node.consul. 11 AAAA 2001:db8::4"]);
     assert_eq!(server.answers("dsix.service.consul", "AAAA"), ["dsix.service.consul. 12 AAAA 2001:db8::4"]);
     let none = server.ask("none.service.consul", "A");
@@ -361,6 +362,22 @@ fn metadata_of_a_host_is_encoded_according_to_rfc_1464() {
 }
 
 #[test]
+fn a_limit_of_addresses_applies_on_each_transport_and_marks_no_reply_as_truncated() {
+    let server = Server::new(many_instances("m", 10));
+    let udp = TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true, addresses_max: 2 };
+    for (kind, payload, transport, expected) in [
+        ("A", None, udp, (2, false)),
+        ("A", Some(4_096), udp, (2, false)),
+        ("ANY", None, udp.over_tcp(), (2, false)),
+        ("SRV", None, udp, (3, true)),
+        ("SRV", None, udp.over_tcp(), (10, false)),
+    ] {
+        let reply = Message::from_vec(&server.reply(&query("m.service.consul", kind, payload), transport)).unwrap();
+        assert_eq!((reply.answers.len(), reply.metadata.truncation), expected, "{kind} {transport:?}");
+    }
+}
+
+#[test]
 fn replies_have_as_many_whole_answers_as_the_client_accepts() {
     for count in [1, 3, 60, 1_000] {
         let server = Server::new(many_instances("m", count));
@@ -368,7 +385,7 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
             let reply = server.reply(&query("m.service.consul", kind, payload), transport);
             let message = Message::from_vec(&reply).unwrap();
             let most = match transport {
-                TransportLimits::Tcp => 65_535,
+                TransportLimits::Tcp { .. } => 65_535,
                 TransportLimits::Udp { bytes_max, .. } => usize::from(payload.unwrap_or(512)).min(bytes_max),
             };
             assert!(reply.len() <= most, "{count} {kind} {payload:?}: {} bytes", reply.len());
@@ -376,7 +393,7 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
             let is_marked = message.metadata.truncation;
             assert_eq!(
                 is_marked,
-                !is_whole && !matches!(transport, TransportLimits::Tcp),
+                !is_whole && !matches!(transport, TransportLimits::Tcp { .. }),
                 "{count} {kind} {payload:?}"
             );
             if kind == "SRV" {
@@ -392,7 +409,7 @@ fn replies_have_as_many_whole_answers_as_the_client_accepts() {
             assert_eq!(ask(kind, None, UDP), all.min(3));
             assert!(ask(kind, Some(1_232), UDP) >= all.min(20));
             assert!(ask(kind, Some(65_000), UDP) >= all.min(130));
-            assert_eq!(ask(kind, None, TransportLimits::Tcp), all, "{kind}");
+            assert_eq!(ask(kind, None, TransportLimits::UNLIMITED), all, "{kind}");
         }
     }
 }
@@ -532,7 +549,7 @@ fn a_subscribed_answer_is_computed_once_for_all_hosts_and_only_if_its_instances_
 fn a_shared_answer_equals_the_answer_computed_separately_for_each_host() {
     let server = Server::new([]);
     let only_passing = DnsOverrides { only_passing: Some(true), service_ttl: Some(5), ..DnsOverrides::default() };
-    let configs = [config(), config().with_overrides(&DnsOverrides::decode(&only_passing.encode()).unwrap())];
+    let configs = [config(), config().with_overrides(&DnsOverrides::decode(&only_passing.encode()).unwrap(), None)];
     let resolvers = configs.map(|config| Resolver::new(config, AclResolver::new("dc1", Clock::start())));
     let mut shared = SharedAnswers::default();
     let random = &mut SmallRng::seed_from_u64(1);

@@ -174,7 +174,9 @@ impl ObjectNames {
         let both = |(subject, kind): (LookupTarget, RecordType)| {
             [false, true].map(|is_tcp| Lookup { target: subject.clone(), domain: domain.to_owned(), kind, is_tcp })
         };
-        questions.into_iter().flat_map(both).filter(Lookup::is_valid).collect()
+        // The addresses of an answer over UDP are not compared.
+        let is_random = |lookup: &Lookup| scope.dns.limits_addresses && lookup.is_tcp && lookup.kind == RecordType::A;
+        questions.into_iter().flat_map(both).filter(|lookup| lookup.is_valid() && !is_random(lookup)).collect()
     }
 }
 

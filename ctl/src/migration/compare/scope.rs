@@ -28,6 +28,8 @@ pub(crate) struct DnsComparisonScope {
     pub(crate) listeners: Vec<ListenerPair>,
     pub(crate) domains: Vec<String>,
     pub(crate) has_recursors: bool,
+    /// Whether an answer has only a random part of the addresses, also over TCP.
+    pub(crate) limits_addresses: bool,
     /// Clients that may read the services and queries that DNS can.
     pub(crate) consul: Client,
     pub(crate) konsul: Client,

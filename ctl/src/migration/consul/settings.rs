@@ -95,6 +95,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
     ("dns_config.max_stale", Copied("dns.max_stale", ValueType::DurationOrUnlimited)),
     ("dns_config.allow_stale", MigratedByOtherMeans("Konsul always answers from the state of one server")),
     ("dns_config.enable_truncate", Copied("dns.mark_truncated", ValueType::Flag)),
+    ("dns_config.a_record_limit", Copied("dns.addresses_max", ValueType::Number)),
     ("dns_config.udp_answer_limit", Copied("dns.udp_answers_max", ValueType::Number)),
     ("dns_config.soa.min_ttl", Copied("dns.soa_minimum", ValueType::Seconds)),
     (
@@ -239,13 +240,6 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
             Kind::Recursors,
             "dns.recursors gets only IP addresses; replace names and templates by them",
             &Derived("dns.recursors"),
-        ),
-    ),
-    (
-        "dns_config.a_record_limit",
-        Lost(
-            Kind::DnsRecords,
-            "Konsul limits only answers over UDP without EDNS; remove it, or the switch also finds dns-answers",
         ),
     ),
     (

@@ -82,6 +82,8 @@ pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &Migr
             has_recursors: ["recursors", "recursor"]
                 .iter()
                 .any(|name| !configuration::setting_values(&documents, name).is_empty()),
+            limits_addresses: configuration::effective_setting(&documents, "dns_config.a_record_limit")
+                .is_some_and(|(limit, _)| limit != "0"),
             consul: host.consul_client(PortTarget::PortOwner, dns_token.clone().unwrap_or_else(|| token.clone())),
             konsul: konsul.recreate().with_token(dns_token),
         },

@@ -39,6 +39,7 @@ impl Validator<'_> {
                 service_ttl: self.whole_seconds(&keys::DNS_SERVICE_TTL),
                 soa_minimum: self.whole_seconds(&keys::DNS_SOA_MINIMUM),
                 only_passing: self.get(&keys::DNS_ONLY_PASSING),
+                addresses_max: self.explicit_value(&keys::DNS_ADDRESSES_MAX),
             },
             max_stale: Some(self.get(&keys::DNS_MAX_STALE)).filter(|max| !max.is_zero()),
             udp: UdpLimits {

@@ -253,7 +253,7 @@ impl AnswerStore {
         }
         let is_followed = entry.is_subscribed();
         let (reply, order) = entry.answer(status.acl_version)?.content.reply(&request.question)?;
-        let transport = if is_tcp { TransportLimits::Tcp } else { self.udp_limits };
+        let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
         (is_followed || reply.code != ResponseCode::NXDomain).then(|| {
             let mut out = Vec::new();
             message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
@@ -280,7 +280,7 @@ impl AnswerStore {
             let is_known = !matches!(known.content, AnswerContent::Outdated);
             if is_followed && is_known || freshness.is_behind(&known.freshness) {
                 let (reply, order) = known.content.reply(&request.question)?;
-                let transport = if is_tcp { TransportLimits::Tcp } else { self.udp_limits };
+                let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
                 let mut out = Vec::new();
                 message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
                 return Some(out);

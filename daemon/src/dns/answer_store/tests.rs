@@ -10,7 +10,8 @@ use rand::RngExt as _;
 use std::net::Ipv4Addr;
 
 const SECOND: Duration = Duration::from_secs(1);
-const UDP: TransportLimits = TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
+const UDP: TransportLimits =
+    TransportLimits::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true, addresses_max: 0 };
 const WEB: &str = "web.service.consul.";
 
 fn query(name: &str) -> Vec<u8> {
@@ -266,7 +267,7 @@ fn a_stored_reply_is_encoded_for_the_size_limit_of_each_query() {
     let reply = Reply { entries, ..Reply::empty(ResponseCode::NoError) };
     let mut agent = Agent::new();
     agent.count(WEB);
-    for transport in [TransportLimits::Tcp, UDP] {
+    for transport in [TransportLimits::UNLIMITED, UDP] {
         let forwarded = UpstreamReply { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
         agent.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &agent.status);
     }
@@ -298,7 +299,7 @@ fn a_reply_round_trips_through_a_dns_message() {
         answer(5),
         Reply::non_authoritative(ResponseCode::Refused),
     ] {
-        let parsed = parse_reply(&written(&reply, TransportLimits::Tcp), &request(WEB).question);
+        let parsed = parse_reply(&written(&reply, TransportLimits::UNLIMITED), &request(WEB).question);
         assert_eq!(parsed, Some(Reply { is_ordered: false, ..reply }));
     }
 }

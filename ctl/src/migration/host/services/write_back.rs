@@ -196,6 +196,16 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
+    fn a_service_returns_without_its_locality_which_an_older_consul_would_refuse() {
+        let service = json!({ "ID": "web", "Service": "web", "Locality": { "Region": "eu" } });
+        let rows =
+            from_value(json!({ "Services": [{ "Service": service, "IsInFile": false }], "Checks": [] })).unwrap();
+        let plan = WriteBackPlan::plan(&[], StoredRegistrations::default(), &rows);
+        let body = &plan.wanted.by_id[&RegistrationId::Service("web".to_owned())].body;
+        assert_eq!((&body["Name"], body.get("Locality")), (&json!("web"), None));
+    }
+
+    #[test]
     fn write_back_sends_only_changed_registrations_and_keeps_tokens_and_unknown_fields() {
         let service = |id: &str, port: u16| json!({ "ID": id, "Service": "web", "Port": port, "Weights": { "Passing": 1, "Warning": 1 } });
         let check = |id: &str, interval: Value| {
