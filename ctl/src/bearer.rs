@@ -3,6 +3,7 @@
 
 use crate::{exit::usage_error, file, tls};
 use hyper::header::HeaderValue;
+use konsul_api::headers::ADMINISTRATOR_SCHEME;
 use std::sync::OnceLock;
 
 const TOKEN_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN"];
@@ -28,6 +29,12 @@ fn load_token() -> Result<Option<HeaderValue>, String> {
     let mut token = HeaderValue::from_str(token.trim()).map_err(wrong)?;
     token.set_sensitive(true);
     Ok(Some(token))
+}
+
+/// Returns the header that names the person who has run this program with `sudo`. Only the admin socket accepts it, and only from root.
+pub(crate) fn sudo_user() -> Option<HeaderValue> {
+    let user = std::env::var("SUDO_USER").ok().filter(|user| user != "root")?;
+    HeaderValue::from_bytes(format!("{ADMINISTRATOR_SCHEME} {user}").as_bytes()).ok()
 }
 
 /// Returns the token in a file that the command line names, for another cluster; `-` reads stdin.

@@ -483,6 +483,9 @@ async fn build_http_request(
     if let Some(token) = client.token_override.clone().or_else(|| bearer::token().ok().flatten()) {
         builder = builder.header(headers::TOKEN, token);
     }
+    if let Some(person) = bearer::sudo_user().filter(|_| matches!(server, ServerAddress::Unix(_))) {
+        builder = builder.header(header::PROXY_AUTHORIZATION, person);
+    }
     let body = match &api_request.payload {
         Payload::Bytes(bytes) => Full::new(bytes.clone()).map_err(|e| match e {}).boxed_unsync(),
         Payload::File { path, length, bar } => {

@@ -25,7 +25,8 @@ export function changes(view, prefix) {
 
   /** @param {Change} deletion the newest one of its group */
   async function restoreGroup({ key, index, writer, group }) {
-    const isPart = (/** @type {Change} */ other) => other.writer.kind === writer.kind && other.writer.id === writer.id;
+    const isPart = (/** @type {Change} */ other) =>
+      other.writer.kind === writer.kind && other.writer.id === writer.id && other.writer.name === writer.name;
     const isOne = !group || group.keys === 1;
     const path = isOne ? key : group.folder.startsWith(prefix) ? group.folder : prefix;
     const isWanted = isOne ? (/** @type {Change} */ other) => other.key === key : isPart;

@@ -26,3 +26,5 @@ pub const DENIALS_RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 pub const MISSING_PERMISSION: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.
 pub const REGISTRATION_PENDING: &str = "X-Konsul-Pending";
+/// The scheme of a `Proxy-Authorization` header that may be followed by the name of the person who has used `sudo`.
+pub const ADMINISTRATOR_SCHEME: &str = "Konsul-Administrator";

@@ -80,7 +80,8 @@ pub struct ChangeAuthor {
     pub kind: AuthorKind,
     /// The accessor of its token, its user id, or the name of the host that received its request.
     pub id: String,
-    /// The description of the token, if the token still exists, `root`, or the name of the host.
+    /// The description of the token, if the token still exists, `root`, or the name of the host. After `sudo`, it begins with the
+    /// person and the host, as in `anna@web7`.
     pub name: String,
 }
 

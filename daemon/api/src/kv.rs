@@ -13,6 +13,9 @@ pub const LITERAL_KEY_PARAMETER: &str = "literal";
 /// The key in which `konsulctl notify` records what it has announced. Lists of what users changed omit it.
 pub const NOTIFICATIONS_KEY: &str = "konsul/notifications";
 
+/// Followed by the name of a service, the key of the host that restarts it for `konsulctl watch --one-at-a-time`.
+pub const RESTART_TURN_PREFIX: &str = "konsul/restarts/";
+
 /// One entry. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

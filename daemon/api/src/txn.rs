@@ -4,7 +4,7 @@ use crate::kv::KvEntry;
 use serde::{Deserialize, Serialize};
 
 /// One operation of a transaction, as clients send it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KvOp {
     /// `set`, `cas`, `get`, `get-tree`, `check-index`, `check-not-exists`, `delete`, `delete-tree`, `delete-cas`.

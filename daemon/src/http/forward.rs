@@ -5,6 +5,7 @@
 
 use crate::http::context::{AgentNode, ApiRequest, CoalescedResponse};
 use crate::http::limits::LiveLimits;
+use crate::http::protocol::administrator::AdministratorMark;
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::name;
@@ -94,6 +95,9 @@ fn upstream_request(method: Method, request: &ApiRequest<'_>, body: Upload) -> R
     };
     *forwarded.uri_mut() = request.uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
     forwarded.headers_mut().clone_from(request.headers);
+    if let Some(mark) = AdministratorMark::of(request.client, request.headers) {
+        forwarded.extensions_mut().insert(mark);
+    }
     forwarded
 }
 

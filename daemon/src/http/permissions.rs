@@ -7,6 +7,7 @@
 use crate::acl::{AclGuard, AclResolver, Caller, Principal};
 use crate::http::config::{DEFAULT_ADMIN_SOCKET, HostContext};
 use crate::http::context::{ApiRequest, MemberContext, NodeState};
+use crate::http::protocol::administrator::{is_from_agent_administrator, sudo_user};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::QueryString;
@@ -26,6 +27,8 @@ use uuid::Uuid;
 /// The secret of the token that applies to clients without a token. Some clients send it.
 const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 const TOKEN_HEADER: &str = "x-consul-token";
+/// An administrator of an agent may read this without a token. It describes the servers, which the agent knows anyway.
+const STATUS_PATH: &str = "/v1/cluster/status";
 const BEARER_PREFIX: &[u8] = b"bearer ";
 
 /// How often a change is checked again because the permissions of its client changed at the same time. Before cluster version 5, those of
@@ -199,6 +202,9 @@ impl MemberContext {
     /// Checks the permission for the route as a whole.
     fn authorize_route(&self, route: &Route, request: &ApiRequest<'_>, guard: &AclGuard) -> Result<(), ApiError> {
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(()) };
+        if route.template() == STATUS_PATH && is_from_agent_administrator(request.client, request.headers) {
+            return Ok(());
+        }
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
             self.restrict_to_admins(request, guard, (resource, name))?;
@@ -258,20 +264,39 @@ impl MemberContext {
     pub(crate) fn audit_name(&self, request: &ApiRequest<'_>) -> String {
         let accessor = self.acl_guard(request).ok().and_then(|guard| guard.accessor());
         match accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)) {
-            Some(accessor) => format!("token {}", Uuid::from_bytes(accessor)),
-            None => request.client.audit_name(),
+            Some(accessor) => request.with_person(format!("token {}", Uuid::from_bytes(accessor))),
+            None => request.with_person(request.client.audit_name()),
         }
     }
 
     /// Returns a proposer for the changes of this client.
     pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
         let (consensus, acl) = (self.cluster.consensus.clone(), self.cluster.acl.clone());
-        let origin = match request.client {
-            Client::AdminSocket(process) => ClientOrigin::AdminSocketUser(process.uid),
-            Client::Agent(host) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
-            Client::PlainTcp(_) | Client::Tls(..) => ClientOrigin::ReceivingHost(request.node_name.into()),
+        let has_persons = || consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION;
+        let origin = match (request.person().filter(|_| has_persons()), request.client) {
+            (Some(name), client) => {
+                ClientOrigin::Person { name: name.into(), is_administrator: client.agent().is_none() }
+            }
+            (None, Client::AdminSocket(process)) => ClientOrigin::AdminSocketUser(process.uid),
+            (None, Client::Agent(host)) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
+            (None, Client::PlainTcp(_) | Client::Tls(..)) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
         ClientProposer { consensus, acl, caller: request.caller, origin, keep_history: KeepHistory::BestEffort }
+    }
+}
+
+impl ApiRequest<'_> {
+    /// Returns the person who has used `sudo`, with the host: `anna@web7`.
+    fn person(&self) -> Option<String> {
+        sudo_user(self.client, self.headers).map(|user| format!("{user}@{}", self.node_name))
+    }
+
+    /// Adds the person to the description of the client in the audit.
+    pub(crate) fn with_person(&self, client: String) -> String {
+        match self.person() {
+            Some(person) => format!("{person} ({client})"),
+            None => client,
+        }
     }
 }
 
@@ -297,13 +322,15 @@ pub(crate) struct ClientProposer {
     keep_history: KeepHistory,
 }
 
-/// What is known of a client without a token.
+/// What is known of a client besides its token.
 #[derive(Debug, Clone)]
 enum ClientOrigin {
     /// The user id of a process on the admin socket.
     AdminSocketUser(u32),
     /// The host that received the request.
     ReceivingHost(Arc<str>),
+    /// A person who has used `sudo`, on a member or on an agent.
+    Person { name: Arc<str>, is_administrator: bool },
 }
 
 /// The result of a check of permissions.
@@ -331,6 +358,9 @@ impl ClientProposer {
         }
         let author = match (accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)), &self.origin)
         {
+            (accessor, ClientOrigin::Person { name, is_administrator }) => {
+                Author::Person { name, accessor, is_administrator: *is_administrator }
+            }
             (Some(accessor), _) => Author::Token(accessor),
             (None, ClientOrigin::AdminSocketUser(id)) => Author::UnixUser(*id),
             (None, ClientOrigin::ReceivingHost(name)) => Author::AnonymousViaNode(name),

@@ -6,6 +6,7 @@ use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
 use konsul_api::sync::lock;
 use serde_json::Value;
+use uuid::Uuid;
 
 /// The most characters of a text from the client in one line of the log.
 const TEXT_CHARS_MAX: usize = 400;
@@ -28,7 +29,10 @@ pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, bod
             start.split(' ').map(|word| if word.contains(['@', '?']) { "<hidden>" } else { word }).collect();
         without_uuids(&words.join(" ")).chars().take(TEXT_CHARS_MAX).collect::<String>()
     });
-    tracing::warn!(name, why, from = request.client.to_string(), "a registration was refused");
+    // The text has lost the accessor, which looks like a secret.
+    let token =
+        if let ApiError::Denied(denied) = error { Some(Uuid::from_bytes(denied.accessor).to_string()) } else { None };
+    tracing::warn!(name, why, token, from = request.client.to_string(), "a registration was refused");
 }
 
 /// Returns the name of the service, check or host in the body of a registration, which need not be valid.

@@ -16,6 +16,15 @@ pub enum Author<'a> {
     AnonymousViaNode(&'a str),
     /// A restore from an archive.
     Restore,
+    /// A person who used `sudo`. The log contains this since cluster version 5.
+    Person {
+        /// The user and the host, as in `anna@web7`.
+        name: &'a str,
+        /// The accessor of the token, which a person on an agent needs.
+        accessor: Option<[u8; 16]>,
+        /// Whether the host is a member, whose admin socket has all permissions.
+        is_administrator: bool,
+    },
 }
 
 /// Whether the values that a command replaces or deletes are kept in the history of keys.
@@ -39,6 +48,13 @@ pub struct Attribution<'a> {
     pub keep_history: KeepHistory,
 }
 
-variants!(Author<'a> { 0 => Unknown, 1 => Token(accessor), 2 => UnixUser(id), 3 => AnonymousViaNode(name), 4 => Restore });
+variants!(Author<'a> {
+    0 => Unknown,
+    1 => Token(accessor),
+    2 => UnixUser(id),
+    3 => AnonymousViaNode(name),
+    4 => Restore,
+    5 => Person { name, accessor, is_administrator },
+});
 variants!(KeepHistory { 0 => BestEffort, 1 => Required, 2 => Never });
 fields!(Attribution<'a> { author, keep_history });

@@ -98,7 +98,10 @@ impl HistoryState {
     /// Whether the current command is that of a client, other than an administrator on the admin socket.
     pub(crate) fn is_author_ordinary_client(&self) -> bool {
         let author = Author::get(&mut Reader::new(&self.author), "author");
-        matches!(author, Ok(Author::Token(_) | Author::AnonymousViaNode(_)))
+        matches!(
+            author,
+            Ok(Author::Token(_) | Author::AnonymousViaNode(_) | Author::Person { is_administrator: false, .. })
+        )
     }
 
     pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {

@@ -6,11 +6,12 @@
 //! | 2 | check points ([`crate::Command::CheckPoint`]), and a cluster version ([`crate::Command::Upgrade`]) |
 //! | 3 | the times of each command ([`crate::CommandTimes`]), locks, sessions, hosts, services and checks |
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
-//! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), and fields with a mark, such as [`crate::Locality`] |
+//! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
-//! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, and a read-only policy is built in.
+//! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
+//! history keeps the first value of a key.
 //!
 //! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
 //! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because
@@ -62,7 +63,7 @@ pub fn version_features(version: u32) -> Option<&'static str> {
         ),
         VERSION_OF_CLIENT_ISOLATION => Some(
             "the deletion of tokens, policies and keys does not affect the writes and blocking queries of other clients; \
-             Locality and SocketPath in the catalog; and the policy builtin/global-read-only",
+             Locality and SocketPath in the catalog; the policy builtin/global-read-only; and the names of persons in the history of keys",
         ),
         _ => None,
     }

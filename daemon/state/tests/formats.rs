@@ -137,6 +137,13 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("judged", Command::AclChecked { known: 300, basis: None, by: None, command: b"\x01\x10" }),
         ("judged-by", acl_checked(Author::Token(ID), KeepHistory::Required)),
         ("judged-by-node", acl_checked(Author::AnonymousViaNode("web7"), KeepHistory::BestEffort)),
+        (
+            "judged-by-person",
+            acl_checked(
+                Author::Person { name: "anna@web7", accessor: Some(ID), is_administrator: false },
+                KeepHistory::Never,
+            ),
+        ),
         ("judged-by-user", acl_checked(Author::UnixUser(300), KeepHistory::Never)),
         ("judged-with-basis", acl_checked_with_basis()),
         ("register-with-locality", register_with_locality()),

@@ -8,8 +8,8 @@ use common::{TestStore, encoded};
 use konsul_state::{
     AclChecked, Attribution, Author, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
     FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session,
-    SessionBehavior, SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
-    prepend_times,
+    SessionBehavior, SessionWrite, StagedEntry, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION,
+    VERSION_OF_SESSIONS, prepend_times,
 };
 use std::cell::{Cell, RefCell};
 
@@ -119,6 +119,19 @@ fn a_change_records_its_author_and_the_previous_value() {
     assert_eq!(old.write_info.time_ms, Some(1_700_000_001_000));
     let kinds = [ended(ChangeKind::Deleted, "2"), ended(ChangeKind::Changed, "1"), (ChangeKind::Created, None)];
     assert_eq!(log.history("a"), kinds);
+}
+
+#[test]
+fn the_first_value_of_a_key_is_kept_although_its_author_replaces_it_at_once() {
+    let created = (ChangeKind::Created, None);
+    for (version, expected) in [
+        (VERSION_OF_AGENTS, vec![created.clone()]),
+        (VERSION_OF_CLIENT_ISOLATION, vec![ended(ChangeKind::Changed, "1"), created]),
+    ] {
+        let log = Log::new(version);
+        [b"1", b"2", b"3"].into_iter().for_each(|value| log.set(ALICE, "a", value));
+        assert_eq!(log.history("a"), expected);
+    }
 }
 
 #[test]

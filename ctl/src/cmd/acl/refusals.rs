@@ -8,8 +8,12 @@ use crate::{
     duration::now_ms,
     exit::{Exit, ExitError},
     output,
+    path::Path,
 };
-use konsul_api::{acl::PermissionDenial, headers};
+use konsul_api::{
+    acl::{PermissionDenial, Token},
+    headers,
+};
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,12 +52,10 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
     let nothing = if is_whole { "nothing was refused" } else { "no refusal is known" };
     if args.as_policy {
         print_policies(&refusals, context)?;
-    } else if args.with_period {
-        context
-            .output
-            .print_result(&json!({ "since": since, "refusals": refusals }), || refusals_table(&refusals, nothing))?;
     } else {
-        context.output.print_result(&refusals, || refusals_table(&refusals, nothing))?;
+        let descriptions = token_descriptions(&refusals, context).await;
+        let result = if args.with_period { json!({ "since": since, "refusals": refusals }) } else { json!(refusals) };
+        context.output.print_result(&result, || refusals_table(&refusals, &descriptions, nothing))?;
     }
     context.output.note(&match since.map(|since| output::with_age(&since, now_ms())) {
         Some(since) => format!("This covers the time since {since}, when the list was cleared or a server started."),
@@ -89,14 +91,29 @@ fn print_policies(refusals: &[PermissionDenial], context: &Context) -> anyhow::R
     })
 }
 
-fn refusals_table(refusals: &[PermissionDenial], nothing: &str) -> String {
+/// Returns the descriptions of the tokens by accessor, as far as they still exist and may be read.
+async fn token_descriptions<'r>(refusals: &'r [PermissionDenial], context: &Context) -> BTreeMap<&'r str, String> {
+    let accessors: BTreeSet<&str> = refusals.iter().map(|refusal| refusal.accessor.as_str()).collect();
+    let mut descriptions = BTreeMap::new();
+    for accessor in accessors.into_iter().filter(|accessor| !["", ANONYMOUS_TOKEN_ID].contains(accessor)) {
+        match context.client.get::<Token>(Path::of_object("/v1/acl/token/", accessor)).await {
+            Ok(token) => drop(descriptions.insert(accessor, token.description)),
+            Err(error) if error.status() == Some(403) => {}
+            Err(_) => break,
+        }
+    }
+    descriptions
+}
+
+fn refusals_table(refusals: &[PermissionDenial], descriptions: &BTreeMap<&str, String>, nothing: &str) -> String {
     if refusals.is_empty() {
         return nothing.to_owned();
     }
     let row = |refusal: &PermissionDenial| {
-        output::row(&[&client_label(refusal), &refusal.missing, &refusal.times, &refusal.last])
+        let description = descriptions.get(refusal.accessor.as_str()).cloned().unwrap_or_default();
+        output::row(&[&client_label(refusal), &refusal.missing, &refusal.times, &refusal.last, &description])
     };
-    output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
+    output::table(&["CLIENT", "LACKS", "TIMES", "LAST", "DESCRIPTION"], refusals.iter().map(row))
 }
 
 fn client_label(refusal: &PermissionDenial) -> String {

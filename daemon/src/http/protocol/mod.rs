@@ -1,5 +1,6 @@
 //! The wire format of Consul and Go: paths, queries, headers, JSON, bodies and errors.
 
+pub(crate) mod administrator;
 pub(crate) mod body;
 pub(crate) mod client;
 pub(crate) mod error;

@@ -1,6 +1,7 @@
 //! Sends requests of clients from an agent to a server, and returns its responses.
 
 use crate::http::limits::LiveLimits;
+use crate::http::protocol::administrator::AdministratorMark;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
@@ -154,6 +155,9 @@ impl Relay {
     ) -> Result<Response<Body>, RelayError> {
         let received = std::mem::take(request.headers_mut());
         *request.headers_mut() = strip_hop_by_hop(received);
+        if let Some(AdministratorMark(mark)) = request.extensions_mut().remove() {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, mark);
+        }
         let is_read = request.method() == Method::GET;
         let (head, mut body) = self.send_with_failover(request).await?.into_parts();
         // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a

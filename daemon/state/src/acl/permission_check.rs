@@ -2,7 +2,7 @@
 
 use super::row::{AclRole, AclToken};
 use super::settings::{AclMode, read_bool_setting, read_mode};
-use crate::author::Attribution;
+use crate::author::{Attribution, Author};
 use crate::codec::Writer;
 use crate::fields::{Decode, Encode, fields};
 use crate::proposal::encoded_command;
@@ -169,7 +169,9 @@ impl<P: Proposal> Proposal for AclChecked<'_, P> {
 
     fn cluster_version_min(&self) -> u32 {
         let of_check = match (self.basis, self.attribution) {
-            (Some(_), _) => VERSION_OF_CLIENT_ISOLATION,
+            (Some(_), _) | (None, Some(Attribution { author: Author::Person { .. }, .. })) => {
+                VERSION_OF_CLIENT_ISOLATION
+            }
             (None, Some(_)) => VERSION_OF_AGENTS,
             (None, None) => VERSION_OF_SESSIONS,
         };

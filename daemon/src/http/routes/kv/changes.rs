@@ -167,6 +167,14 @@ pub(crate) fn describe_writer(view: &View, written: &WriteInfo<'_>) -> Result<Ch
             let name = if id == 0 { "root" } else { "" };
             ChangeAuthor { kind: AuthorKind::User, id: id.to_string(), name: name.to_owned() }
         }
+        Author::Person { name, accessor: None, .. } => {
+            ChangeAuthor { kind: AuthorKind::User, id: "0".to_owned(), name: name.to_owned() }
+        }
+        Author::Person { name, accessor: Some(accessor), .. } => {
+            let token = describe_writer(view, &WriteInfo { author: Author::Token(accessor), ..*written })?;
+            let label = if token.name.is_empty() { format!("token {}", token.id) } else { token.name.clone() };
+            ChangeAuthor { name: format!("{name} ({label})"), ..token }
+        }
         Author::AnonymousViaNode(name) => {
             ChangeAuthor { kind: AuthorKind::Node, id: name.to_owned(), name: name.to_owned() }
         }

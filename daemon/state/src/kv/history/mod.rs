@@ -3,8 +3,9 @@
 //! Each kept change is one row, in the order of the log. Another table has the indexes of these rows for each key, so both "the changes of
 //! this key" and "the oldest change" are found without a search.
 //!
-//! Two rules prevent programs from filling the history. A value that its author replaces within a minute is not kept, so heartbeats leave
-//! nothing. The changes also spend units, which are saved over time ([`crate::history_state`]). Both use the times in the log, so every
+//! Two rules prevent programs from filling the history. A value that its author replaces within a minute is not kept, unless it was the
+//! first one, so heartbeats leave almost nothing.
+//! The changes also spend units, which are saved over time ([`crate::history_state`]). Both use the times in the log, so every
 //! node keeps the same changes. A write that keeps nothing reads and writes no table for it.
 
 mod forget;
@@ -21,6 +22,7 @@ use crate::author::KeepHistory;
 use crate::codec::DecodeError;
 use crate::history_state::{HISTORY_BYTES_MAX, HistoryBudget};
 use crate::schema::{KV, KV_CHANGES, KV_HISTORY, Tables};
+use crate::version::{self, VERSION_OF_CLIENT_ISOLATION};
 use crate::writes::Writes;
 use crate::{Index, StateError, View};
 use heed::RoTxn;
@@ -73,7 +75,7 @@ pub(super) fn effect_of_write(
     if !w.history.is_on {
         return Ok(HistoryEffect { stamp: Vec::new(), previous: PreviousKeyState::NotRecorded });
     }
-    let continued = old.map(|old| recent_same_author_stamp(w, old)).transpose()?.flatten();
+    let continued = old.map(|old| continued_change(w, index, old)).transpose()?.flatten();
     let previous = match old {
         Some(_) if continued.is_some() => PreviousKeyState::NotRecorded,
         Some(old) if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
@@ -88,6 +90,20 @@ pub(super) fn effect_of_write(
         stamp: WriteStamp { change_index, times: w.times, author: &w.history.author }.encode(),
         previous,
     })
+}
+
+/// Returns the stamp of the change that a write continues. Since cluster version 5, a series of changes does not begin with the creation of
+/// its key, because the first value would be lost. Locks are exempt: their clients create, release and delete them all day.
+fn continued_change<'t>(
+    w: &Writes<'_>,
+    index: Index,
+    old: &RecordParts<'t>,
+) -> Result<Option<WriteStamp<'t>>, StateError> {
+    let Some(stamp) = recent_same_author_stamp(w, old)? else { return Ok(None) };
+    let follows_creation = stamp.change_index == old.head.create_index && stamp.change_index != index.get();
+    let begins_series =
+        follows_creation && old.head.lock_index == 0 && version::current(w)? >= VERSION_OF_CLIENT_ISOLATION;
+    Ok((!begins_series).then_some(stamp))
 }
 
 /// Returns what the deletion of a key ends.
