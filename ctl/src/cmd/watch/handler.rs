@@ -3,6 +3,7 @@
 use crate::{
     child::{Child, ChildOutcome},
     exit::child_exit_code,
+    feed::OptionalBody,
     interrupt::StopSignals,
 };
 use anyhow::Context as _;
@@ -18,8 +19,55 @@ use tokio::time::{Instant, sleep_until};
 /// Time between SIGTERM and SIGKILL, if the watch ends while the command runs.
 const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// Converts a response to the input of the command.
+pub(super) type InputEncoder = fn(OptionalBody) -> anyhow::Result<Vec<u8>>;
+
+/// What has become of one state.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Handled,
+    /// The command has ended with this code.
+    Failed(u8),
+    /// The state cannot become files.
+    Refused(anyhow::Error),
+    /// There is a newer state, which has to be handled in any case.
+    Superseded,
+    /// The watch is asked to end.
+    Stopped,
+}
+
+/// The command of a watch.
+pub(super) struct Handler<'a> {
+    /// Empty: there is none, because the watch only writes files.
+    pub(super) command: &'a [OsString],
+    pub(super) encode: InputEncoder,
+    pub(super) stop: StopSignals,
+}
+
+impl Handler<'_> {
+    pub(super) async fn run(&mut self, body: OptionalBody, index: u64) -> anyhow::Result<Outcome> {
+        if self.command.is_empty() {
+            return Ok(Outcome::Handled);
+        }
+        Ok(match run_command(self.command, &(self.encode)(body)?, index, &mut self.stop).await? {
+            ChildOutcome::Exited(0) => Outcome::Handled,
+            ChildOutcome::Exited(code) => Outcome::Failed(code),
+            ChildOutcome::StoppedByParent => Outcome::Stopped,
+        })
+    }
+
+    /// Does some work. Returns `None` if the watch is asked to end before that is complete.
+    pub(super) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = Box::pin(work) => Some(done),
+            () = self.stop.recv() => None,
+        }
+    }
+}
+
 /// Runs the command to its end. If the watch is asked to end, the command is terminated, and its end is awaited.
-pub(super) async fn run(
+async fn run_command(
     command: &[OsString],
     state: &[u8],
     index: u64,

@@ -3,19 +3,24 @@
 //! The command receives the current state, not the change. It runs at the start, and again with the newest state after each change. A
 //! change during a run is handled in the next run. If the command fails, it runs again for the same state.
 
+mod directory;
+mod file_names;
+mod files;
 mod handler;
+mod turn;
 
 use super::discovery;
 use crate::{
-    child::ChildOutcome,
     context::Context,
     duration,
-    exit::Exit,
+    exit::{Exit, usage_error},
     feed::{ChangeFeed, OptionalBody, decode_or_default},
     interrupt::StopSignals,
     path::Path,
 };
 use anyhow::Context as _;
+use files::{DirectoryArgs, FileUpdater};
+use handler::{Handler, InputEncoder, Outcome};
 use konsul_api::kv::KvEntry;
 use std::{ffi::OsString, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -37,6 +42,7 @@ Examples:
   konsulctl watch key app/config -- systemctl reload app
   konsulctl watch checks --state critical -- /usr/local/bin/notify
   konsulctl watch prefix app/ --once -- jq length
+  konsulctl watch prefix web/ --directory /etc/web/settings --owner web --one-at-a-time web -- systemctl try-restart web
 
 To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.conf, and run `systemctl enable --now konsul-watch@NAME`:
   WATCH=service web --passing
@@ -62,6 +68,8 @@ enum WatchTarget {
         /// The prefix
         #[arg(value_name = "PREFIX")]
         prefix: String,
+        #[command(flatten)]
+        files: DirectoryArgs,
         #[command(flatten)]
         handler: HandlerArgs,
     },
@@ -105,19 +113,16 @@ struct HandlerArgs {
     /// How long to wait for more changes before the command runs
     #[arg(long, value_name = "DURATION", default_value = "200ms", value_parser = duration::parse)]
     settle: Duration,
-    /// The command and its arguments
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    /// The command and its arguments; optional with --directory
+    #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Converts a response to the input of the command.
-type HandlerInputEncoder = fn(OptionalBody) -> anyhow::Result<Vec<u8>>;
-
 impl WatchTarget {
-    fn query_and_handler(&self) -> (Path, HandlerInputEncoder, &HandlerArgs) {
+    fn query_and_handler(&self) -> (Path, InputEncoder, &HandlerArgs) {
         match self {
             WatchTarget::Key { key, handler } => (Path::kv(key), encode_single_entry, handler),
-            WatchTarget::Prefix { prefix, handler } => {
+            WatchTarget::Prefix { prefix, handler, .. } => {
                 (Path::kv(prefix).with_flag("recurse", true), encode_entries, handler)
             }
             WatchTarget::Service { name, passing, tag, handler } => {
@@ -152,52 +157,57 @@ fn encode_single_entry(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
 }
 
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (path, form, runs) = watch.target.query_and_handler();
-    let mut stop = StopSignals::listen()?;
+    let (path, encode, runs) = watch.target.query_and_handler();
+    let mut updater = match &watch.target {
+        WatchTarget::Prefix { prefix, files, .. } => Box::pin(FileUpdater::open(prefix, files, context)).await?,
+        _ => None,
+    };
+    if updater.is_none() && runs.command.is_empty() {
+        return Err(usage_error("the command is missing; write it after --, as in `konsulctl watch key app/a -- cat`"));
+    }
+    let mut handler = Handler { command: &runs.command, encode, stop: StopSignals::listen()? };
     let feed = ChangeFeed::new(vec![path], context);
     let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
     // If no server can be reached at the start, the watch fails: the address is probably wrong, and systemd restarts a service anyway.
-    let mut first = tokio::select! {
-        () = stop.recv() => return Ok(Exit::Done),
-        first = feed.read() => first?,
-    };
-    let mut state = form(first.swap_remove(0))?;
-    let mut handled: Option<Vec<u8>> = None;
+    let Some(first) = handler.unless_stopped(feed.read()).await else { return Ok(Exit::Done) };
+    let mut body = first?.swap_remove(0);
+    let mut handled: Option<OptionalBody> = None;
     let mut retry = RETRY_DELAY_MIN;
     loop {
-        if handled.as_ref() != Some(&state) {
-            let ended = handler::run(&runs.command, &state, feed.index(), &mut stop).await?;
-            match ended {
-                ChildOutcome::StoppedByParent => return Ok(Exit::Done),
-                ChildOutcome::Exited(code) if runs.once => return Ok(Exit::ChildCode(code)),
-                ChildOutcome::Exited(0) => {
-                    handled = Some(std::mem::take(&mut state));
-                    retry = RETRY_DELAY_MIN;
-                }
-                ChildOutcome::Exited(code) => {
-                    handled = None;
-                    let name = runs.command[0].to_string_lossy();
-                    context.output.note(&format!("{name} ended with code {code}; it runs again in {retry:?}"));
-                }
+        let outcome = match &mut updater {
+            Some(updater) => Box::pin(updater.update(body, &mut feed, &mut handler)).await?,
+            None if handled.as_ref() == Some(&body) => Outcome::Handled,
+            None => handler.run(handled.insert(body).clone(), feed.index()).await?,
+        };
+        let pause = match outcome {
+            Outcome::Stopped => return Ok(Exit::Done),
+            Outcome::Handled if runs.once => return Ok(Exit::Done),
+            Outcome::Failed(code) if runs.once => return Ok(Exit::ChildCode(code)),
+            Outcome::Refused(why) if runs.once => return Err(why),
+            Outcome::Handled => None,
+            Outcome::Superseded => Some(Duration::ZERO),
+            Outcome::Failed(code) => {
+                let name = runs.command[0].to_string_lossy();
+                context.output.note(&format!("{name} ended with code {code}; it runs again in {retry:?}"));
+                Some(retry)
             }
-        }
+            Outcome::Refused(why) => {
+                context.output.error(&format!("{why:#}; the directory stays as it is"));
+                Some(retry)
+            }
+        };
+        handled = handled.filter(|_| pause.is_none());
+        retry = if pause.is_none() { RETRY_DELAY_MIN } else { (retry * 2).min(RETRY_DELAY_MAX) };
         let next = async {
-            if handled.is_some() {
-                feed.changed().await?;
-            } else if let Ok(changed) = timeout(retry, feed.changed()).await {
-                changed?;
+            match pause {
+                None => feed.changed().await?,
+                Some(pause) => timeout(pause, feed.changed()).await.unwrap_or(Ok(()))?,
             }
             sleep(runs.settle).await;
             feed.read_with_retry().await
         };
-        let mut bodies = tokio::select! {
-            () = stop.recv() => return Ok(Exit::Done),
-            bodies = next => bodies?,
-        };
-        if handled.is_none() {
-            retry = (retry * 2).min(RETRY_DELAY_MAX);
-        }
-        state = form(bodies.swap_remove(0))?;
+        let Some(bodies) = handler.unless_stopped(next).await else { return Ok(Exit::Done) };
+        body = bodies?.swap_remove(0);
     }
 }
 

@@ -1,0 +1,176 @@
+//! `konsulctl watch prefix --directory`: writes the keys as files before the command runs.
+
+use super::{
+    directory::{FileAccess, KeyDirectory},
+    file_names::{Files, files_of},
+    handler::{Handler, Outcome},
+    turn::{HeldTurn, RestartTurn},
+};
+use crate::{
+    context::Context,
+    exit::usage_error,
+    feed::{ChangeFeed, OptionalBody, decode_or_default},
+};
+use konsul_api::kv::RESTART_TURN_PREFIX;
+use nix::unistd::{Group, User, getegid, geteuid};
+use std::path::PathBuf;
+
+/// The options of a prefix that becomes files.
+#[derive(Debug, clap::Args)]
+pub(super) struct DirectoryArgs {
+    /// Keep this directory equal to the prefix, with one file for each key. It must be new or empty, and becomes a symbolic link
+    #[arg(long, value_name = "DIR", conflicts_with = "partial")]
+    pub(super) directory: Option<PathBuf>,
+    /// Owner of the files [default: the user of this command]
+    #[arg(long, value_name = "USER[:GROUP]", requires = "directory", value_parser = parse_owner)]
+    owner: Option<Owner>,
+    /// Mode of the files
+    #[arg(long, requires = "directory", default_value = "600", value_parser = parse_mode)]
+    mode: u32,
+    /// Change the files and run the command on one host at a time. The next host continues when this service works again here
+    #[arg(long, value_name = "SERVICE", requires = "directory")]
+    one_at_a_time: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Owner {
+    uid: u32,
+    gid: u32,
+}
+
+fn parse_owner(text: &str) -> Result<Owner, String> {
+    let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
+    let known = User::from_name(user).ok().flatten();
+    let uid = known.as_ref().map(|user| user.uid.as_raw()).or_else(|| user.parse().ok());
+    let uid = uid.ok_or_else(|| format!("there is no user {user}"))?;
+    let gid = match group {
+        Some(group) => {
+            Group::from_name(group).ok().flatten().map(|group| group.gid.as_raw()).or_else(|| group.parse().ok())
+        }
+        None => Some(known.map_or_else(getegid, |user| user.gid).as_raw()),
+    };
+    Ok(Owner { uid, gid: gid.ok_or_else(|| format!("there is no group {}", group.unwrap_or_default()))? })
+}
+
+fn parse_mode(text: &str) -> Result<u32, String> {
+    u32::from_str_radix(text, 8)
+        .ok()
+        .filter(|mode| *mode <= 0o777)
+        .ok_or_else(|| "a mode is octal, such as 640".to_owned())
+}
+
+/// Gives each state of a prefix to a directory and to the command.
+pub(super) struct FileUpdater<'c> {
+    prefix: &'c str,
+    directory: KeyDirectory,
+    turn: Option<RestartTurn<'c>>,
+    /// Whether the command still has to succeed for the files that the directory has.
+    is_command_due: bool,
+}
+
+impl<'c> FileUpdater<'c> {
+    /// Returns `None` if the options name no directory.
+    pub(super) async fn open(
+        prefix: &'c str,
+        args: &'c DirectoryArgs,
+        context: &'c Context,
+    ) -> anyhow::Result<Option<FileUpdater<'c>>> {
+        let Some(path) = &args.directory else { return Ok(None) };
+        if !prefix.is_empty() && !prefix.ends_with('/') {
+            return Err(usage_error(format!("the prefix of a directory has to end with a slash: {prefix}/")));
+        }
+        if args.one_at_a_time.is_some() && RESTART_TURN_PREFIX.starts_with(prefix) {
+            return Err(usage_error(format!(
+                "the prefix must not contain {RESTART_TURN_PREFIX}, where hosts record their turn"
+            )));
+        }
+        let Owner { uid, gid } =
+            args.owner.unwrap_or_else(|| Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() });
+        let directory = KeyDirectory::open(path, FileAccess { uid, gid, mode: args.mode })?;
+        let mut updater = FileUpdater { prefix, directory, turn: None, is_command_due: true };
+        if let Some(service) = &args.one_at_a_time {
+            let turn = RestartTurn::new(service, context).await?;
+            // Otherwise each start of the watch would restart the application.
+            updater.is_command_due = turn.is_held().await?;
+            updater.turn = Some(turn);
+        }
+        Ok(Some(updater))
+    }
+
+    fn files(&self, body: &OptionalBody) -> anyhow::Result<Files> {
+        files_of(self.prefix, decode_or_default(body)?)
+    }
+
+    pub(super) async fn update(
+        &mut self,
+        body: OptionalBody,
+        feed: &mut ChangeFeed<'_>,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let Some(turn) = self.turn.take() else { return self.write_and_run(body, feed.index(), handler).await };
+        let outcome = match self.files(&body) {
+            Err(why) => Ok(Outcome::Refused(why)),
+            Ok(files) if self.directory.has(&files) && !self.is_command_due => Ok(Outcome::Handled),
+            Ok(_) => self.update_in_turn(&turn, feed, handler).await,
+        };
+        self.turn = Some(turn);
+        outcome
+    }
+
+    async fn update_in_turn(
+        &mut self,
+        turn: &RestartTurn<'_>,
+        feed: &mut ChangeFeed<'_>,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let has_files = self.directory.exists();
+        // The keys may have changed while this host waited, also back to what it has.
+        let taken = async { anyhow::Ok((turn.take(has_files).await?, feed.read_with_retry().await?.swap_remove(0))) };
+        let Some(taken) = handler.unless_stopped(taken).await else { return Ok(Outcome::Stopped) };
+        let (held, body): (HeldTurn, _) = taken?;
+        let was_due = self.is_command_due;
+        let has_changed = self.files(&body).is_ok_and(|files| !self.directory.has(&files));
+        let outcome = self.write_and_run(body, feed.index(), handler).await?;
+        let finished = async {
+            match outcome {
+                Outcome::Handled if was_due || has_changed => tokio::select! {
+                    working = turn.wait_until_working(held) => working?,
+                    // This may be the correction of a change that has broken the instance.
+                    changed = feed.changed() => return changed.map(|()| Outcome::Superseded),
+                },
+                Outcome::Stopped => return Ok(outcome),
+                // An instance that has worked may be broken now.
+                Outcome::Failed(_) | Outcome::Refused(_) if self.is_command_due && held.working_before > 0 => {
+                    return Ok(outcome);
+                }
+                Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
+            }
+            turn.release(held).await.map(|()| outcome)
+        };
+        let outcome = handler.unless_stopped(finished).await.unwrap_or(Ok(Outcome::Stopped))?;
+        self.is_command_due |= matches!(outcome, Outcome::Superseded);
+        Ok(outcome)
+    }
+
+    async fn write_and_run(
+        &mut self,
+        body: OptionalBody,
+        index: u64,
+        handler: &mut Handler<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let written = self.files(&body).and_then(|files| {
+            let differs = !self.directory.has(&files);
+            if differs { self.directory.write(files).map(|()| true) } else { Ok(false) }
+        });
+        match written {
+            Ok(has_changed) => self.is_command_due |= has_changed,
+            Err(why) => return Ok(Outcome::Refused(why)),
+        }
+        if !self.is_command_due {
+            return Ok(Outcome::Handled);
+        }
+        let outcome = handler.run(body, index).await?;
+        self.is_command_due = !matches!(outcome, Outcome::Handled);
+        Ok(outcome)
+    }
+}
