@@ -47,6 +47,11 @@ fn a_command_runs_only_while_it_holds_the_lock() {
     assert_eq!(code_and_output(&killed), (Some(137), String::new(), String::new()));
     assert_eq!(sessions(node), [], "both gave the lock back, and ended their sessions");
 
+    let last_run = r#"{"host":"n7","started":"2026-01-01T00:00:00.000Z","exit_code":3}"#;
+    konsulctl::run_ok(node, &format!("kv put jobs/a {last_run}"));
+    assert!(lock(node, "jobs/a", "true").status().unwrap().success());
+    assert_eq!(konsulctl::run_ok(node, "kv get jobs/a"), last_run, "the record of --once-per stays");
+
     konsulctl::run_ok(node, "kv put app/config valuable");
     let data = code_and_output(&lock(node, "app/config", "echo ran").output().unwrap());
     assert!(data.0 == Some(1) && data.2.contains("a lock would overwrite"), "{data:?}");

@@ -4,22 +4,36 @@
 //! the server waits twice as long. So the command has been stopped or killed before another client can get the lock.
 
 mod child;
+mod period;
 mod session;
+mod unit_status;
 
 use crate::{
     child::ChildOutcome,
+    client::is_transient,
     context::Context,
     duration,
     exit::{Exit, ExitError, precondition_error, usage_error},
     interrupt::StopSignals,
 };
-use anyhow::bail;
-use session::{AcquiredLock, Session};
+use period::Schedule;
+use session::{AcquiredLock, Acquisition, Session};
 use std::{ffi::OsString, time::Duration};
 
 /// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
 const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Pause before another session is created during an outage.
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The exit code of a command that SIGTERM has ended.
+const TERMINATED_CODE: u8 = 128 + 15;
+/// The code that is recorded for a command that could not be started, as in a shell.
+const NOT_STARTED_CODE: u8 = 127;
+
+/// The session has ended before it got the lock.
+#[derive(Debug, thiserror::Error)]
+#[error("while waiting for the lock: {0}")]
+struct SessionLost(String);
 
 /// `konsulctl lock`.
 #[derive(Debug, clap::Args)]
@@ -35,12 +49,16 @@ the lock unnoticed.
 If the lock is lost, the command and its child processes get SIGTERM, and after 8 seconds SIGKILL. At a terminal, only \
 the command itself gets them. Signals are forwarded to the command.
 
+As the main process of a unit with Type=notify, it is ready when it holds the lock. Until then, its status names the holder.
+
 Exit code: that of the command, or 128 plus the signal that ended it; 3 if the lock was not free in time, 7 if it was lost.
 
 Examples:
   konsulctl lock jobs/backup -- /usr/local/bin/backup
   konsulctl lock jobs/report --try 0s -- make report      # skipped if it runs elsewhere
-  konsulctl lock jobs/convert -n 3 -- ./convert           # on three hosts at a time")]
+  konsulctl lock jobs/convert -n 3 -- ./convert           # on three hosts at a time
+  konsulctl lock worker/lock --standby -- worker          # in a unit: one instance, and a standby
+  konsulctl lock jobs/report --once-per report.timer -- report")]
 pub(crate) struct LockArgs {
     /// The key that is locked
     #[arg(value_name = "KEY")]
@@ -57,6 +75,12 @@ pub(crate) struct LockArgs {
     /// Number of holders at a time, each with its own key below KEY; all have to use the same number
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
+    /// For a unit with Type=notify: be ready at once, so that the boot does not wait, and keep waiting through outages
+    #[arg(long, conflicts_with_all = ["acquire_timeout", "once_per"])]
+    standby: bool,
+    /// Exit with 0 if any host has started the command in the present period of this systemd timer. KEY records the last run
+    #[arg(long, value_name = "TIMER", conflicts_with = "limit")]
+    once_per: Option<String>,
     /// The command, and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -76,6 +100,11 @@ impl LockArgs {
         }
     }
 
+    /// A job that gave up would lose its whole period.
+    fn waits_through_outages(&self) -> bool {
+        self.standby || self.once_per.is_some() && self.acquire_timeout.is_none()
+    }
+
     fn name(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.command[0].to_string_lossy().into_owned())
     }
@@ -85,30 +114,74 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     if args.key.is_empty() {
         return Err(usage_error("the key is empty"));
     }
-    let session = Session::create(&args.name(), args.ttl, context).await?;
-    let ended = acquire_and_run(args, &session, context).await;
+    let schedule = args.once_per.as_deref().map(Schedule::of_timer).transpose()?;
+    let mut stop = StopSignals::listen()?;
+    unit_status::report(&unit_status::waiting_status(&args.key, ""), args.standby)?;
+    loop {
+        match run_with_session(args, schedule.as_ref(), &mut stop, context).await {
+            Err(error) if args.waits_through_outages() && (is_transient(&error) || error.is::<SessionLost>()) => {
+                context.output.warn(&format!("{error:#}; trying again"));
+                if tokio::time::timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
+                    return Ok(if args.standby { Exit::Done } else { Exit::Interrupted });
+                }
+            }
+            // With these codes, systemd would count a stop as a failure.
+            Ok(Exit::Interrupted | Exit::ChildCode(TERMINATED_CODE)) if args.standby => return Ok(Exit::Done),
+            ended => return ended,
+        }
+    }
+}
+
+async fn run_with_session(
+    args: &LockArgs,
+    schedule: Option<&Schedule>,
+    stop: &mut StopSignals,
+    context: &Context,
+) -> anyhow::Result<Exit> {
+    let name = args.name();
+    let session = tokio::select! {
+        session = Session::create(&name, args.ttl, schedule, context) => session?,
+        () = stop.recv() => return Ok(Exit::Interrupted),
+    };
+    let ended = acquire_and_run(args, &session, stop, context).await;
     session.end().await;
     ended
 }
 
-async fn acquire_and_run(args: &LockArgs, session: &Session<'_>, context: &Context) -> anyhow::Result<Exit> {
-    let mut stop = StopSignals::listen()?;
+async fn acquire_and_run(
+    args: &LockArgs,
+    session: &Session<'_>,
+    stop: &mut StopSignals,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     let slots = args.candidate_keys();
-    let taken = tokio::select! {
-        why = session.keep_alive() => bail!("while waiting for the lock: {why}"),
-        taken = session.acquire(&slots, args.acquire_timeout) => taken?,
+    let acquisition = tokio::select! {
+        why = session.keep_alive() => return Err(SessionLost(why).into()),
+        acquisition = session.acquire(&slots, args.acquire_timeout) => acquisition?,
         () = stop.recv() => return Ok(Exit::Interrupted),
     };
-    let Some(taken) = taken else {
-        return Err(precondition_error(format!(
-            "{} is locked{}; the command was not run",
-            args.key,
-            session.describe_holder(&slots[0]).await
-        )));
+    let taken = match acquisition {
+        Some(Acquisition::Locked(taken)) => taken,
+        Some(Acquisition::AlreadyRun(run)) => {
+            context
+                .output
+                .note(&format!("skipped: {} has started the command of this period at {}", run.host, run.started));
+            return Ok(Exit::Done);
+        }
+        None => {
+            let holder = session.describe_holder(&slots[0]).await;
+            return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
+        }
     };
     let ended = run_command(args, session, &taken, context).await;
+    let exit_code = match &ended {
+        Ok(Exit::ChildCode(code)) => Some(*code),
+        Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
+        // The lock was lost.
+        Ok(_) | Err(_) => None,
+    };
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
-    session.release(&taken).await;
+    session.release(&taken, exit_code).await;
     ended
 }
 
@@ -118,6 +191,7 @@ async fn run_command(
     taken: &AcquiredLock,
     context: &Context,
 ) -> anyhow::Result<Exit> {
+    unit_status::report(&format!("holds the lock on {}", taken.key), true)?;
     let environment = [
         ("KONSUL_LOCK_INDEX", taken.fencing_token.to_string()),
         ("KONSUL_LOCK_KEY", taken.key.clone()),

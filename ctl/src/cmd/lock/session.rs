@@ -1,5 +1,9 @@
 //! The session that holds the lock, and the operations on the lock.
 
+use super::{
+    period::{JobRun, Schedule},
+    unit_status,
+};
 use crate::{
     client::{ApiRequest, Client, ClientError, is_transient},
     context::Context,
@@ -36,10 +40,19 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct AcquiredLock {
     pub(super) key: String,
     pub(super) fencing_token: u64,
+    /// The last run of a job that runs once per period, if the key is that of such a job.
+    run: Option<JobRun>,
+}
+
+/// The end of the wait for a lock.
+pub(super) enum Acquisition {
+    Locked(AcquiredLock),
+    /// The command of this period has started elsewhere, or earlier.
+    AlreadyRun(JobRun),
 }
 
 enum LockAttemptResult {
-    Acquired(AcquiredLock),
+    Decided(Acquisition),
     HeldByOther,
     /// The last holder ended a moment ago, and the lock delay has not passed.
     InLockDelay,
@@ -52,13 +65,20 @@ pub(super) struct Session<'c> {
     holder_description: String,
     /// The time when the last successful renewal was sent.
     renewed_at: Cell<Instant>,
+    /// The periods in each of which the command runs once.
+    schedule: Option<&'c Schedule>,
     context: &'c Context,
     /// Renews the session. After a failure, the next server is tried, so that one unresponsive server does not cost the lock.
     renewal_client: Client,
 }
 
 impl<'c> Session<'c> {
-    pub(super) async fn create(name: &str, ttl: Duration, context: &'c Context) -> anyhow::Result<Self> {
+    pub(super) async fn create(
+        name: &str,
+        ttl: Duration,
+        schedule: Option<&'c Schedule>,
+        context: &'c Context,
+    ) -> anyhow::Result<Self> {
         // The session has no checks, so that a restart of the answering server does not end it.
         // Lists of sessions show this text.
         let text = format!("{}s", ttl.as_secs_f64());
@@ -76,7 +96,15 @@ impl<'c> Session<'c> {
         };
         let holder_description = format!("{}, process {}", host_name(), std::process::id());
         let renewal_client = context.client.with_servers(context.client.servers().to_vec(), ttl / 4);
-        Ok(Self { id: created.id, ttl, holder_description, renewed_at: Cell::new(sent), context, renewal_client })
+        Ok(Self {
+            id: created.id,
+            ttl,
+            holder_description,
+            renewed_at: Cell::new(sent),
+            schedule,
+            context,
+            renewal_client,
+        })
     }
 
     /// Renews the session in time. Returns when the session is lost, with the reason.
@@ -108,10 +136,11 @@ impl<'c> Session<'c> {
         &self,
         slots: &[String],
         timeout: Option<Duration>,
-    ) -> anyhow::Result<Option<AcquiredLock>> {
+    ) -> anyhow::Result<Option<Acquisition>> {
         let begun = Instant::now();
         let end = timeout.map(|timeout| begun + timeout);
         let mut has_waited = false;
+        let mut shown_status = String::new();
         loop {
             // The index is read first, so that any later change wakes the query below.
             let mut seen = None;
@@ -123,7 +152,7 @@ impl<'c> Session<'c> {
                 Err(error) => Err(error),
             };
             let is_delayed = match tried {
-                Ok(LockAttemptResult::Acquired(taken)) => return Ok(Some(taken)),
+                Ok(LockAttemptResult::Decided(acquisition)) => return Ok(Some(acquisition)),
                 Ok(LockAttemptResult::HeldByOther) => false,
                 Ok(LockAttemptResult::InLockDelay) => true,
                 Err(error) if has_waited && is_transient(&error) => true,
@@ -142,6 +171,9 @@ impl<'c> Session<'c> {
                 self.context.output.print_wait_notice(&format!("waiting for the lock on {}", slots[0]));
                 has_waited = true;
             }
+            if unit_status::is_supervised() {
+                self.report_waiting(&slots[0], &mut shown_status).await?;
+            }
             let pause =
                 if is_delayed { LOCK_DELAY_POLL_INTERVAL } else { BLOCKING_WAIT }.min(left.unwrap_or(BLOCKING_WAIT));
             match seen {
@@ -149,6 +181,17 @@ impl<'c> Session<'c> {
                 _ => sleep(pause).await,
             }
         }
+    }
+
+    /// Names the holder in the status of the unit and in its journal, unless `shown` already does.
+    async fn report_waiting(&self, key: &str, shown: &mut String) -> anyhow::Result<()> {
+        let status = unit_status::waiting_status(key, &self.describe_holder(key).await);
+        if status != *shown {
+            unit_status::report(&status, false)?;
+            self.context.output.note(&status);
+            *shown = status;
+        }
+        Ok(())
     }
 
     /// Returns the index of the keys as soon as it has passed `after`, but no later than after `wait`.
@@ -167,7 +210,7 @@ impl<'c> Session<'c> {
         let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
         for slot in slots[first..].iter().chain(&slots[..first]) {
             match self.try_lock_key(slot).await? {
-                LockAttemptResult::Acquired(taken) => return Ok(LockAttemptResult::Acquired(taken)),
+                decided @ LockAttemptResult::Decided(_) => return Ok(decided),
                 LockAttemptResult::InLockDelay => tried = LockAttemptResult::InLockDelay,
                 LockAttemptResult::HeldByOther => {}
             }
@@ -175,43 +218,61 @@ impl<'c> Session<'c> {
         Ok(tried)
     }
 
-    /// Returns an error if the key holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
-    async fn ensure_key_has_no_data(&self, key: &str) -> anyhow::Result<()> {
-        let entries: Vec<KvEntry> = self.context.client.list(Path::kv(key)).await?;
+    /// Reads a key, and fails if it holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
+    async fn read_lock_key(&self, key: &str) -> anyhow::Result<Option<KvEntry>> {
+        let entry = self.context.client.list::<KvEntry>(Path::kv(key)).await?.pop();
         let is_data =
             |entry: &KvEntry| entry.lock_index == 0 && entry.flags != CONSUL_LOCK_FLAGS && !entry.value.is_empty();
-        if entries.iter().any(is_data) {
+        if entry.as_ref().is_some_and(is_data) {
             bail!("{key} has a value that a lock would overwrite; choose another key");
         }
-        Ok(())
+        Ok(entry)
     }
 
     /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
     async fn try_lock_key(&self, key: &str) -> anyhow::Result<LockAttemptResult> {
-        self.ensure_key_has_no_data(key).await?;
-        let op = KvOp {
-            verb: "lock".to_owned(),
-            key: key.to_owned(),
-            value: self.holder_description.clone().into_bytes(),
-            flags: CONSUL_LOCK_FLAGS,
-            index: 0,
-            session: self.id.clone(),
-        };
-        let request = ApiRequest::put("/v1/txn").json(&[TxnOp { kv: op }])?;
-        let response: TxnResponse =
-            self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?.json().await?;
-        if let Some(locked) = response.results.unwrap_or_default().into_iter().next() {
-            return Ok(LockAttemptResult::Acquired(AcquiredLock {
-                key: key.to_owned(),
-                fencing_token: locked.kv.lock_index,
-            }));
+        let op = |verb: &str| KvOp { verb: verb.to_owned(), key: key.to_owned(), ..KvOp::default() };
+        loop {
+            let entry = self.read_lock_key(key).await?;
+            // After a lost response, this session may have recorded the run itself.
+            if let (Some(schedule), Some(entry)) = (self.schedule, &entry)
+                && entry.session.as_ref() != Some(&self.id)
+                && let Some(run) = schedule.run_of_this_period(key, &entry.value)?
+            {
+                return Ok(LockAttemptResult::Decided(Acquisition::AlreadyRun(run)));
+            }
+            // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
+            let recorded = || serde_json::from_slice(&entry.as_ref()?.value).ok();
+            let run = self.schedule.map(|_| JobRun::starting_now()).or_else(recorded);
+            // Another host may run the whole command between the read and the lock.
+            let unchanged = self.schedule.map(|_| match &entry {
+                Some(entry) => KvOp { index: entry.modify_index, ..op("check-index") },
+                None => op("check-not-exists"),
+            });
+            let value = self.lock_value(run.as_ref());
+            let lock = KvOp { value, flags: CONSUL_LOCK_FLAGS, session: self.id.clone(), ..op("lock") };
+            let ops: Vec<TxnOp> = unchanged.into_iter().chain([lock]).map(|kv| TxnOp { kv }).collect();
+            let request = ApiRequest::put("/v1/txn").json(&ops)?;
+            let response: TxnResponse =
+                self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?.json().await?;
+            if let Some(locked) = response.results.unwrap_or_default().pop() {
+                let taken = AcquiredLock { key: key.to_owned(), fencing_token: locked.kv.lock_index, run };
+                return Ok(LockAttemptResult::Decided(Acquisition::Locked(taken)));
+            }
+            let why =
+                response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
+            match why.as_str() {
+                why if why.ends_with("lock is already held") => return Ok(LockAttemptResult::HeldByOther),
+                why if why.ends_with("due to lock delay") => return Ok(LockAttemptResult::InLockDelay),
+                _ if self.schedule.is_some() && self.read_lock_key(key).await? != entry => {}
+                why => bail!("lock {key}: {why}"),
+            }
         }
-        let why = response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
-        match why.as_str() {
-            why if why.ends_with("lock is already held") => Ok(LockAttemptResult::HeldByOther),
-            why if why.ends_with("due to lock delay") => Ok(LockAttemptResult::InLockDelay),
-            why => bail!("lock {key}: {why}"),
-        }
+    }
+
+    fn lock_value(&self, run: Option<&JobRun>) -> Vec<u8> {
+        let record = |run| serde_json::to_string(run).expect("texts and numbers are JSON");
+        run.map_or_else(|| self.holder_description.clone(), record).into_bytes()
     }
 
     /// Waits until another client takes the key from the session, and returns the reason. The end of the session itself is detected by
@@ -252,10 +313,11 @@ impl<'c> Session<'c> {
         })
     }
 
-    /// Releases a lock. If that fails, the lock is released when the session ends.
-    pub(super) async fn release(&self, taken: &AcquiredLock) {
+    /// Releases a lock, and records the exit code of a run. If that fails, the lock is released when the session ends.
+    pub(super) async fn release(&self, taken: &AcquiredLock, exit_code: Option<u8>) {
+        let run = taken.run.clone().map(|run| if self.schedule.is_some() { JobRun { exit_code, ..run } } else { run });
         let path = Path::kv(&taken.key).with_param("release", &self.id).with_param("flags", &CONSUL_LOCK_FLAGS);
-        self.send_cleanup(ApiRequest::put(path).bytes(self.holder_description.clone())).await;
+        self.send_cleanup(ApiRequest::put(path).bytes(self.lock_value(run.as_ref()))).await;
     }
 
     /// Ends the session. If that fails, it expires by itself.

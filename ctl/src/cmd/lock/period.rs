@@ -1,0 +1,134 @@
+//! Runs a command once in each period of a timer, on whichever host comes first.
+//!
+//! A period lasts from one time in the timer's calendar to the next, so random delays do not matter. The value of the locked key records the
+//! last run. It is written together with the lock, before the command starts.
+
+use crate::{duration::now_ms, exit::usage_error, server::host_name};
+use anyhow::{Context as _, ensure};
+use chrono::NaiveDateTime;
+use konsul_api::time::{parse_rfc3339, rfc3339};
+use serde::{Deserialize, Serialize};
+use std::process::Command;
+
+/// A run that has started later than this after now was recorded with a wrong clock.
+const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
+
+/// The calendar of a systemd timer.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    expressions: Vec<String>,
+}
+
+/// The value of the key.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct JobRun {
+    pub(super) host: String,
+    /// RFC 3339.
+    pub(super) started: String,
+    /// Absent while the command runs, and if its host has died.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) exit_code: Option<u8>,
+}
+
+impl JobRun {
+    pub(super) fn starting_now() -> JobRun {
+        JobRun { host: host_name(), started: rfc3339(now_ms()), exit_code: None }
+    }
+}
+
+impl Schedule {
+    pub(super) fn of_timer(timer: &str) -> anyhow::Result<Schedule> {
+        let shown = output_of("systemctl", &["show", "--value", "--property=TimersCalendar", "--", timer])?;
+        let expressions = calendar_expressions(&shown);
+        if expressions.is_empty() {
+            return Err(usage_error(format!(
+                "{timer} is not a timer with OnCalendar=; `systemctl list-timers` shows their names"
+            )));
+        }
+        Ok(Schedule { expressions })
+    }
+
+    /// Returns the run that this value of the key records, if it belongs to the present period.
+    pub(super) fn run_of_this_period(&self, key: &str, value: &[u8]) -> anyhow::Result<Option<JobRun>> {
+        // Any other value is that of a lock without a period.
+        let Ok(run) = serde_json::from_slice::<JobRun>(value) else { return Ok(None) };
+        let started_ms = parse_rfc3339(&run.started).with_context(|| format!("{key} has an invalid time"))?;
+        let now_ms = now_ms();
+        ensure!(
+            started_ms <= now_ms + CLOCK_SKEW_MS_MAX,
+            "the last run, on {}, is dated {}, so the clock of that host or of this one is wrong; correct it, and delete the key {key} \
+             if that date is wrong",
+            run.host,
+            run.started
+        );
+        let base_time = format!("--base-time=@{}", started_ms / 1_000);
+        for expression in &self.expressions {
+            let shown = output_of("systemd-analyze", &["calendar", &base_time, "--", expression])?;
+            if next_elapse_ms(&shown)?.is_some_and(|next_ms| next_ms <= now_ms) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(run))
+    }
+}
+
+/// Runs a program of systemd in the time zone of the host, which timers use.
+fn output_of(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = Command::new(program);
+    let output = command.args(arguments).env("LC_ALL", "C").env("SYSTEMD_COLORS", "0").env_remove("TZ").output();
+    let output = output.with_context(|| format!("run {program}"))?;
+    ensure!(output.status.success(), "{program} has failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn calendar_expressions(shown: &str) -> Vec<String> {
+    let expression = |line: &str| Some(line.split_once("OnCalendar=")?.1.split_once(" ; ")?.0.to_owned());
+    shown.lines().filter_map(expression).collect()
+}
+
+/// Reads the output of `systemd-analyze calendar`. `None`: the calendar has no further time.
+fn next_elapse_ms(shown: &str) -> anyhow::Result<Option<u64>> {
+    let unreadable = || format!("systemd-analyze has printed no time: {shown}");
+    // The second line is missing if the local time is UTC.
+    let time = shown
+        .lines()
+        .rev()
+        .find_map(|line| ["Next elapse: ", "(in UTC): "].iter().find_map(|label| line.trim().strip_prefix(label)));
+    let time = time.with_context(unreadable)?;
+    if time == "never" {
+        return Ok(None);
+    }
+    let (time, _zone) = NaiveDateTime::parse_and_remainder(time, "%a %Y-%m-%d %H:%M:%S").with_context(unreadable)?;
+    u64::try_from(time.and_utc().timestamp_millis()).map(Some).with_context(unreadable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_calendar_and_its_next_time_are_read_from_the_output_of_systemd() {
+        let shown = "{ OnCalendar=Mon *-*-* 02:00:00 ; next_elapse=(null) }\n{ OnCalendar=*-*-01 00:00:00 UTC ; next_elapse=n/a }\n";
+        assert_eq!(calendar_expressions(shown), ["Mon *-*-* 02:00:00", "*-*-01 00:00:00 UTC"]);
+        assert_eq!(calendar_expressions("\n"), [""; 0]);
+        for (shown, expected) in [
+            (
+                "    Next elapse: Fri 1970-01-02 01:00:00 CET\n       (in UTC): Fri 1970-01-02 00:00:00 UTC\n  From now: 1h",
+                Some(86_400_000),
+            ),
+            ("Normalized form: *-*-* 00:00:00 UTC\n    Next elapse: Fri 1970-01-02 00:00:00 GMT", Some(86_400_000)),
+            ("    Next elapse: never", None),
+        ] {
+            assert_eq!(next_elapse_ms(shown).unwrap(), expected);
+        }
+        assert!(next_elapse_ms("Next: soon").is_err());
+    }
+
+    #[test]
+    fn a_run_from_the_future_is_an_error_and_the_value_of_a_plain_lock_is_no_run() {
+        let schedule = Schedule { expressions: Vec::new() };
+        assert!(schedule.run_of_this_period("k", b"n1, process 7").unwrap().is_none());
+        let error = schedule.run_of_this_period("k", br#"{"host":"n2","started":"2200-01-01T00:00:00Z"}"#).unwrap_err();
+        assert!(error.to_string().contains("on n2, is dated 2200"), "{error}");
+    }
+}
